@@ -1,7 +1,7 @@
 """Reads connection strings of PostgreSQL, and keeps their passwords out of all output.
 
 libpq and the server quote host, port, user and database in their errors. In a malformed string, pieces of the password end
-up there. So `parse_dsn` refuses each string in which that may have happened, and no error repeats a text that
+up there. So `parse_dsn` refuses each string in which that may have happened, and no error repeats a string that
 `may_contain_password`.
 """
 
@@ -42,17 +42,17 @@ DSN_FORMS: Final = (
 
 
 def is_dsn(text: str) -> bool:
-    """Whether a text starts like a connection string of PostgreSQL. It may still be malformed."""
+    """Whether a string starts like a connection string of PostgreSQL. It may still be malformed."""
     return bool(SCHEME.match(text) or KEYWORD.match(text))
 
 
 def may_contain_password(text: str) -> bool:
-    """Whether a text looks like a connection string with a password, for any database, and however malformed."""
+    """Whether a string looks like a connection string with a password, for any database, and however malformed."""
     return bool(PASSWORD_KEYWORD.search(text) or PASSWORD_IN_URL.search(text))
 
 
 def safe_repr(value: object) -> str:
-    """The `repr` of a value for an error text, unless it may contain a password."""
+    """The `repr` of a value for an error message, unless it may contain a password."""
     text = repr(value)
     return HIDDEN if may_contain_password(value if isinstance(value, str) else text) else text
 
@@ -93,7 +93,8 @@ def split_schema(dsn: str, schema: str | None) -> tuple[str, str | None]:
 
 
 def _checked_schema(schema: object) -> str | None:
-    """The server would truncate a longer name. The other characters would need quotes inside the texts of statements."""
+    """Return the name of a schema, or raise a `SettingsError` if it is not allowed."""
+    # The server would truncate a longer name. Other characters would need escaping inside SQL statements.
     if schema is None or (isinstance(schema, str) and re.fullmatch(r"[\w@. -]+", schema) and len(schema.encode()) <= 63):
         return schema
     raise SettingsError("schema must be a name of 1 to 63 bytes, with letters, digits, spaces and the characters _-.@")

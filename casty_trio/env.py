@@ -45,7 +45,7 @@ class ThreadOwned(Protocol):
     """A system or client whose block was entered. Only the thread that has entered it may use it."""
 
     def refuse_threads(self) -> None:
-        """Let no thread use it any more."""
+        """Make all further calls raise an error, in any thread. Called in the child process after a fork."""
 
 
 entered: WeakSet[ThreadOwned] = WeakSet()
@@ -176,7 +176,7 @@ class Env(ABC):
         return None
 
     def uid(self) -> int:
-        """Return a random number that identifies one start of a node. Those of clients come from `session.uid_of`."""
+        """Return a random number that identifies one start of a node. Clients get theirs from `session.uid_of`."""
         return int.from_bytes(self.token(UID_BITS // 8), "big") | 1
 
 
@@ -275,7 +275,7 @@ UNSENT_OPTION: int | None = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platf
 """The socket option of `limit_unsent`. Linux also has it if Python was built with old headers, as for conda."""
 
 
-def limit_unsent(stream: ByteStream, most: int = MAX_UNSENT) -> None:
+def limit_unsent(stream: ByteStream, max_bytes: int = MAX_UNSENT) -> None:
     """Limit the unsent bytes in the kernel, because heartbeats cannot overtake them there. 0 removes the limit.
 
     Not all systems can do this.
@@ -283,11 +283,14 @@ def limit_unsent(stream: ByteStream, most: int = MAX_UNSENT) -> None:
     raw_socket = stream.extra(anyio.abc.SocketAttribute.raw_socket, None)  # simulated connections have none
     if raw_socket is not None and UNSENT_OPTION is not None:
         with suppress(OSError):  # it is no TCP socket, or the connection is already lost
-            raw_socket.setsockopt(socket.IPPROTO_TCP, UNSENT_OPTION, most)
+            raw_socket.setsockopt(socket.IPPROTO_TCP, UNSENT_OPTION, max_bytes)
 
 
 def _own_address(servers: Sequence[str]) -> str:
-    """Ask the routing table for the source address of each route. Connecting a UDP socket sends nothing."""
+    """Return the local IP address from which this machine reaches the servers, preferably not a loopback address.
+
+    Connecting a UDP socket looks up the route, and sends nothing.
+    """
     sources: list[str] = []
     failure: Exception | None = None
     for server in servers:
@@ -305,9 +308,9 @@ def _own_address(servers: Sequence[str]) -> str:
 
 @contextmanager
 def _receive_signals(numbers: Sequence[signal.Signals]) -> Generator[AsyncIterator[int]]:
-    """Receive signals during the block. On asyncio, anyio would not restore the former handlers, and would fail on Windows.
+    """Receive signals during the block. On asyncio, anyio would not restore the old handlers, and would fail on Windows.
 
-    The former handlers get the signals that nobody has read. A task that still waits gets `anyio.ClosedResourceError`.
+    The old handlers get the signals that nobody has read. A task that still waits gets `anyio.ClosedResourceError`.
 
     Raises:
         RuntimeError: this is not the main thread.
@@ -319,8 +322,8 @@ def _receive_signals(numbers: Sequence[signal.Signals]) -> Generator[AsyncIterat
         received = _ReceivedSignals(receiver, sender)
         stack.callback(received.close)
         for number in numbers:
-            former = signal.signal(number, received.add)
-            stack.callback(signal.signal, number, signal.SIG_DFL if former is None else former)
+            previous = signal.signal(number, received.add)
+            stack.callback(signal.signal, number, signal.SIG_DFL if previous is None else previous)
         yield received
 
 

@@ -1,7 +1,7 @@
 """All public exceptions, grouped by cause: the program, the asked actor, or the other end of a connection.
 
 The groups have the base classes `UsageError`, `AskError` and `LinkError`. Names end in ``Error``, and timeouts are also
-`TimeoutError`. An error text says what happened, and how to fix it if there is a way.
+`TimeoutError`. An error message says what happened, and how to fix it if there is a way.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class CastyError(Exception):
 
 
 class ApplicationError(Exception):
-    """An answer of an entity, such as "not enough money". Define a subclass for each one, and raise it in a method.
+    """An expected error of an entity, such as "not enough money". Define a subclass for each, and raise it in a method.
 
     The caller gets the same class, with the same arguments and attributes. Nothing is logged, and the entity continues with
     its earlier state. It is no `CastyError`, because it belongs to the program.
@@ -111,7 +111,7 @@ class StepFailedError(ApplicationError):
     Attributes:
         step: the names of the class and the method.
         attempts: the number of attempts.
-        cause: the class and the text of the last failure. The log of the node has its traceback.
+        cause: the class and the message of the last failure. The log of the node has its traceback.
         cause_type: the name of its class, such as ``TimeoutError``.
     """
 
@@ -167,7 +167,7 @@ class WorkflowExistsError(ApplicationError):
 
 
 class WorkflowPausedError(CastyError):
-    """The workflow has no result, because it is paused. The text has the reason. Ask again after a correction."""
+    """The workflow has no result, because it is paused. The error has the reason. Ask again after a correction."""
 
 
 class UnknownQueueError(ApplicationError):
@@ -198,7 +198,7 @@ class WorkflowInboxFullError(ApplicationError):
 
 
 class UsageError(CastyError):
-    """The program used the library wrongly. The text says how to do it right."""
+    """The program used the library wrongly. The error says how to do it right."""
 
 
 class NameInUseError(UsageError, ValueError):
@@ -210,11 +210,11 @@ class SystemClosedError(UsageError, RuntimeError):
 
 
 class NotSupportedOnClientError(UsageError, RuntimeError):
-    """A client, or one of its actors, used a feature that needs a node. The text says what to do instead."""
+    """A client, or one of its actors, used a feature that needs a node. The error says what to do instead."""
 
 
 class SettingsError(UsageError, ValueError):
-    """A setting or an argument has the wrong type, or its value is not allowed. The text names it and the allowed values.
+    """A setting or an argument has the wrong type, or its value is not allowed. The error names it and the allowed values.
 
     This includes an invalid name of an actor, node or system, and a node that would accept connections from other machines
     without authentication.
@@ -222,7 +222,7 @@ class SettingsError(UsageError, ValueError):
 
 
 class WrongStoreError(SettingsError):
-    """The store belongs to a system with another name. The text has the command that renames it."""
+    """The store belongs to a system with another name. The error has the command that renames it."""
 
 
 class EncodeError(UsageError, ValueError):
@@ -343,7 +343,7 @@ class IndexNotReadyError(AskError):
 class PoisonMessageError(AskError):
     """The ask of a durable entity is not repeated any more, because its handler has blocked or ended a node.
 
-    The message has changed nothing. The text names the entity and the class of the message. Do not ask again before you have
+    The message has changed nothing. The error names the entity and the class of the message. Do not ask again before you have
     corrected the handler: a new ask would harm further nodes.
     """
 
@@ -353,9 +353,9 @@ class KeyReusedError(AskError):
 
 
 class CircularAskError(AskError, UsageError, RuntimeError):
-    """Actors ask each other in a circle, so each waits for the next one. The text names them.
+    """Actors ask each other in a circle, so each waits for the next one. The error names them.
 
-    The ask that would close the circle fails with this error at once. Reply without asking back, or ask in a task of
+    The ask that would close the circle fails with this error immediately. Reply without asking back, or ask in a task of
     ``ctx.start_soon`` or ``ctx.pipe_to_self``, for which the handler does not wait.
     """
 
@@ -368,7 +368,7 @@ WaitedFor: TypeAlias = Literal["mailbox", "stash", "handler", "store", "move", "
 
 
 class AskTimeoutError(AskError, TimeoutError):
-    """There was no reply within the timeout. The text says why, as far as that is known.
+    """There was no reply within the timeout. The error says why, as far as that is known.
 
     A node reports the reason shortly before the timeout. So the message may have been handled since, whatever the reason is.
 
@@ -390,7 +390,7 @@ class NotConnectedError(AskTimeoutError):
 
 
 class BroadcastAskError(AskError):
-    """Some members did not answer an ask of all members.
+    """Some members did not reply to an ask of all members.
 
     Attributes:
         replies: replies by member, sorted by address.
@@ -406,7 +406,7 @@ class BroadcastAskError(AskError):
 
 
 class BroadcastAskTimeoutError(BroadcastAskError, AskTimeoutError):
-    """Some members did not answer an ask of all members within the timeout, and there was no other error.
+    """Some members did not reply to an ask of all members within the timeout, and there was no other error.
 
     `ask_or_none` returns None in this case.
     """
@@ -429,7 +429,7 @@ class StaleOwnerError(CastyError):
 
 
 class StoreLayoutError(CastyError):
-    """The tables of a store are missing, have another version, or may be in another schema. The text says what to do."""
+    """The tables of a store are missing, have another version, or may be in another schema. The error says what to do."""
 
 
 class StateVersionError(CastyError):
@@ -439,7 +439,7 @@ class StateVersionError(CastyError):
 class EventsDeletedError(CastyError):
     """``history`` or ``follow`` cannot continue without a gap, because events after its position were deleted.
 
-    It is also raised for an ``after`` that the entity has not reached. Begin again with ``after=0``.
+    It is also raised for an ``after`` that the entity has not reached. Start again with ``after=0``.
     """
 
 
@@ -455,7 +455,7 @@ class LinkError(CastyError):
 
 
 class ConnectError(LinkError, ConnectionError):
-    """No contact point answered in time. The notes of the error contain the causes."""
+    """No contact point replied in time. The notes of the error contain the causes."""
 
 
 class ReconnectTimeoutError(ConnectError, TimeoutError):
@@ -463,7 +463,7 @@ class ReconnectTimeoutError(ConnectError, TimeoutError):
 
 
 class DiscoveryError(LinkError, ConnectionError):
-    """A discovery could not find the nodes. The text contains the request and the answer."""
+    """A discovery could not find the nodes. The error contains the request and the response."""
 
 
 class LinkClosedError(LinkError, ConnectionError):
@@ -483,7 +483,7 @@ class HandshakeError(LinkError):
 
     Attributes:
         code: kind of refusal, such as ``busy``.
-        reason: why, as text.
+        reason: description of the refusal.
         by_peer: whether the other end refused it.
     """
 
@@ -514,5 +514,7 @@ class WaitTimeoutError(CastyError, TimeoutError):
 
 
 class NotEnoughNodesError(WaitTimeoutError):
-    """Too few nodes have confirmed a change of a shared value, or have answered a read. The change stays on this node, and
-    may reach the others later."""
+    """Too few nodes have confirmed a change of a shared value, or have replied to a read.
+
+    The change stays on this node, and may reach the others later.
+    """

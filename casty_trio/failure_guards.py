@@ -51,7 +51,7 @@ def as_failure(error: BaseException) -> Exception | None:
 
 
 def _add_advice(error: Exception) -> None:
-    """Add a note to an error of the event loop whose text does not tell the author of an actor what to do."""
+    """Add a note with a remedy to errors that come from code for the other event loop, or from a scope left open."""
     if type(error) in (RuntimeError, TypeError) and not hasattr(error, "__notes__"):
         for pattern, note in (OTHER_LOOP[running_loop().name], OPEN_SCOPE):
             if re.match(pattern, describe_error(error).partition(": ")[2]):
@@ -89,7 +89,7 @@ def catch_failures(handle: Callable[[Exception], object]) -> Generator[None]:
 
 @contextmanager
 def catch_task_failures(handle: Callable[[Exception], object]) -> Generator[None]:
-    """As `catch_failures`, for the program's code in a task of the system, such as a hook.
+    """Pass a failure of the block to a function. Use it around user code in a task of the system, such as a hook.
 
     The system cancels its tasks only with cancel scopes. So ``Task.cancel`` of asyncio is a failure of this code.
     """

@@ -2,7 +2,7 @@
 
 The durable actor calls its handler between `start_holding` and `stop_holding`, and makes the collected calls after the
 commit. Messages need no further code: `ActorRef.tell` holds them for every kind of ref. Any other effect, such as a timer,
-begins with ``if hold(self.method, ...): return``.
+starts with ``if hold(self.method, ...): return``.
 
 The calls are kept for each thread. The handler is a plain function, so exactly its own code runs in the thread meanwhile. A
 context variable would be less exact: the tasks, callbacks and threads that the handler starts would inherit it. The method
@@ -26,7 +26,7 @@ HeldCall: TypeAlias = partial[object]
 
 
 class HeldMessage(HeldCall):
-    """A message to an entity: ``ref.tell(message)``. It is stored together with the state of its sender."""
+    """A deferred ``ref.tell(message)`` to an entity. The message is stored together with the state of its sender."""
 
     @property
     def recipient(self) -> Any:
@@ -39,11 +39,10 @@ class HeldMessage(HeldCall):
 
 
 class HeldTimer(HeldCall):
-    """A timer that is set, ``start(name, delay, message, interval)``, or cancelled, ``cancel(name)``."""
+    """A deferred call that sets a timer, ``start(name, delay, message, interval)``, or cancels it, ``cancel(name)``."""
 
     @property
     def name(self) -> str:
-        """The name of the timer."""
         name: str = self.args[0]
         return name
 
@@ -54,7 +53,7 @@ class HeldTimer(HeldCall):
 
     @property
     def is_start(self) -> bool:
-        """Whether the timer is set."""
+        """Whether the call sets the timer. Otherwise, it cancels the timer."""
         return len(self.args) > 1
 
 
@@ -63,7 +62,7 @@ holding_threads: Final[dict[int, list[HeldCall]]] = {}
 
 
 class HeldMethodCalls(msgspec.Struct, frozen=True):
-    """The held calls of the method of an entity.
+    """The sends and other effects of an entity's running method, which are deferred until its state is stored.
 
     Attributes:
         includes_caller: returns whether the running code is a part of the method. Actors that it spawns are not, nor are
@@ -79,7 +78,7 @@ method_calls: Final[ContextVar[HeldMethodCalls | None]] = ContextVar("casty_trio
 
 @contextmanager
 def leaving_methods_immediately() -> Generator[None]:
-    """Do not hold the calls of the block if the caller is the method of an entity."""
+    """Let messages that an entity's method sends in this block leave immediately, without waiting for its commit."""
     before = method_calls.set(None)
     try:
         yield
@@ -88,19 +87,19 @@ def leaving_methods_immediately() -> Generator[None]:
 
 
 def start_holding(calls: list[HeldCall] | None = None) -> list[HeldCall]:
-    """Hold the calls of this thread from now on. Returns the list that collects them; by default a new one."""
+    """Defer the sends and other effects of this thread. Returns the list that collects them; by default a new one."""
     calls = [] if calls is None else calls
     holding_threads[running_thread()] = calls
     return calls
 
 
 def stop_holding() -> None:
-    """Let the calls of this thread take effect at once again."""
+    """Stop deferring the sends and other effects of this thread."""
     del holding_threads[running_thread()]
 
 
 def held_calls() -> list[HeldCall] | None:
-    """The calls that the running handler has made so far; None if the caller is not in the handler of a durable actor."""
+    """Return the deferred effects of the running durable handler or entity method; None if the caller is in neither."""
     calls = holding_threads.get(running_thread())
     if calls is None and (method := method_calls.get()) is not None and method.includes_caller():
         return method.calls
@@ -117,13 +116,13 @@ def hold(call: Callable[..., object], *arguments: object, kind: type[HeldCall] =
 
 
 def held_timer(name: str) -> HeldTimer | None:
-    """The last call for a timer in the durable handler that runs now; None if there is none."""
+    """Return the running durable handler's last deferred call that sets or cancels a timer; None if there is none."""
     calls = held_calls() or []
     return next((call for call in reversed(calls) if isinstance(call, HeldTimer) and call.name == name), None)
 
 
 def held_reply(slot: object, calls: list[HeldCall]) -> HeldCall | None:
-    """The reply to an ask among held calls; None if there is none."""
+    """Return the deferred call that sends a reply to ``slot``, the reply ref of an ask; None if there is none."""
     return next((call for call in calls if getattr(call.func, "__self__", None) is slot), None)
 
 

@@ -29,10 +29,10 @@ from casty_trio.validation import check_given, check_instance, check_seconds, im
 
 TTL: Final = 40.0
 """Seconds until a lease expires, by default. This is longer than `SingletonSettings.lease_lost_after`, so that the actor of
-the former holder has stopped before the lease expires."""
+the previous holder has stopped before the lease expires."""
 
 TIMEOUT: Final = 5
-"""Seconds to wait for a connection to PostgreSQL, and for its answer."""
+"""Seconds to wait for a connection to PostgreSQL, and for its reply."""
 
 MAX_ATTEMPTS: Final = 20
 """How often a call reads a lease of Kubernetes again because somebody else has changed it at the same time."""
@@ -100,11 +100,14 @@ class PostgresLease(Lease):
         await self._env.run_sync(lambda: self._execute(RELEASE, self._name, holder))
 
     def _execute(self, statement: str, *arguments: object) -> bool:
-        """Change the row, and return whether it has changed. The thread of a cancelled call ends some seconds later."""
+        """Run a statement on a new connection, and return whether it has changed the row of the lease.
+
+        This blocks, so it runs in a thread. After a cancellation, the timeouts end that thread within some seconds.
+        """
         limits = {
             "connect_timeout": TIMEOUT // (1 + self._parameters.get("host", "").count(",")),  # each server gets its share
             "tcp_user_timeout": 1000 * TIMEOUT,
-            "keepalives_idle": TIMEOUT,  # otherwise, the thread waits two hours for the answer of a failed machine
+            "keepalives_idle": TIMEOUT,  # otherwise, the thread waits two hours for the reply of a failed machine
             "keepalives_interval": 1,
         }
         with self._psycopg.connect(autocommit=True, **self._parameters | limits) as connection:
@@ -132,7 +135,7 @@ class EtcdLease(Lease):
         ca: file with the certificates of the trusted authorities; those of the system by default.
         cert: file with the certificate of this client, if the server needs one. Each connection reads the files again.
         key: file with the private key of the certificate.
-        timeout: seconds to wait for an answer. If there are several servers, each gets its share.
+        timeout: seconds to wait for a response. If there are several servers, each gets its share.
         env: the environment variables and the threads that read the files; the real ones by default.
 
     Raises:
@@ -170,7 +173,7 @@ class EtcdLease(Lease):
         self._ca, self._cert, self._key = ca, cert, key
         try:
             self._context = self._read_files()
-        except OSError as error:  # its text does not name the file
+        except OSError as error:  # its message does not name the file
             raise SettingsError(f"ca={ca!r}, cert={cert!r} or key={key!r} cannot be read: {error}") from error
         self._timeout = timeout / len(self._urls)
         (self._httpx,) = import_extra("etcd", "httpx")
@@ -216,7 +219,7 @@ class EtcdLease(Lease):
             yield client
 
     async def _call(self, client: Any, method: str, body: object) -> Any:
-        """Call the first server that answers. Later calls begin with it."""
+        """Send a request to the first etcd server that responds, and return its JSON. Later calls try that server first."""
         failures: list[Exception] = []
         for url in tuple(self._urls):
             try:
@@ -227,7 +230,7 @@ class EtcdLease(Lease):
                 self._urls.append(url)
                 continue
             if response.status_code != 200:
-                raise OSError(f"etcd answers {response.status_code} to {method}: {response.text[:200]}")
+                raise OSError(f"etcd returned {response.status_code} for {method}: {response.text[:200]}")
             return response.json()
         raise OSError(f"etcd cannot be reached: {error_text(failures[0])}") from failures[0]
 
@@ -288,7 +291,10 @@ class KubernetesLease(Lease):
         await self._update(lambda spec, now: {"holderIdentity": ""} if spec.get("holderIdentity") == holder else {})
 
     def _acquired(self, holder: str, spec: _Spec, now: float) -> _Spec:
-        """The fields that change when somebody requests the lease. All times are those of the server, in whole seconds."""
+        """Return the fields of ``spec`` to write when ``holder`` requests the lease.
+
+        They name ``holder`` only if the lease is free, expired or its own. All times are the server's, in whole seconds.
+        """
         time = datetime.fromtimestamp(now, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         mine = {"holderIdentity": holder, "leaseDurationSeconds": math.ceil(self.ttl), "renewTime": time}
         if spec.get("holderIdentity") == holder:
@@ -306,7 +312,7 @@ class KubernetesLease(Lease):
         """Read the lease, and change or create it. Returns its new ``spec``.
 
         Parameters:
-            changes: returns the fields to write, from the present ``spec`` and the time of the server.
+            changes: returns the fields to write, from the current ``spec`` and the time of the server.
         """
         for _ in range(MAX_ATTEMPTS):
             found = await self._call("GET", self._name, accepted=(404,))
@@ -331,7 +337,7 @@ class KubernetesLease(Lease):
         path = f"/apis/coordination.k8s.io/v1/namespaces/{quote(namespace, safe='')}/leases/{quote(name, safe='')}"
         response = await self._api.call(method, path.rstrip("/"), body)
         if response.status not in (200, 201, *accepted):
-            raise OSError(f"the API answers {response.status} for the lease {self._name}: {response.message}")
+            raise OSError(f"the API returned {response.status} for the lease {self._name}: {response.message}")
         return response
 
 
@@ -343,14 +349,14 @@ LEASES: Final[Mapping[str, Callable[..., Lease]]] = {
 
 
 def from_text(text: str) -> Lease:
-    """Create a lease from a text, such as the value of an environment variable.
+    """Create a lease from a string, such as the value of an environment variable.
 
     Parameters:
         text: ``KIND:NAME?OPTION=VALUE&OPTION=VALUE``. The kinds are ``postgres``, ``etcd`` and ``kubernetes``. The name and
             the options are the parameters of the class.
 
     Raises:
-        SettingsError: the text is malformed, or an option is unknown or wrong.
+        SettingsError: the string is malformed, or an option is unknown or wrong.
 
     Examples:
         >>> leases.from_text("etcd:billing?url=https://etcd.internal:2379&ttl=60")

@@ -186,7 +186,7 @@ class RepeatLog:
         return False
 
     def allows_failure(self, path: str, failure: BaseException) -> bool:
-        """As `allows`, for the failure of an actor; see `failure_topic`."""
+        """Whether the caller may log this failure of an actor now. Similar failures share one limit; see `failure_topic`."""
         return self.allows(failure_topic(path, failure))
 
     def is_repeated(self, topic: str) -> bool:
@@ -201,7 +201,10 @@ class RepeatLog:
 
 
 def failure_topic(path: str, failure: BaseException, method: str = "") -> str:
-    """The topic of a failure in a `RepeatLog`. Each method, class of exceptions and raising line has its own."""
+    """Return the topic under which a `RepeatLog` counts a failure.
+
+    Failures share a topic if they have the same method or top-level actor, exception class and source line.
+    """
     lines = [f" at {Path(frame.f_code.co_filename).name}:{line}" for frame, line in traceback.walk_tb(failure.__traceback__)]
     return f"failures of {method or family_of(path)} with {type(failure).__name__}{''.join(lines[-1:])}"
 
@@ -242,17 +245,17 @@ def _clean_record(record: logging.LogRecord) -> bool:
             record.msg, record.args = _one_line(message, MAX_MESSAGE), ()
     error = record.exc_info[1] if record.exc_info else None
     if error is not None:
-        texts = list(_exception_texts(error))
-        is_long = any(len(text) > MAX_MESSAGE for text in texts)
-        if is_long or not all(map(str.isprintable, texts)):
+        messages = list(_exception_messages(error))
+        is_long = any(len(text) > MAX_MESSAGE for text in messages)
+        if is_long or not all(map(str.isprintable, messages)):
             record.exc_text = _quoted_traceback(error)
         if is_long:
             record.exc_info = None  # some formatters ignore `exc_text` if they have the exception
     return True
 
 
-def _exception_texts(error: BaseException) -> Iterator[str]:
-    """Yield the texts and notes of all exceptions in a traceback."""
+def _exception_messages(error: BaseException) -> Iterator[str]:
+    """Yield the messages and notes of all exceptions in a traceback."""
     todo: list[BaseException | None] = [error]
     seen = set[int]()
     while todo:
@@ -275,7 +278,7 @@ def _quoted_traceback(error: BaseException) -> str:
 
 
 def _one_line(text: str, limit: int) -> str:
-    """Shorten a text, and escape line breaks and other characters that are not printable."""
+    """Shorten a string, and escape line breaks and other characters that are not printable."""
     text = _shorten(text, limit)
     if text.isprintable():
         return text
@@ -283,14 +286,14 @@ def _one_line(text: str, limit: int) -> str:
 
 
 def _shorten(text: str, limit: int) -> str:
-    """Shorten a text that is too long. Long words, such as ids, are cut first, so that the sentence around them stays."""
+    """Shorten a string to ``limit``. Long words, such as ids, are cut first, so that the sentence around them stays."""
     if len(text) <= limit:
         return text
     return _cut(_LONG_WORD.sub(lambda word: _cut(word[0], MAX_NAME), text), limit)
 
 
 def _cut(text: str, limit: int) -> str:
-    """Replace the middle of a text that is too long by a mark."""
+    """Replace the middle of a string that is too long by a mark."""
     if len(text) <= limit:
         return text
     mark = "[...]"

@@ -14,7 +14,7 @@ class OpenSocket(NamedTuple):
     """A socket that was open when it was found.
 
     Attributes:
-        inode: tells it from a later socket with the same descriptor.
+        inode: distinguishes it from a later socket with the same descriptor.
         host: its local IP address, or the path of a Unix socket.
     """
 

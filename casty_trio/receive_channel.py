@@ -55,7 +55,7 @@ class ChannelSource(Protocol[M_co]):
         ...
 
     def close_receiver(self, side: object) -> None:
-        """Count a side as closed, and end the waits on it."""
+        """Record that a receive channel is closed, and wake the tasks that wait in its ``receive``."""
 
     def statistics(self) -> MailboxStatistics: ...
 
@@ -66,7 +66,7 @@ class MailboxReceiveChannel(ReceiveChannel[M_co]):
     The function of `Behaviors.task` gets one, and `open_mailbox` creates one. ``async for`` receives until the end of the
     channel. ``with`` and ``async with`` close the side at the end of the block.
 
-    Its exceptions are those of Trio and of anyio at once: ``except trio.EndOfChannel`` and ``except anyio.EndOfStream`` both
+    Its exceptions derive from those of Trio and anyio: ``except trio.EndOfChannel`` and ``except anyio.EndOfStream`` both
     work.
 
     Attributes:

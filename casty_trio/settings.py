@@ -58,14 +58,14 @@ __all__ = [
 ]
 
 Overflow = Literal["drop_new", "drop_oldest", "reject"]
-"""What happens to a message for a full mailbox; see `Mailbox`."""
+"""The policy for messages to a full mailbox; see `Mailbox`."""
 
 ASK_TIMEOUT: Final = 5.0
 """Seconds that an ask waits for its reply, unless the caller passes ``timeout=``."""
 
-_LARGEST_FRAME: Final = 2**31
-_LOWEST_CLIENT_RATE: Final = 64 * 1024  # one frame of the default size in a second
-_LARGEST_CLIENT_BUFFER: Final = 10_000
+_MAX_FRAME: Final = 2**31
+_MIN_CLIENT_RATE: Final = 64 * 1024  # one frame of the default size in a second
+_MAX_CLIENT_BUFFER: Final = 10_000
 
 
 class SettingsSection:
@@ -143,8 +143,8 @@ class LinkSettings(SettingsSection):
 
     def __post_init__(self) -> None:
         check_fields(self)
-        check_count("LinkSettings.max_frame", self.max_frame, 1024, _LARGEST_FRAME)
-        check_count("LinkSettings.max_message", self.max_message, self.max_frame, _LARGEST_FRAME)
+        check_count("LinkSettings.max_frame", self.max_frame, 1024, _MAX_FRAME)
+        check_count("LinkSettings.max_message", self.max_message, self.max_frame, _MAX_FRAME)
         check_count("LinkSettings.queue", self.queue, self.max_message)
         check_number("LinkSettings.dead_after", self.dead_after, "seconds, keep_alive or more", self.keep_alive)
 
@@ -166,12 +166,12 @@ class AccessSettings(SettingsSection):
         max_connections: number of accepted connections after which further clients are refused as ``busy``. Other nodes are
             always accepted.
         client_asks: maximum number of open asks of one client. Further ones fail with `OverloadedError`.
-        client_topics: maximum number of topics that one client follows at once, with any number of tasks. A further one
+        client_topics: maximum number of topics that one client follows concurrently, with any number of tasks. A further one
             raises `OverloadedError`. As many tasks may follow entities on this node; further ones wait.
         client_rate: bytes per second that one client may send, 65 536 or more. A burst of one second is allowed; then the
             client has to wait.
         client_data: whether clients may ``"change"`` shared values, only ``"read"`` them, or do nothing (``"none"``).
-        client_inspect: which clients may use the questions of their `Inspector`, and so see all ids, states and messages:
+        client_inspect: which clients may use the queries of their `Inspector`, and so see all ids, states and messages:
             none (False), all (True), or those whose certificates have one of these names.
         client_operate: which clients may also use its actions, such as draining a node.
     """
@@ -187,7 +187,7 @@ class AccessSettings(SettingsSection):
 
     def __post_init__(self) -> None:
         check_fields(self)
-        check_count("AccessSettings.client_rate", self.client_rate, _LOWEST_CLIENT_RATE)
+        check_count("AccessSettings.client_rate", self.client_rate, _MIN_CLIENT_RATE)
         check_choice("AccessSettings.client_data", self.client_data, ("change", "read", "none"))
         for name in ("client_inspect", "client_operate"):
             if isinstance(getattr(self, name), list):  # as in a TOML file
@@ -261,10 +261,10 @@ class DetectorSettings(SettingsSection):
         heartbeat: time between two pings to each monitored node.
         monitored: number of nodes that each node monitors: its successors on a ring that all nodes compute alike.
         threshold: phi, the suspicion level. A silence counts if its probability is below 10 ** -threshold, judged by the
-            earlier intervals between answers.
-        pause: additional time that an answer may take, for garbage collections and short pauses.
+            earlier intervals between replies.
+        pause: additional time that a reply may take, for garbage collections and short pauses.
         probes: number of other nodes that are asked to ping a silent node before it is suspected; 0 for none.
-        probe_timeout: time that these nodes wait for an answer. The requesting node waits twice as long for them.
+        probe_timeout: time that these nodes wait for a reply. The requesting node waits twice as long for them.
         late_after: delay of a node's own heartbeats after which it suspects no other node until it has caught up;
             ``math.inf`` disables the check and is for tests only.
     """
@@ -305,8 +305,8 @@ class ShardingSettings(SettingsSection):
     """Shards: how they move between nodes, and how many messages wait for them.
 
     Attributes:
-        retry: time after which unanswered messages between coordinator and regions are repeated.
-        hand_off_timeout: longest time for which all messages of a moving shard are held. Then the move is called off, unless
+        retry: time after which messages between coordinator and regions are repeated if there is no reply.
+        hand_off_timeout: longest time for which all messages of a moving shard are held. Then the move is cancelled, unless
             the owner stops hosting the type.
         drain_timeout: time that a rebalance waits for the open work in a shard. Then the shard stays, and its move is tried
             again later.
@@ -339,11 +339,11 @@ class EntitySettings(SettingsSection):
         stop_timeout: time in which an entity must stop after it has handled its ``stop_message``. Then it is stopped like
             any actor, within `ActorSettings.grace`. Passivation waits as long for the tasks of ``ctx.start_soon``.
         revive_rate: maximum number of remembered entities or daemons of one type that a node starts per second;
-            ``math.inf`` for all at once.
+            ``math.inf`` for no limit.
         min_restart_delay: delay before a remembered entity or a daemon that has failed starts again. It doubles each time.
         max_restart_delay: longest such delay.
         keep_deleted: time for which the store keeps the row of a durable actor without a state, for example after a
-            deletion; less than 10 s count as 10 s. The row keeps out former owners, such as a node that was paused.
+            deletion; less than 10 s count as 10 s. The row fences off previous owners, such as a node that was paused.
     """
 
     stop_timeout: Seconds = 10.0
@@ -442,7 +442,7 @@ class ClientSettings(SettingsSection):
 
     def __post_init__(self) -> None:
         check_fields(self)
-        check_count("ClientSettings.buffer", self.buffer, 0, _LARGEST_CLIENT_BUFFER)
+        check_count("ClientSettings.buffer", self.buffer, 0, _MAX_CLIENT_BUFFER)
         check_count("ClientSettings.mailbox", self.mailbox, 1, math.inf)
         check_choice("ClientSettings.overflow", self.overflow, get_args(Overflow))
 
@@ -552,7 +552,7 @@ class Settings:
             base: values for everything that the file does not contain, such as `Settings.lan()`. By default, the defaults.
 
         Raises:
-            SettingsError: there is no such file, it is not valid TOML, or it has an unknown name or a wrong value. The text
+            SettingsError: there is no such file, it is not valid TOML, or it has an unknown name or a wrong value. The error
                 names the file and the section.
             OSError: the file cannot be read.
 
@@ -575,7 +575,7 @@ def load_settings(values: Mapping[str, object], *, source: str = "settings", bas
 
     Parameters:
         values: for each section, a mapping of the values that differ from ``base``.
-        source: name of the source in error texts, such as a file name.
+        source: name of the source in error messages, such as a file name.
         base: all other values. By default, the defaults.
 
     Raises:

@@ -165,7 +165,7 @@ class ActorSystem(System):
 
     @asynccontextmanager
     async def _live(self) -> AsyncGenerator[None]:
-        """The whole life of the system, from its start to the end of its last task. One task enters and leaves it."""
+        """Start the runtime, the store and the actors, and stop them after the block. One task enters and leaves it."""
         async with self._runtime.open(), self._runtime.open_persistence(), self._runtime.run_actors():
             yield
 
@@ -175,7 +175,7 @@ class ActorSystem(System):
         return self._runtime.name
 
     def spawn(self, behavior: Behavior[M], name: str | None = None, *, mailbox: Mailbox | None = None) -> ActorRef[M]:
-        """Start an actor at the top of the tree. It runs in its own task, and accepts messages at once.
+        """Start an actor at the top of the tree. It runs in its own task, and accepts messages immediately.
 
         Parameters:
             behavior: initial behaviour of the actor.
@@ -254,7 +254,7 @@ class ActorSystem(System):
         await self._runtime.stop(ref, grace)
 
     async def wait_stopped(self, ref: ActorRef[Any]) -> None:
-        """Wait for the end of an actor. Return at once if it has stopped already.
+        """Wait for the end of an actor. Return immediately if it has stopped already.
 
         Raises:
             UsageError: the ref is not an actor of this system, or it is the calling actor or one of its ancestors, which
@@ -295,13 +295,13 @@ class ActorSystem(System):
     def receptionist(self) -> ActorRef[ReceptionistMessage]:
         """The actor that registers services and finds them on all nodes.
 
-        It accepts `Register`, `Deregister`, `Find`, `Subscribe` and `Unsubscribe`, and handles each message at once. A
+        It accepts `Register`, `Deregister`, `Find`, `Subscribe` and `Unsubscribe`, and handles each message immediately. A
         message that it cannot handle, such as the registration of an actor on another node, raises `UsageError`.
         """
         return self._runtime.services.ref
 
     def subscribe(self, key: ServiceKey[M], *, capacity: int = 64) -> AbstractAsyncContextManager[AsyncIterator[Listing[M]]]:
-        """Iterate over the listings of a service: first the present one, and then a new one after each change.
+        """Iterate over the listings of a service: first the current one, and then a new one after each change.
 
         Parameters:
             key: the service.
@@ -316,7 +316,7 @@ class ActorSystem(System):
             >>> async with system.subscribe(CHAT) as listings:
             ...     async for listing in listings: print(len(listing.instances))
         """
-        if self._runtime.thread:  # an iteration may begin before the block
+        if self._runtime.thread:  # an iteration may start before the block
             self._runtime.check_thread()
         return self._runtime.services.iterate(key, capacity)
 
@@ -412,9 +412,9 @@ class ActorSystem(System):
         return await self._runtime.require_persistence().projections()
 
     async def reset_projection(self, name: str, *, force: bool = False) -> None:
-        """Let a projection begin again with its ``on_reset`` and the first event; see `Behaviors.projection`.
+        """Let a projection start again with its ``on_reset`` and the first event; see `Behaviors.projection`.
 
-        The call returns when the reset is stored, and waits while the store is unavailable. A running projection begins
+        The call returns when the reset is stored, and waits while the store is unavailable. A running projection starts
         again within about a second, on whichever node it runs.
 
         Parameters:
@@ -711,7 +711,7 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
                 the actor that runs at the path when a message arrives. With them, it reaches this one actor only.
 
         Raises:
-            SettingsError: the text is not an actor address.
+            SettingsError: the string is not an actor address.
             UsageError: the address belongs to a system with another name.
 
         Examples:
@@ -764,7 +764,7 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
 
         - ``"joining"``: it is not up yet, or joins again after it was declared down.
         - ``"ready"``: it is up.
-        - ``"leaving"``: its shutdown or `leave` has begun.
+        - ``"leaving"``: its shutdown or `leave` has started.
         - ``"left"``: it has left, or is down for ever.
         - ``"ended"``: its block has ended.
         """
@@ -884,7 +884,7 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
         Raises:
             UnknownActorError: the type was not spawned on this node, and there is no other member. If no member hosts the
                 type, asks fail with this error after 3 seconds, and other messages become dead letters.
-            UsageError: the id is not a text, or is empty.
+            UsageError: the id is not a string, or is empty.
             SystemClosedError: the system is not running.
 
         Examples:
@@ -897,7 +897,7 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
 
         Raises:
             UnknownActorError: this node does not know the type.
-            UsageError: the id is not a text, or is empty.
+            UsageError: the id is not a string, or is empty.
         """
         return self._cluster.actors.entity_home(shard_type, entity_id)
 

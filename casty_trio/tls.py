@@ -30,11 +30,11 @@ from casty_trio.model.failures import escaped
 
 log: Log = library_logger("tls")
 
-OWN_HANDSHAKE: Final = 10
-"""The largest number of steps of the handshake that reads the own certificate; TLS 1.3 needs two."""
+MAX_HANDSHAKE_ROUNDS: Final = 10
+"""Maximum number of steps of the handshake that reads the own certificate; TLS 1.3 needs two."""
 
 CHECK_EVERY: Final = 1.0
-"""Seconds between two checks of the files. Many peers may connect at once, and reading unusable files takes long."""
+"""Seconds between two checks of the files. Many peers may connect concurrently, and reading unusable files takes long."""
 
 EXPIRES_SOON: Final = 7 * 86_400
 """Seconds before the end of a certificate at which a warning is logged; later for one that is valid for a few days only."""
@@ -74,7 +74,7 @@ class Config:
         self._files = files
         self._hash: bytes = hash_of_files
         self._loaded = loaded
-        self._refusal = ""  # why the present files are not in use
+        self._refusal = ""  # why the current files are not in use
         self._checked_at = -math.inf
 
     @classmethod
@@ -90,7 +90,7 @@ class Config:
 
         Raises:
             SettingsError: a file is missing or malformed, the key belongs to another certificate, the certificate has
-                expired, or none of its URIs begins with ``casty://``.
+                expired, or none of its URIs starts with ``casty://``.
         """
         files = (Path(fspath(certfile)), Path(fspath(cafile)), Path(fspath(keyfile if keyfile is not None else certfile)))
         before = _hash(files)  # so that the next check notices a change while they are read
@@ -140,7 +140,7 @@ class Config:
         return encrypted, encrypted.peer_uris
 
     async def check_files(self, env: Env) -> None:
-        """Use the files if they have changed, and warn if the certificate ends soon. At most once a second."""
+        """Reload the certificate files if they have changed, and warn if expiry is near. Runs at most once a second."""
         if env.now() - self._checked_at >= CHECK_EVERY:
             self._checked_at = env.now()  # other connections do not wait for this
             with suppress(RuntimeError):  # no thread can be started now
@@ -148,9 +148,9 @@ class Config:
             self._warn_before_expiry(env.wall_time())
 
     async def _reload(self, env: Env) -> None:
-        """Use the files if they have changed. If they cannot be used, the next check reads them again."""
-        present = await env.run_sync(partial(_hash, self._files))
-        if present == self._hash:
+        """Reload the certificate files if they have changed. If they are invalid, the previous ones stay in use."""
+        current = await env.run_sync(partial(_hash, self._files))
+        if current == self._hash:
             return
         try:
             fresh = await env.run_sync(partial(_load, self._files))
@@ -161,11 +161,11 @@ class Config:
                 log.warning("%s has changed but cannot be used; the previous one stays in use: %s", self._files[0], error)
             self._refusal = str(error)
         else:
-            self._loaded, self._hash, self._refusal = fresh, present, ""
+            self._loaded, self._hash, self._refusal = fresh, current, ""
             log.info("%s has changed and is in use", self._files[0])
 
     def _warn_before_expiry(self, now: float) -> None:
-        """Log one warning for each certificate that ends soon."""
+        """Log a warning if the certificate expires soon, once for each certificate."""
         if now >= self._loaded.warn_at:
             log.warning("%s is valid until %s: renew it", self._files[0], _date(self._loaded.expires_at))
             self._loaded = self._loaded._replace(warn_at=math.inf)
@@ -190,15 +190,15 @@ def _load(files: _Files) -> _Loaded:
             "casty://<cluster>/client among its alternative names; 'python -m casty_trio cert' makes such certificates"
         )
     certificate: Any = own.getpeercert()
-    begins_at, expires_at = (ssl.cert_time_to_seconds(certificate[name]) for name in ("notBefore", "notAfter"))
+    valid_from, expires_at = (ssl.cert_time_to_seconds(certificate[name]) for name in ("notBefore", "notAfter"))
     now = RealEnv().wall_time()
     if now > expires_at:
         raise SettingsError(f"{files[0]} expired on {_date(expires_at)}: renew it")
-    if now < begins_at:
+    if now < valid_from:
         clock = f"the clock of this machine says {_date(now)}: set the clock"
-        raise SettingsError(f"{files[0]} is valid from {_date(begins_at)}, but {clock}")
+        raise SettingsError(f"{files[0]} is valid from {_date(valid_from)}, but {clock}")
     _connect_to_itself(files)  # this also checks the time of intermediate certificates
-    return _Loaded(server, client, uris, expires_at, expires_at - min(EXPIRES_SOON, (expires_at - begins_at) / 2))
+    return _Loaded(server, client, uris, expires_at, expires_at - min(EXPIRES_SOON, (expires_at - valid_from) / 2))
 
 
 def _date(seconds: float) -> str:
@@ -206,7 +206,7 @@ def _date(seconds: float) -> str:
 
 
 def _context(protocol: int, files: _Files) -> ssl.SSLContext:
-    """The rules for one side of connections. Peers need a certificate of the authorities in the second file."""
+    """Create the TLS context of a server or client from certificate, CA file and key. It requires a peer certificate."""
     certfile, cafile, keyfile = files
     context = ssl.SSLContext(protocol)
     context.check_hostname = False  # the URI in the certificate identifies the peer, on any host
@@ -230,7 +230,9 @@ def _context(protocol: int, files: _Files) -> ssl.SSLContext:
 
 
 def _connect_to_itself(files: _Files, verify_flags: int = 0) -> ssl.SSLObject:
-    """Do a handshake in memory between two ends with the own certificate, because Python reads only certificates of peers.
+    """Do a TLS handshake in memory with this end's certificate on both sides, and return the server side.
+
+    This is the way to read the certificate, because Python parses only the certificates of peers.
 
     Raises:
         SettingsError: peers would refuse the certificate.
@@ -243,7 +245,7 @@ def _connect_to_itself(files: _Files, verify_flags: int = 0) -> ssl.SSLObject:
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     dialer, acceptor = dials.wrap_bio(back, there), accepts.wrap_bio(there, back, server_side=True)
     try:
-        for _ in range(OWN_HANDSHAKE):
+        for _ in range(MAX_HANDSHAKE_ROUNDS):
             for end in (dialer, acceptor):
                 with suppress(ssl.SSLWantReadError):
                     end.do_handshake()
@@ -256,7 +258,7 @@ def _connect_to_itself(files: _Files, verify_flags: int = 0) -> ssl.SSLObject:
 # --- Encrypted streams ------------------------------------------------------------------------------------------------
 
 RECEIVE: Final = 64 * 1024
-"""Encrypted bytes to receive at once; the decrypted bytes are never more."""
+"""Encrypted bytes to receive in one call; the decrypted bytes are never more."""
 
 UNKNOWN_AUTHORITY: Final = frozenset({2, 18, 19, 20, 21})
 """OpenSSL's codes for certificates whose authority is not trusted, such as ``X509_V_ERR_SELF_SIGNED_CERT_IN_CHAIN`` (19)."""
@@ -332,10 +334,10 @@ class TlsStream(ByteStream):
             self._incoming.write(await self._transport.receive(RECEIVE))
         return data
 
-    def _decrypt(self, most: int) -> bytes:
-        """Decrypt received bytes, at most ``most``. After the last ones, raise the error that ended the stream."""
+    def _decrypt(self, max_bytes: int) -> bytes:
+        """Decrypt up to ``max_bytes`` of the received bytes. After the last ones, raise the error that ended the stream."""
         parts: list[bytes] = []
-        left = most
+        left = max_bytes
         while left and self._fault is None:
             try:
                 part = self._tls.read(left)
@@ -371,7 +373,7 @@ class TlsStream(ByteStream):
         await self._transport.aclose()
 
     async def _alert(self) -> None:
-        """Send the reason for a refusal. OpenSSL has no alert for a peer without TLS, so this sends one."""
+        """Send the TLS alert of a failed handshake. OpenSSL creates none for a peer without TLS, so a fixed one is used."""
         if self._outgoing.pending:
             await self._flush()
         else:

@@ -1,7 +1,7 @@
 """Checks for settings and arguments of the public API.
 
 Each check raises a `SettingsError` that names the parameter, the allowed values and the given value. Values are not
-converted, and a bool is not a number. The first parameter of each check is the name for the error text.
+converted, and a bool is not a number. The first parameter of each check is the name for the error message.
 """
 
 from __future__ import annotations
@@ -43,18 +43,18 @@ def check_message(what: str, value: Any) -> Any:
     return value
 
 
-def check_count(what: str, value: Any, least: int, most: float | None = None) -> None:
-    """Check for a whole number from ``least`` to ``most``. ``math.inf`` is only allowed if ``most`` is ``math.inf``."""
-    if most == math.inf and isinstance(value, float) and value == math.inf:
+def check_count(what: str, value: object, minimum: int, maximum: float | None = None) -> None:
+    """Check for a whole number from ``minimum`` to ``maximum``. ``math.inf`` is only allowed if it is the maximum."""
+    if maximum == math.inf and isinstance(value, float) and value == math.inf:
         return
-    if not isinstance(value, int) or isinstance(value, bool) or not least <= value <= (most or math.inf):
-        above = {None: " or more", math.inf: " or more, or math.inf"}.get(most, f" to {most}")
-        refuse(what, value, f"a whole number, {least}{above}")
+    if not isinstance(value, int) or isinstance(value, bool) or not minimum <= value <= (maximum or math.inf):
+        above = {None: " or more", math.inf: " or more, or math.inf"}.get(maximum, f" to {maximum}")
+        refuse(what, value, f"a whole number, {minimum}{above}")
 
 
-def check_number(what: str, value: Any, allowed: str, least: float, most: float = math.inf) -> None:
-    """Check for a number, whole or not, from ``least`` to ``most``. ``allowed`` describes this range in the error text."""
-    if not isinstance(value, int | float) or isinstance(value, bool) or not least <= value <= most:
+def check_number(what: str, value: object, allowed: str, minimum: float, maximum: float = math.inf) -> None:
+    """Check for an int or float from ``minimum`` to ``maximum``. ``allowed`` describes this range in the error message."""
+    if not isinstance(value, int | float) or isinstance(value, bool) or not minimum <= value <= maximum:
         refuse(what, value, allowed)
 
 
@@ -66,8 +66,8 @@ def check_seconds(what: str, value: Any, *, positive: bool = False, finite: bool
         refuse(what, value, allowed)
 
 
-PositiveInt = Annotated[int, partial(check_count, least=1)]
-NonNegativeInt = Annotated[int, partial(check_count, least=0)]
+PositiveInt = Annotated[int, partial(check_count, minimum=1)]
+NonNegativeInt = Annotated[int, partial(check_count, minimum=0)]
 Seconds = Annotated[float, check_seconds]
 PositiveSeconds = Annotated[float, partial(check_seconds, positive=True)]
 FiniteSeconds = Annotated[float, partial(check_seconds, finite=True)]
@@ -88,7 +88,7 @@ def _field_checks(cls: type[Any]) -> dict[str, Callable[[str, Any], None]]:
 
 
 def check_choice(what: str, value: object, choices: Collection[object]) -> None:
-    """Check for one of a few values."""
+    """Check that a value is one of ``choices``."""
     if value not in choices:
         refuse(what, value, f"one of {', '.join(map(repr, choices))}")
 
@@ -131,31 +131,34 @@ def check_hook(what: str, value: object) -> None:
 
 
 def check_event_classes(event_types: tuple[object, ...]) -> None:
-    """Check the classes that a reader of stored events selects."""
+    """Check that the ``event_types`` of a reader of stored events are one or more classes."""
     if not event_types or not all(isinstance(each, type) for each in event_types):
         refuse("event_types", event_types, "classes of events, at least one")
 
 
-def check_text(what: str, value: Any) -> None:
+def check_text(what: str, value: object) -> None:
     """Check for a name that can be sent to other nodes: 1 to 255 characters that can be encoded as UTF-8."""
-    is_text = isinstance(value, str) and value.encode(errors="ignore").decode() == value
-    if not is_text or not 0 < len(value) <= MAX_TEXT_LENGTH:
-        refuse(what, value, f"a text of 1 to {MAX_TEXT_LENGTH} characters")
+    if (
+        not isinstance(value, str)
+        or value.encode(errors="ignore").decode() != value
+        or not 0 < len(value) <= MAX_TEXT_LENGTH
+    ):
+        refuse(what, value, f"a string of 1 to {MAX_TEXT_LENGTH} characters")
 
 
 def check_host(what: str, value: object) -> None:
     """Check for a host name or IP address, without looking it up."""
     if not isinstance(value, str) or len(value) > MAX_HOST_LENGTH:
-        refuse(what, value, f"a text of at most {MAX_HOST_LENGTH} characters")
+        refuse(what, value, f"a string of at most {MAX_HOST_LENGTH} characters")
     if may_contain_password(value):
         refuse(what, value, "a host name or IP address")
     if value.startswith("["):  # as in a URL; resolvers would take it for an unknown name
         refuse(what, value, f"an address without brackets, such as {value.strip('[]') or '::1'!r}")
 
 
-def check_port(what: str, value: object, *, least: int = 0) -> None:
-    """Check for a TCP port. Port 0 stands for a free port, if ``least`` allows it."""
-    check_count(what, value, least, 65_535)
+def check_port(what: str, value: object, *, minimum: int = 0) -> None:
+    """Check for a TCP port. Port 0 stands for a free port, if ``minimum`` allows it."""
+    check_count(what, value, minimum, 65_535)
 
 
 def check_permission(what: str, value: Any) -> None:
@@ -170,7 +173,7 @@ Permission = Annotated[bool | tuple[str, ...], check_permission]
 Text = Annotated[str, check_text]
 OptionalText = Annotated[str | None, partial(check_instance, kind=str)]
 Flag = Annotated[bool, check_flag]
-Port = Annotated[int, partial(check_port, least=1)]
+Port = Annotated[int, partial(check_port, minimum=1)]
 
 
 def check_addresses(what: str, value: Iterable[object]) -> tuple[tuple[str, int], ...]:
@@ -185,7 +188,7 @@ def check_addresses(what: str, value: Iterable[object]) -> tuple[tuple[str, int]
             refuse(what, value, allowed)
         host, port = pair
         check_host(f"a host in {what}", host)
-        check_port(f"a port in {what}", port, least=1)
+        check_port(f"a port in {what}", port, minimum=1)
         found[host, port] = None
     return tuple(found)
 

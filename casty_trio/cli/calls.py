@@ -20,7 +20,7 @@ MESSAGES = (Call, ArgumentsFromJson, EncodedArguments, ReplyToJson)
 
 
 def add_call_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments that other commands do not have."""
+    """Add the arguments of ``call``, apart from those for connecting to the cluster."""
     parser.add_argument("entity", metavar="TYPE/ID", help="the type and the id of the entity")
     parser.add_argument("method", metavar="METHOD", help="a public method")
     parser.add_argument("fields", nargs="?", default="{}", metavar="JSON", help="its arguments by name, as a JSON object")

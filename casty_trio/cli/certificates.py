@@ -75,7 +75,7 @@ def make_authority(name: str, *, at: datetime, days: float) -> CertifiedKey:
 
     Parameters:
         name: common name, for people.
-        at: present time, with a time zone.
+        at: current time, with a time zone.
         days: validity in days.
     """
     key = ec.generate_private_key(ec.SECP256R1())
@@ -93,7 +93,7 @@ def make_certificate(
         role: ``"node"`` for a certificate that can listen and dial, ``"client"`` for one that can only dial.
         uris: identities of the holder, from `casty_trio.model.address.certificate_uri`.
         name: common name, for people.
-        at: present time, with a time zone.
+        at: current time, with a time zone.
         days: validity in days. The certificate expires with its authority at the latest.
 
     Raises:
@@ -164,7 +164,7 @@ def _issue(
 
 
 def _write(folder: Path, name: str, made: CertifiedKey) -> None:
-    """Write both files or none."""
+    """Write ``<name>.pem`` and ``<name>.key``, and print their paths. After an error, the new certificate is deleted."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     keyfile, certfile = folder / f"{name}.key", folder / f"{name}.pem"
     _create(certfile, made.certificate)

@@ -31,7 +31,7 @@ from casty_trio.cli.entity_details import inspect_entity
 from casty_trio.cli.imports import import_object
 from casty_trio.cli.member_removal import add_removal_arguments, down, drain
 from casty_trio.cli.node import add_node_command
-from casty_trio.cli.option_parser import OptionParser
+from casty_trio.cli.option_parser import OptionParser, Subcommands
 from casty_trio.cli.output import write_json, write_rows
 from casty_trio.cli.passwords import check_passwords
 from casty_trio.cli.queues import add_queue_commands
@@ -64,7 +64,7 @@ CERTIFICATE_DAYS = 90
 
 
 OPTIONS = {"insecure=True": "--insecure", "bind_host=": "--bind-host=", "secret=[new, old]": "--secret-file twice"}
-"""Python arguments in error texts, and the options to print instead."""
+"""Python arguments in error messages, and the options to print instead."""
 
 
 def main(arguments: Sequence[str] | None = None, env: Env | None = None) -> int:
@@ -133,7 +133,7 @@ def _parser() -> argparse.ArgumentParser:
         return command
 
     add_top_arguments(client_command("top", top, "show the problems, members, types and busiest entities of a cluster"))
-    inspect = client_command("inspect", inspect_entity, "print the state and the present work of an entity or a workflow")
+    inspect = client_command("inspect", inspect_entity, "print the state and the current work of an entity or a workflow")
     inspect.add_argument("entity", metavar="TYPE/ID", help="the type and the id of the entity")
     add_workflow_arguments(
         client_command("workflows", list_workflows, "list the workflows of a type"),
@@ -159,7 +159,7 @@ def _parser() -> argparse.ArgumentParser:
     for command in (ask, publish):
         command.add_argument("message", metavar="MODULE:CLASS", help="the class of the message")
         command.add_argument("fields", nargs="?", default="{}", metavar="JSON", help="its fields, as a JSON object")
-    ping = "connect to each node of a cluster, and print the time; exit with 1 if a node does not answer"
+    ping = "connect to each node of a cluster, and print the time; exit with 1 if a node does not reply"
     client_command("ping", _ping, ping)
     add_node_command(commands)
     discover = commands.add_parser("discover", help="print the nodes that a discovery finds; exit with 1 if it finds none")
@@ -174,7 +174,7 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _add_cert(commands: Any) -> None:
+def _add_cert(commands: Subcommands) -> None:
     cert = commands.add_parser("cert", help="create an authority, or a certificate that it signs")
     cert.set_defaults(run=_cert)
     kinds = cert.add_subparsers(required=True, metavar="KIND")
@@ -200,13 +200,13 @@ def _add_cert(commands: Any) -> None:
 # Commands that connect to a cluster as a client
 
 
-async def _look(client: ClusterClient) -> TopologySnapshot:
+async def _read_topology(client: ClusterClient) -> TopologySnapshot:
     async with client:  # it is entered once the cluster's state is known
         return client.topology
 
 
 async def _members(options: argparse.Namespace, env: Env) -> None:
-    topology = await _look(create_client(options, env))
+    topology = await _read_topology(create_client(options, env))
     rows: list[dict[str, Any]] = [
         {
             "node_id": member.node_id,
@@ -234,7 +234,7 @@ async def _members(options: argparse.Namespace, env: Env) -> None:
 
 
 async def _shards(options: argparse.Namespace, env: Env) -> None:
-    topology = await _look(create_client(options, env))
+    topology = await _read_topology(create_client(options, env))
     if options.entity is not None:
         _write_home(options, dict(topology.shard_homes))
         return
@@ -263,7 +263,7 @@ def _write_home(options: argparse.Namespace, shard_homes: Mapping[str, Sequence[
     write_rows(options, "entities", [row], ["ENTITY", "SHARD", "NODE", "ADDRESS"], table)
 
 
-def _home_as_json(home: Member | None) -> dict[str, Any] | None:
+def _home_as_json(home: Member | None) -> dict[str, object] | None:
     return {"node_id": home.node_id, "host": home.host, "port": home.port} if home is not None else None
 
 
@@ -272,7 +272,7 @@ def _place(home: Member | None) -> list[str]:
 
 
 async def _services(options: argparse.Namespace, env: Env) -> None:
-    topology = await _look(create_client(options, env))
+    topology = await _read_topology(create_client(options, env))
     names = {member.address: member.node_id for member in topology.members}
     rows = [
         {"key": each.key, "node_id": names.get(each.node or ("", 0), "-"), "path": each.path, "uri": each.address.uri}
@@ -283,21 +283,21 @@ async def _services(options: argparse.Namespace, env: Env) -> None:
 
 
 async def _ping(options: argparse.Namespace, env: Env) -> int:
-    """Connect to each node in turn, so that the measurements do not disturb each other."""
-    topology = await _look(create_client(options, env))
+    """Print the time to connect to each node. Nodes are tried in turn, so the measurements do not disturb each other."""
+    topology = await _read_topology(create_client(options, env))
     rows: list[dict[str, Any]] = []
     width = max(len(member.node_id) for member in topology.members)
     for member in topology.members:
-        begun, error_text = env.now(), None
+        started, error_text = env.now(), None
         try:
-            await _look(create_client(options, env, contacts=[member.address]))
+            await _read_topology(create_client(options, env, contacts=[member.address]))
         except (CastyError, OSError) as error:
             error_text = "; ".join([str(error), *getattr(error, "__notes__", ())])
-        time = None if error_text else round((env.now() - begun) * 1_000, 1)
+        time = None if error_text else round((env.now() - started) * 1_000, 1)
         node = {"node_id": member.node_id, "host": member.host, "port": member.port}
         rows.append({**node, "milliseconds": time, "error": error_text})
-        if not options.json:  # at once, because others may not answer
-            result = f"no answer: {error_text}" if error_text else f"{time} ms"
+        if not options.json:  # immediately, because the next nodes may not reply
+            result = f"no reply: {error_text}" if error_text else f"{time} ms"
             sys.stdout.write(f"{member.node_id:{width}}  {format_address(*member.address)}  {result}\n")
     if options.json:
         write_json({"nodes": rows})
@@ -315,7 +315,7 @@ async def _ask(options: argparse.Namespace, env: Env) -> None:
     message_class, fields, reply_field = _read_message(options)
     client = create_client(options, env, messages=[message_class])
 
-    def create(reply_to: ActorRef[Any] | None = None) -> Any:
+    def create(reply_to: ActorRef[Any] | None = None) -> object:
         return _create(message_class, fields | ({reply_field: reply_to} if reply_field else {}))
 
     async with client:
@@ -327,7 +327,7 @@ async def _ask(options: argparse.Namespace, env: Env) -> None:
             entity.tell(create())
 
 
-def _format_reply(reply: Any, *, as_json: bool) -> str:
+def _format_reply(reply: object, *, as_json: bool) -> str:
     if not as_json:
         return reply if isinstance(reply, str) else repr(reply)
     return to_json(reply)
@@ -345,7 +345,7 @@ async def _publish(options: argparse.Namespace, env: Env) -> None:
 def _read_message(options: argparse.Namespace) -> tuple[type, dict[str, Any], str | None]:
     """Return the class of a message, its fields from the JSON, and the name of the field for the reply ref.
 
-    That is a field of type `ActorRef` that is not in the JSON; None if there is none.
+    The reply field is the first one of type `ActorRef` that is not in the JSON; None if there is none.
 
     Raises:
         SettingsError: it is not a class with annotated fields, or the JSON does not match them.
@@ -366,7 +366,7 @@ def _read_message(options: argparse.Namespace) -> tuple[type, dict[str, Any], st
     return cls, fields, input_name(cls, refs[0]) if refs else None
 
 
-def _create(cls: type, fields: dict[str, Any]) -> Any:
+def _create(cls: type, fields: dict[str, Any]) -> object:
     try:
         return parse_model(cls, fields) if is_model(cls) else cls(**fields)
     except (TypeError, ValueError) as error:

@@ -32,7 +32,7 @@ class NotifyingDeletion:
         self._tickets: list[Ticket] = []
 
     async def check(self, kind: str, entity_id: str) -> None:
-        """Raise a `SettingsError` for a queue whose workflows would wait for ever."""
+        """Raise a `SettingsError` if the actor is a queue that still has workflows. They would wait for ever without it."""
         if kind != QUEUE_TYPE:
             return
         self._gateway.codec.declare(QueueState)
@@ -49,7 +49,7 @@ class NotifyingDeletion:
             raise SettingsError(f"messages of workflows wait for the queue {entity_id!r}: let a node handle them first")
 
     async def delete(self, kind: str, entity_id: str) -> bool:
-        """See `StateStore.delete`. Each workflow that waits for the actor gets an `UnknownWorkflowError`."""
+        """Delete an actor, and return whether it existed. Workflows that wait for it get an `UnknownWorkflowError`."""
         callers = await self._arriving_callers(kind, entity_id)
         state = WorkflowState()
         with suppress(CastyError):  # a damaged state can be deleted, too
@@ -67,11 +67,17 @@ class NotifyingDeletion:
         return True
 
     async def give_places_back(self) -> None:
-        """Call this when the owners have forgotten the workflows, so that no old step runs beside the next workflow."""
+        """Free the places that the deleted workflows had in their queues.
+
+        Call this after the nodes have stopped these workflows, so that no old step runs beside the next workflow.
+        """
         await self._post([(QUEUE_TYPE, ticket.queue, leave_message(ticket)) for ticket in self._tickets])
 
     async def _arriving_callers(self, kind: str, entity_id: str) -> list[Caller]:
-        """The callers whose messages the workflow has not handled yet, for example because no node serves its type."""
+        """Return the parents and watchers whose stored messages a workflow has not handled yet.
+
+        This happens, for example, while no node serves its type.
+        """
         callers = list[Caller]()
         for stored in await self._store.list_messages((kind, entity_id), 0, BATCH):
             with suppress(CastyError, KeyError, msgspec.MsgspecError):  # it is any other message

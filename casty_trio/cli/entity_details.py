@@ -1,4 +1,4 @@
-"""The command ``inspect``, which prints the state and the present work of one entity or workflow."""
+"""The command ``inspect``, which prints the state and the current work of one entity or workflow."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def inspect_entity(options: argparse.Namespace, env: Env) -> None:
 
 
 def entity_lines(entity: EntityDetail, width: int | None = None) -> list[str]:
-    """Facts with labels, followed by the tables that have rows."""
+    """Return the output of ``inspect``: labelled lines about an entity, and tables of its timers, messages and so on."""
     workflow = entity.workflow
     facts = _facts(entity) if workflow is None else _workflow_facts(entity, workflow)
     operations = () if workflow is None else (*workflow.journal, *workflow.open)
@@ -69,7 +69,7 @@ def _facts(entity: EntityDetail) -> Iterator[tuple[str, str]]:
     for index, line in enumerate(entity.stack):
         yield "" if index else "waits at", line
     if entity.silent:
-        yield "silent", f"{', '.join(entity.silent)} did not answer"
+        yield "silent", f"{', '.join(entity.silent)} did not reply"
     if entity.store_error:
         yield "store", f"cannot be read, so events, timers and stored messages are missing: {entity.store_error}"
     if entity.state is not None:
@@ -92,8 +92,8 @@ def _workflow_facts(entity: EntityDetail, workflow: WorkflowDetail) -> Iterator[
         yield "queue", summary.queue + f", key {summary.key}" * bool(summary.key) + f", priority {summary.priority}"
     if summary.status == "queued":
         yield "waits for", ", ".join(summary.waits_for)
-    texts = ("reason", summary.reason), ("remedy", summary.remedy), ("failure", workflow.last_failure)
-    yield from ((label, text) for label, text in texts if text)
+    details = ("reason", summary.reason), ("remedy", summary.remedy), ("failure", workflow.last_failure)
+    yield from ((label, text) for label, text in details if text)
     yield "started", time_text(summary.started)
     yield "changed", time_text(summary.changed)
     if workflow.usage:
@@ -101,7 +101,7 @@ def _workflow_facts(entity: EntityDetail, workflow: WorkflowDetail) -> Iterator[
     values = [("input", workflow.argument), ("result", workflow.result), *(("message", each) for each in workflow.inbox)]
     yield from ((label, _value(value).strip()) for label, value in values if value is not None)
     if entity.silent:
-        yield "silent", f"{', '.join(entity.silent)} did not answer"
+        yield "silent", f"{', '.join(entity.silent)} did not reply"
     if workflow.omitted:
         yield "journal", f"its first {workflow.omitted:,} entries are not shown"
     if workflow.omitted_open:
@@ -109,7 +109,7 @@ def _workflow_facts(entity: EntityDetail, workflow: WorkflowDetail) -> Iterator[
 
 
 def _operation_table(operations: Sequence[OperationDetail]) -> tuple[list[str], list[list[str]]]:
-    """The header and the rows. Each name of the usage has a column."""
+    """Return header and rows for a workflow's operations. Each usage counter, such as tokens, gets a column."""
     counted = list(dict.fromkeys(name for each in operations for name in each.usage))
     header = ["STARTED", "OPERATION", "STATUS", ">TOOK", *(f">{name.upper()}" for name in counted), "VALUE", "ARGUMENTS"]
     return header, [_operation_row(each, counted) for each in operations]

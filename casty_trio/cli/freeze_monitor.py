@@ -77,7 +77,10 @@ def open_monitor(limit: float, ready_file: Path | None) -> Generator[Callable[[]
 
 
 def run_monitor(node: int, limit: float, ready_file: Path | None) -> None:
-    """Watch the process ``node`` until it ends. Checks count, not seconds: the whole machine may have been suspended."""
+    """Watch the heartbeats of the process ``node`` until it ends, and abort it after ``limit`` seconds without one.
+
+    The monitor counts its own checks and reads no clock, because the whole machine may have been suspended.
+    """
     has_beaten, has_ended, parent = threading.Event(), threading.Event(), os.getppid()
     threading.Thread(target=_read_beats, args=(has_beaten, has_ended), daemon=True).start()
     silent = frozen = 0.0

@@ -94,14 +94,17 @@ class HttpServer:
         return f"http://{format_address(*self._address)}/"
 
     def announce_link(self, announce: Callable[[str], object], system: ClusteredActorSystem) -> None:
-        """Print the link with a generated token. The system has to run, because the token may depend on its store."""
+        """Print the link to the dashboard if its token is generated.
+
+        The system has to run, because the token may depend on its store.
+        """
         tokens: Tokens = self._app.state.tokens
         host, port = self._address
         if tokens.are_generated:
             announce(tokens.invitation(system, f"http://{format_address(LOOPBACK_OF.get(host, host), port)}/"))
 
     async def serve(self, listener: socket.socket, has_ended: anyio.Event) -> None:
-        """Answer requests until the event is set. A failure of the server does not end the node."""
+        """Serve HTTP requests until the event is set. A failure of the server does not end the node."""
         while not has_ended.is_set():
             try:
                 await self._worker.serve(self._app, self._config(listener), shutdown_trigger=has_ended.wait, mode="asgi")

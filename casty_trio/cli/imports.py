@@ -38,7 +38,7 @@ def import_object(name: str) -> Any:
 
 @contextmanager
 def with_traceback(name: str) -> Generator[None]:
-    """Wrap the errors of a user's module or function. Otherwise, `main` would print only their text."""
+    """Wrap errors of the user's code in a `RuntimeError`, because `main` would print them without a traceback."""
     try:
         yield
     except (CastyError, OSError) as error:

@@ -17,7 +17,7 @@ DRAIN_TIMEOUT: Final = 60.0
 
 
 def add_removal_arguments(drain: argparse.ArgumentParser, down: argparse.ArgumentParser) -> None:
-    """Add the arguments that other commands do not have."""
+    """Add the arguments of ``drain`` and ``down``, apart from those for connecting to the cluster."""
     for parser in (drain, down):
         parser.add_argument("node", metavar="NODE", help="the id of the member, as 'members' prints it")
     wait = "exit with 1 if it is still a member after this time; 0 does not wait (default: %(default)s)"
@@ -25,7 +25,7 @@ def add_removal_arguments(drain: argparse.ArgumentParser, down: argparse.Argumen
 
 
 async def drain(options: argparse.Namespace, env: Env) -> None:
-    """Let a member leave, and wait until it has."""
+    """Ask a member to leave the cluster, and wait up to ``--wait`` seconds until it has left."""
     check_seconds("--wait", options.wait)
     async with create_client(options, env) as client:
 

@@ -22,7 +22,7 @@ from casty_trio.cli.http_server import HttpServer, add_http_options
 from casty_trio.cli.imports import import_object
 from casty_trio.cli.log_formats import LOG_FORMATS, set_up_logging
 from casty_trio.cli.node_process import NodeProcess, Programs
-from casty_trio.cli.option_parser import split_commas
+from casty_trio.cli.option_parser import Subcommands, split_commas
 from casty_trio.cli.state import create_store
 from casty_trio.cli.workers import MAX_WORKERS, Supervisor, follow_supervisor, options_of_worker, worker_number
 from casty_trio.cluster.downing import DowningStrategy, KeepLease, KeepMajority, KeepOldest
@@ -41,7 +41,7 @@ FROZEN_AFTER = 30.0
 """The default of ``--frozen-after``, in seconds. The other nodes have removed a blocked node by then."""
 
 
-def add_node_command(commands: Any) -> None:
+def add_node_command(commands: Subcommands) -> None:
     parser = commands.add_parser("node", help="run a node until SIGTERM or Ctrl-C")
     parser.set_defaults(run=_node)
     program = "an entity or workflow class to serve, or a function that takes the system, may be async and has to return"
@@ -102,7 +102,7 @@ def _freeze_limit(text: str) -> float:
 
 
 def _downing(text: str) -> DowningStrategy | Literal["auto"] | None:
-    """The strategy that the command line names."""
+    """Parse the value of ``--downing``."""
     if text == "auto":
         return "auto"
     strategies = {"majority": KeepMajority(), "oldest": KeepOldest(), "none": None}
@@ -120,7 +120,7 @@ def _node(options: argparse.Namespace, env: Env) -> int:
     options.host = host if options.host is None else options.host
     options.port = port if options.port is None else options.port
     number = worker_number(env)
-    if options.workers is not None:  # the supervisor checks the options of the last worker, so that mistakes end it at once
+    if options.workers is not None:  # the supervisor checks the options of the last worker, so that mistakes show early
         options = options_of_worker(options, options.workers - 1 if number is None else number)
     programs: Programs = {name: _import_program(name, options) for name in options.program if name}
     announce = set_up_logging(options.log_format)  # after the program, which may add handlers
@@ -193,7 +193,7 @@ def _settings(options: argparse.Namespace) -> Settings:
 
 
 def _permission(names: list[str]) -> bool | tuple[str, ...]:
-    """The clients that the values of an option name. Its variable may also say true or false."""
+    """Parse the values of ``--client-inspect`` or ``--client-operate``: names of clients, or true or false for all."""
     if program := next((name for name in names if ":" in name), None):
         raise SettingsError(f"{program} is no name of a client: write it before --client-inspect and --client-operate")
     if any(name.lower() in ("true", "1") for name in names):

@@ -31,7 +31,7 @@ SERVER_TIMEOUT: Final = 1.0
 
 
 class NodeProcess:
-    """One run of a node.
+    """Runs the system and the user's programs for the command ``node``, until a signal stops it.
 
     Parameters:
         programs: called in their order, when the system has started.
@@ -62,7 +62,7 @@ class NodeProcess:
         self._should_stop = False
 
     def stop(self) -> None:
-        """Do the same as a first SIGTERM. Any thread may call it, also before `run`."""
+        """Start a graceful shutdown, as SIGTERM does. Any thread may call this, also before `run`."""
         self._should_stop = True
 
     async def run(self, beat: Callable[[], None], server: Server | None) -> None:
@@ -97,18 +97,18 @@ class NodeProcess:
             async with self._system:
                 start.close()  # from here on, `shutdown_on_signals` handles them
                 async with shutdown_on_signals(self._system):
-                    with anyio.CancelScope() as stoppable:  # only the body, so that the node leaves in agreement
+                    with anyio.CancelScope() as stoppable:  # only the body, so that the node leaves gracefully
                         await self._run_programs()
 
     async def _run_programs(self) -> None:
-        """Call the functions in order, report that the node is ready, and wait until cancelled."""
+        """Call the user's programs in order, report that the node is ready, and wait until cancelled."""
         system = self._system
         self._announce(f"{system.node_id} runs at {format_address(*system.self_node.address)}")
         for name, program in self._programs.items():
             with with_traceback(name):
-                begun = program(system)
-                if inspect.isawaitable(begun):
-                    await begun
+                result = program(system)
+                if inspect.isawaitable(result):
+                    await result
         self.has_started = True
         if self._ready_file is not None:
             await keep_ready_file(system, self._ready_file, must_join=self._must_join)
@@ -149,7 +149,7 @@ async def _call_regularly(beat: Callable[[], None]) -> None:
 async def _cancel_at_signal(
     node_id: str, signals: AsyncIterator[int], receiver: ExitStack, scope: anyio.CancelScope
 ) -> None:
-    """Handle signals during the start. Later, `shutdown_on_signals` handles them."""
+    """Cancel ``scope`` if a signal arrives while the node starts. Later, `shutdown_on_signals` handles signals."""
     with suppress(anyio.ClosedResourceError):  # the start has ended
         received = signal.Signals(await anext(signals))
         receiver.close()

@@ -16,7 +16,7 @@ from casty_trio.serialization.state_codec import StateCodec
 
 
 class _StoredRef(ActorRef[Any]):
-    """A ref in a journal. It is encoded again as it was stored, so that the arguments of operations are found."""
+    """A ref from a workflow's journal that cannot send. It keeps its stored bytes, so replayed arguments still match."""
 
     def __init__(self, code: int, payload: memoryview) -> None:
         self.encoded = code, bytes(payload)

@@ -4,13 +4,20 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Iterable
-from typing import Any, NoReturn
+from collections.abc import Callable, Iterable
+from typing import Any, NoReturn, Protocol
 
 from casty_trio.cli.passwords import hide_arguments
 from casty_trio.connection_strings import may_contain_password, safe_repr
 from casty_trio.env import RealEnv
 from casty_trio.errors import SettingsError
+
+
+class Subcommands(Protocol):
+    """The result of ``add_subparsers``, whose class is private to argparse."""
+
+    @property
+    def add_parser(self) -> Callable[..., argparse.ArgumentParser]: ...
 
 
 class OptionParser(argparse.ArgumentParser):
@@ -31,10 +38,10 @@ class OptionParser(argparse.ArgumentParser):
         self, args: Iterable[str] | None = None, namespace: Any = None
     ) -> Any:
         given = list(sys.argv[1:] if args is None else args)
-        present = self._present(given)
+        overridden = self._overridden_options(given)
         from_variables: list[str] = []
         for action in self._actions:
-            if action.option_strings and action.dest != "help" and present.isdisjoint(action.option_strings):
+            if action.option_strings and action.dest != "help" and overridden.isdisjoint(action.option_strings):
                 name = action.option_strings[-1]
                 variable = f"CASTY_{name.removeprefix('--').replace('-', '_').upper()}"
                 if value := RealEnv().variable(variable):
@@ -51,18 +58,18 @@ class OptionParser(argparse.ArgumentParser):
         name, _, reason = message.removeprefix("argument ").partition(": ")
         super().error(f"{self._variables[name]}: {reason}" if name in self._variables else message)
 
-    def _present(self, given: Iterable[str]) -> set[str]:
-        """The options among some arguments, and those that they exclude."""
-        present = {argument.partition("=")[0] for argument in given}
+    def _overridden_options(self, given: Iterable[str]) -> set[str]:
+        """Return the options whose variables are ignored: those on the command line, and those that they exclude."""
+        options = {argument.partition("=")[0] for argument in given}
         for group in self._mutually_exclusive_groups:
             names = {name for action in group._group_actions for name in action.option_strings}
-            if names & present:
-                present |= names
-        return present
+            if names & options:
+                options |= names
+        return options
 
 
 def _arguments(name: str, action: argparse.Action, value: str, variable: str) -> list[str]:
-    """An option with the value of a variable, as the command line would have it."""
+    """Convert the value of an environment variable to command line arguments for the option ``name``."""
     if action.nargs != 0:
         return [f"{name}={part}" for part in (split_commas(value) if isinstance(action.default, list) else [value])]
     if value.lower() not in ("true", "1", "false", "0"):

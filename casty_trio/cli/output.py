@@ -15,8 +15,8 @@ from casty_trio.monitoring.formatting import spoken
 
 GAP: Final = "  "
 
-NARROWEST: Final = 16
-"""Columns of the terminal down to which a table cuts a text, before it leaves out its last columns."""
+MIN_COLUMN_WIDTH: Final = 16
+"""Width in characters down to which the columns of a table are cut, before the last columns are left out."""
 
 
 def write_rows(
@@ -54,7 +54,7 @@ def terminal_width() -> int | None:
 
 
 def table_lines(header: Sequence[str], rows: Iterable[Sequence[str]], width: int | None = None) -> list[str]:
-    """Arrange rows as columns. A title that begins with ``>`` aligns its column to the right.
+    """Arrange rows as columns. A title that starts with ``>`` aligns its column to the right.
 
     To fit a ``width``, the widest columns are cut, and then the last ones are left out.
     """
@@ -74,7 +74,7 @@ def table_lines(header: Sequence[str], rows: Iterable[Sequence[str]], width: int
 
 def _fit_columns(widths: list[int], width: int) -> list[int]:
     for count in range(len(widths), 1, -1):
-        for limit in range(max(width, NARROWEST), NARROWEST - 1, -1):
+        for limit in range(max(width, MIN_COLUMN_WIDTH), MIN_COLUMN_WIDTH - 1, -1):
             fitted = [min(each, limit) for each in widths[:count]]
             if sum(fitted) + len(GAP) * (count - 1) <= width:
                 return fitted
@@ -82,11 +82,11 @@ def _fit_columns(widths: list[int], width: int) -> list[int]:
 
 
 def wrapped_lines(label: str, text: str, width: int | None) -> list[str]:
-    """A label, followed by a text whose further lines are indented. Lines end at spaces if they can."""
+    """Wrap a string to ``width``, at spaces if possible. The first line starts with ``label``; the others are indented."""
     rest, lines = printable(text), list[str]()
     room = None if width is None else max(width - len(label), 2)
     while room is not None and width_of(rest) > room:
-        head = _beginning(rest, room)
+        head = _prefix(rest, room)
         head = head[: head.rindex(" ") + 1] if " " in head[len(head) // 2 :] else head
         lines.append(head.rstrip())
         rest = rest[len(head) :]
@@ -98,7 +98,7 @@ def printable(text: str) -> str:
 
 
 def width_of(text: str) -> int:
-    """The number of columns that a printable text takes in a terminal."""
+    """The number of columns that a printable string takes in a terminal."""
     if text.isascii():
         return len(text)
     marks = ("Mn", "Me")  # they combine with the character before them
@@ -106,10 +106,10 @@ def width_of(text: str) -> int:
 
 
 def cut(text: str, width: int | None) -> str:
-    return text if width is None or width_of(text) <= width else _beginning(text, width - 1) + "…"
+    return text if width is None or width_of(text) <= width else _prefix(text, width - 1) + "…"
 
 
-def _beginning(text: str, width: int) -> str:
+def _prefix(text: str, width: int) -> str:
     return text[: sum(used <= width for used in accumulate(map(width_of, text)))]
 
 

@@ -27,8 +27,8 @@ def check_passwords(options: argparse.Namespace) -> dict[str, str]:
         SettingsError: one is malformed, or in a place that takes no store.
     """
     values: dict[str, object] = vars(options)
-    texts = {name: _as_text(value) for name, value in values.items() if name not in SELF_CHECKING}
-    suspects = {name: text for name, text in texts.items() if may_contain_password(text)}
+    arguments = {name: _as_text(value) for name, value in values.items() if name not in SELF_CHECKING}
+    suspects = {name: text for name, text in arguments.items() if may_contain_password(text)}
     shown = {text: repr(parse_store(text)) for name, text in suspects.items() if name in STORES}
     for name, text in suspects.items():
         if name not in STORES and re.match(r"[^/]*[:=]|\W*postgres", text):  # user/mailto:ann@example.com is an entity

@@ -75,7 +75,7 @@ async def _write_queues(options: argparse.Namespace, inspector: Inspector, name:
 
 
 def queue_table(queues: Iterable[QueueReport]) -> tuple[list[str], list[list[str]]]:
-    """The header and the rows of a table."""
+    """Return the header and the rows of the table of queues, for the commands ``queues`` and ``top``."""
     rows = [
         [
             each.name,

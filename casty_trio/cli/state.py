@@ -19,6 +19,7 @@ import anyio
 import msgspec
 
 from casty_trio.cli.imports import import_object, with_traceback
+from casty_trio.cli.option_parser import Subcommands
 from casty_trio.cli.output import printable, write_json, write_rows, write_table
 from casty_trio.data import storage
 from casty_trio.data.storage import decode_values
@@ -57,8 +58,8 @@ STORE: Final = (
 )
 
 
-def add_state_commands(commands: Any) -> Any:
-    """Add ``state`` and its own commands to the result of ``add_subparsers``. Returns the same for further commands."""
+def add_state_commands(commands: Subcommands) -> Subcommands:
+    """Add the command ``state`` with its basic subcommands. Returns the object to which further subcommands are added."""
     state = commands.add_parser("state", help="look into a store of durable actors")
     kinds = state.add_subparsers(required=True, metavar="COMMAND")
     parsers: dict[str, argparse.ArgumentParser] = {}
@@ -93,7 +94,7 @@ def add_state_commands(commands: Any) -> Any:
     parsers["migrate"].add_argument("--sql", action="store_true", help="only print the statements, for an administrator")
     projections = parsers["projections"].add_mutually_exclusive_group()
     projections.add_argument("--json", action="store_true", help="as JSON, for programs")
-    projections.add_argument("--reset", metavar="NAME", help="let a projection begin again with the first event")
+    projections.add_argument("--reset", metavar="NAME", help="let a projection start again with the first event")
     projections.add_argument("--remove", metavar="NAME", help="forget a projection that no node runs any more")
     parsers["projections"].add_argument("--force", action="store_true", help="reset it although old events were deleted")
     events = parsers["events"]
@@ -104,7 +105,7 @@ def add_state_commands(commands: Any) -> Any:
     return kinds
 
 
-def _add_copy(kinds: Any) -> None:
+def _add_copy(kinds: Subcommands) -> None:
     parser = kinds.add_parser("copy", help="copy a store into an empty one, also while nodes run")
     parser.set_defaults(run=copy_state)
     parser.add_argument("source", metavar="FROM", help="path of a SQLite file, or postgresql://user@host/database")
@@ -302,7 +303,7 @@ def show_projections(options: argparse.Namespace, env: Env) -> None:
 
 
 def resolve_messages(options: argparse.Namespace, env: Env, *, retry: bool) -> None:
-    """Try messages again now that have failed or were set aside, or delete the messages."""
+    """Retry or delete the stored messages with the given numbers. They must have failed or been set aside."""
 
     async def resolve(store: StateStore) -> list[str]:
         return [str(each) for each in dict.fromkeys(options.positions) if not await store.resolve(each, retry=retry)]
@@ -343,14 +344,14 @@ def _explained_errors(store: StateStore) -> Generator[None]:
 
 async def _list(
     kind: str | None, add: Callable[[list[StateSummary]], None], store: StateStore
-) -> tuple[list[StoredMessage], dict[str, Any]]:
+) -> tuple[list[StoredMessage], dict[str, object]]:
     """Pass the actors of a store to a function, in pages. Return the messages that were set aside, and the shared values."""
     shared_rows: list[StateSummary] = []
     after: tuple[str, str] | None = ("", "")
     while after is not None:
         rows = await store.states(kind, after, BATCH)
         after = (rows[-1].kind, rows[-1].entity_id) if rows else None
-        page = sorted(rows, key=lambda each: (each.kind, each.entity_id))  # databases may sort texts in another way
+        page = sorted(rows, key=lambda each: (each.kind, each.entity_id))  # databases may sort strings in another way
         add([each for each in page if each.kind not in (storage.KIND, *records.KINDS)])
         shared_rows += [each for each in page if each.kind == storage.KIND and each.size]
     messages: list[StoredMessage] = []
@@ -367,7 +368,7 @@ async def _list(
     )
 
 
-def _plain_shared(entries: Entries) -> Any:
+def _plain_shared(entries: Entries) -> object:
     """Convert a shared value to plain JSON values. The order of items is the same in every run."""
     first = min(entries.values(), key=lambda entry: entry.by_client)  # of several kinds, the one that nodes use
     name = ValueName(first.key, "", first.kind_under(""))
@@ -376,7 +377,7 @@ def _plain_shared(entries: Entries) -> Any:
     return _plain_items(view.value)
 
 
-def _plain_items(value: Any) -> Any:
+def _plain_items(value: Any) -> object:
     """Decode the items in a shared value."""
     if isinstance(value, MapSnapshot):
         return {name: _plain_items(each) for name, each in value.items()}

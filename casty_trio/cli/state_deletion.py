@@ -1,15 +1,16 @@
-"""The commands that take everything away from an actor in a store: ``state delete`` and ``state move``."""
+"""The commands ``state delete`` and ``state move``, which delete all stored data of an actor or move it to an entity."""
 
 from __future__ import annotations
 
 import argparse
 import sys
 from collections.abc import Collection
-from typing import Any, Final
+from typing import Final
 
 import anyio
 
 from casty_trio.cli.deletion_notices import NotifyingDeletion
+from casty_trio.cli.option_parser import Subcommands
 from casty_trio.cli.state import BATCH, STORE, parse_entity, use_store
 from casty_trio.cli.state_messages import visit_actors, visit_messages
 from casty_trio.data import storage
@@ -29,8 +30,8 @@ UNCONFIRMED: Final = (
 )
 
 
-def add_deletion_commands(commands: Any) -> None:
-    """Add the commands to those of ``state``."""
+def add_deletion_commands(commands: Subcommands) -> None:
+    """Add the subcommands ``state delete`` and ``state move``."""
     delete = commands.add_parser("delete", help="delete everything about an actor, also while nodes run")
     delete.set_defaults(run=delete_actors)
     delete.add_argument("store", metavar="STORE", help=STORE)
@@ -67,7 +68,7 @@ def delete_actors(options: argparse.Namespace, env: Env) -> None:
 
 
 async def _find_entities(store: StateStore, kind: str) -> list[tuple[str, str]]:
-    """The entities of a type that have a row or a message, or are remembered."""
+    """Return the keys of all entities of a type that have a stored state or message, or are remembered as running."""
     [remembered] = await store.running(f"{kind}/running", [0], 1)
     ids = set(remembered)
     await visit_actors(store, kind, lambda summary: ids.add(summary.entity_id))
@@ -76,7 +77,10 @@ async def _find_entities(store: StateStore, kind: str) -> list[tuple[str, str]]:
 
 
 async def _wait_forgotten(store: StateStore, keys: Collection[tuple[str, str]]) -> int:
-    """Wait until the owners have confirmed the deletions, or confirm no further one. Returns how many are unconfirmed."""
+    """Wait until the nodes confirm that they have dropped deleted states. Returns the number of unconfirmed ones.
+
+    The wait ends after `CONFIRM_TIMEOUT` seconds without a new confirmation.
+    """
     unconfirmed: set[int] = set()
     with anyio.move_on_after(CONFIRM_TIMEOUT) as timeout:
         while True:
@@ -91,7 +95,7 @@ async def _wait_forgotten(store: StateStore, keys: Collection[tuple[str, str]]) 
 
 
 def move_actor(options: argparse.Namespace, env: Env) -> None:
-    """Turn an actor with an ``entity_id=`` into an entity."""
+    """Move the stored data of a durable actor that is no entity, such as a singleton, to an entity."""
     (actor_kind, actor_id), (kind, entity_id) = parse_entity(options.actor), parse_entity(options.entity)
     if actor_kind or not kind or not is_storable(entity_id):
         raise SettingsError("name the actor that is no entity first, and then the entity, such as: /tickets office/tickets")

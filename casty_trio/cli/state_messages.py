@@ -7,10 +7,10 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any
 
 import msgspec
 
+from casty_trio.cli.option_parser import Subcommands
 from casty_trio.cli.output import write_rows
 from casty_trio.cli.state import BATCH, STORE, parse_entity, use_store
 from casty_trio.data import storage
@@ -22,8 +22,8 @@ from casty_trio.stores import records
 from casty_trio.stores.state_store import MAX_ATTEMPTS, StateStore, StateSummary, StoredMessage
 
 
-def add_message_commands(commands: Any) -> None:
-    """Add the commands to those of ``state``."""
+def add_message_commands(commands: Subcommands) -> None:
+    """Add the subcommands ``state timers``, ``state messages`` and ``state stats``."""
     for name, run, help_text in (
         ("timers", list_timers, "print the stored timers, the next one first"),
         ("messages", list_messages, "print the stored messages that wait or were set aside, the oldest one first"),
@@ -48,7 +48,7 @@ def list_timers(options: argparse.Namespace, env: Env) -> None:
 
 
 def list_messages(options: argparse.Namespace, env: Env) -> None:
-    """Print the messages of other actors, and the timers that have failed or were set aside."""
+    """Print the stored messages between actors. Timers are included only if they have failed or were set aside."""
     found = _select(
         options,
         lambda each: each.is_set_aside if options.set_aside else each.has_failed or not each.name,
@@ -70,7 +70,7 @@ class TypeCounts(msgspec.Struct):
 
 
 def show_statistics(options: argparse.Namespace, env: Env) -> None:
-    """Print the counts of each type."""
+    """Print the numbers of actors, bytes, timers and stored messages of each type."""
     counts = defaultdict[str, TypeCounts](TypeCounts)
 
     def add_actor(summary: StateSummary) -> None:
@@ -123,7 +123,10 @@ async def visit_messages(store: StateStore, key: tuple[str, str] | None, visit: 
 def _select(
     options: argparse.Namespace, is_wanted: Callable[[StoredMessage], bool], order: Callable[[StoredMessage], float]
 ) -> list[StoredMessage]:
-    """Return the first wanted messages of the actors that the command line names, and report how many are left out."""
+    """Return the first ``--limit`` stored messages that ``is_wanted`` accepts, for the actors on the command line.
+
+    A line on standard error reports if there are more.
+    """
     if options.limit < 1:
         raise SettingsError(f"--limit must be 1 or more, not {options.limit}")
     key = parse_entity(options.actors) if "/" in (options.actors or "") else None
@@ -165,7 +168,7 @@ def _time(seconds: float) -> str:
     return str(timedelta(seconds=round(seconds))) if seconds < 1e10 else "centuries"
 
 
-def _as_json(message: StoredMessage) -> dict[str, Any]:
+def _as_json(message: StoredMessage) -> dict[str, object]:
     reason = "poison" if message.attempts > MAX_ATTEMPTS else "failures"
     return {
         "position": message.position,

@@ -37,8 +37,8 @@ from casty_trio.monitoring.reports import TypeReport, is_internal_type
 REFRESH: Final = 2.0
 """Seconds between two screens."""
 
-PROBLEMS_OF_A_KIND: Final = 3
-"""The number that a terminal shows, so that one kind does not push the others off the screen."""
+MAX_PROBLEMS_PER_KIND: Final = 3
+"""Maximum number of problems of one kind on a terminal, so that they do not push other kinds off the screen."""
 
 # Control sequences of terminals
 _ENTER, _LEAVE, _HOME = "\x1b[?1049h\x1b[?25l", "\x1b[?25h\x1b[?1049l", "\x1b[H"
@@ -47,7 +47,7 @@ _CLEAR_BELOW: Final = "\x1b[J"
 
 @dataclass(frozen=True)
 class Overview:
-    """The data of one screen."""
+    """The data that ``top`` shows on one screen."""
 
     cluster: ClusterDetail
     top: Top
@@ -59,7 +59,7 @@ class Overview:
 
 
 def add_top_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments that other commands do not have."""
+    """Add the arguments of ``top``, apart from those for connecting to the cluster."""
     parser.add_argument("--once", action="store_true", help="print one screen, also on a terminal")
 
 
@@ -86,7 +86,7 @@ async def _refresh(inspector: Inspector, overview: Overview) -> None:
         warning: list[str] = []
         while True:
             width, height = shutil.get_terminal_size()
-            width -= 1  # some terminals begin a new line after the last column
+            width -= 1  # some terminals start a new line after the last column
             lines = [cut(line, width) for line in warning] + overview_lines(overview, width, height - len(warning))
             sys.stdout.write(_HOME + _CLEAR_BELOW + "\n".join(lines))
             sys.stdout.flush()
@@ -102,7 +102,7 @@ async def _refresh(inspector: Inspector, overview: Overview) -> None:
 
 
 def overview_lines(overview: Overview, width: int | None = None, height: int | None = None) -> list[str]:
-    """The screen. To fit a ``height``, the longest tables lose their last rows; the problems are cut last."""
+    """Return the lines of one screen. To fit ``height``, the longest tables lose their last rows; problems are cut last."""
     cluster, now = overview.cluster, _latest(overview.history.total)
     running = sum(each.running for reports in _types(cluster).values() for each in reports)
     title = f"{cluster.name}: {count(len(cluster.members), 'member')}, "
@@ -124,7 +124,7 @@ def _problem_lines(problems: list[Problem], width: int | None, *, is_short: bool
     for problem in problems:
         label = f"{problem.kind:{max(map(len, totals)) + 2}}"
         seen[problem.kind] += 1
-        if not is_short or seen[problem.kind] <= PROBLEMS_OF_A_KIND:
+        if not is_short or seen[problem.kind] <= MAX_PROBLEMS_PER_KIND:
             subject = cut(printable(problem.subject), width and width // 2)
             text = f"{subject}{f' on {problem.node}' if problem.node else ''} {problem.description}"
             lines += wrapped_lines(label, text, width)[: 3 if is_short else None]

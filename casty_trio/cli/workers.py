@@ -2,7 +2,7 @@
 
 Each *worker* runs the command line of the supervisor, with its number in the variable ``CASTY_WORKER``. It shuts down when
 its standard input ends. That is a pipe from the supervisor, so the workers also stop if the supervisor is killed. The
-supervisor sends no SIGTERM: systemd sends one to every process, and a second one would end a worker at once.
+supervisor sends no SIGTERM: systemd sends one to every process, and a second one would end a worker immediately.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ NUMBER_VARIABLE: Final = "CASTY_WORKER"
 
 MAX_WORKERS: Final = 256
 
-FIRST_DELAY: Final = 0.5
-"""Seconds before a worker starts again. The delay doubles with each end, up to `LONGEST_DELAY`."""
+MIN_RESTART_DELAY: Final = 0.5
+"""Seconds before a worker starts again. The delay doubles with each end, up to `MAX_RESTART_DELAY`."""
 
-LONGEST_DELAY: Final = 30.0
-"""Seconds. After a worker has run for so long, the delay is `FIRST_DELAY` again."""
+MAX_RESTART_DELAY: Final = 30.0
+"""Seconds. After a worker has run for so long, the delay is `MIN_RESTART_DELAY` again."""
 
 log: Log = library_logger("node")
 
@@ -56,6 +56,8 @@ def options_of_worker(options: argparse.Namespace, number: int) -> argparse.Name
         if not options.port:
             raise SettingsError("the workers would not find each other: add --store, or a --port that is not 0")
         own.seed = [(options.host, options.port + each) for each in range(options.workers)]
+    # Each worker also gets its own HTTP port, so that Prometheus sees it as a target with its own `up`. On a shared port, a
+    # scrape would reach any of the workers.
     own.port = options.port and options.port + number
     own.bind_port = options.bind_port and options.bind_port + number
     own.http = options.http and (options.http[0], options.http[1] and options.http[1] + number)
@@ -108,19 +110,19 @@ class Supervisor:
         return int(self._has_failed)
 
     async def _keep_running(self, number: int) -> None:
-        delay = FIRST_DELAY
+        delay = MIN_RESTART_DELAY
         while not self._stopping.is_set():
-            begun = self._env.now()
+            started = self._env.now()
             code = await self._run_once(number)
             if self._stopping.is_set():
                 self._has_failed |= code != 0
                 return
-            delay = FIRST_DELAY if self._env.now() - begun >= LONGEST_DELAY else delay
+            delay = MIN_RESTART_DELAY if self._env.now() - started >= MAX_RESTART_DELAY else delay
             how = f"by signal {-code}" if code < 0 else f"with exit code {code}"
             log.warning("worker %d has ended %s, and starts again in %g s", number, how, delay)
             with anyio.move_on_after(delay):
                 await self._stopping.wait()
-            delay = min(2 * delay, LONGEST_DELAY)
+            delay = min(2 * delay, MAX_RESTART_DELAY)
 
     async def _run_once(self, number: int) -> int:
         variables = {**os.environ, NUMBER_VARIABLE: str(number)}

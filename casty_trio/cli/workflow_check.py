@@ -16,6 +16,7 @@ import anyio
 
 from casty_trio.cli.imports import import_object, with_traceback
 from casty_trio.cli.offline_gateway import offline_gateway
+from casty_trio.cli.option_parser import Subcommands
 from casty_trio.cli.output import printable, terminal_width, wrapped_lines, write_json, write_lines
 from casty_trio.cli.state import STORE, use_store
 from casty_trio.entities.gateway import EntityGateway
@@ -34,7 +35,7 @@ from casty_trio.workflows.workflow_type import WorkflowType
 PASS_ARGUMENTS: Final = "In place of the class, name a function that takes the system, and passes the arguments to serve"
 
 
-def add_check_command(commands: Any) -> None:
+def add_check_command(commands: Subcommands) -> None:
     parser = commands.add_parser(
         "workflows check", help="list the workflows that would pause with this code; exit with 1 if any"
     )
@@ -62,7 +63,7 @@ class Finding(NamedTuple):
 
 @dataclass
 class _CheckedType:
-    """A workflow class with its constructor. ``used`` collects the parameters whose placeholders a replay has used."""
+    """A workflow class to check. ``used`` collects the constructor parameters that a replay needed, but had no value for."""
 
     workflow: WorkflowType
     construct: Callable[[object], None]
@@ -109,7 +110,7 @@ async def _replay_all(program: _Program, store: StateStore) -> tuple[dict[str, i
 
 
 class _Program:
-    """Collects the workflow classes that the command line names. A function of the program gets it as its system."""
+    """Collects the workflow classes that the command line names. It stands in for the system in the user's function."""
 
     def __init__(self, gateway: EntityGateway) -> None:
         self.gateway = gateway
@@ -130,7 +131,7 @@ class _Program:
             if inspect.isawaitable(result := function(self)):
                 await result
 
-    def serve(self, cls: Any, /, *args: Any, **kwargs: Any) -> None:
+    def serve(self, cls: Any, /, *args: object, **kwargs: object) -> None:
         """See `ClusteredActorSystem.serve`. Entity classes are ignored."""
         if is_workflow(cls):
             self._add_class(cls, args, kwargs, [])
@@ -146,7 +147,7 @@ class _Program:
 
 
 def _placeholders(cls: Any, used: list[str]) -> tuple[tuple[object, ...], dict[str, object]]:
-    """The positional and the keyword arguments for the parameters of a constructor that have no default."""
+    """Return placeholders for the required parameters of a constructor, as positional and keyword arguments."""
     required = [each for each in signature_of(cls).parameters.values() if each.default is each.empty]
     positional = [each.name for each in required if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
     keywords = [each.name for each in required if each.kind is each.KEYWORD_ONLY]
@@ -154,7 +155,10 @@ def _placeholders(cls: Any, used: list[str]) -> tuple[tuple[object, ...], dict[s
 
 
 def _placeholder(parameter: str, used: list[str]) -> object:
-    """An object that may only be passed around. Usually, only steps use the arguments, and a replay runs no step."""
+    """Return a stand-in for a constructor argument. Any use of it adds ``parameter`` to ``used``, and raises an error.
+
+    Usually, only steps use these arguments, and a replay runs no step.
+    """
 
     def refuse(*arguments: object, **keywords: object) -> NoReturn:
         used.append(parameter)

@@ -21,7 +21,7 @@ from casty_trio.validation import check_count
 def add_workflow_arguments(
     workflows: argparse.ArgumentParser, resume: argparse.ArgumentParser, cancel: argparse.ArgumentParser
 ) -> None:
-    """Add the arguments that other commands do not have."""
+    """Add the arguments of ``workflows``, ``resume`` and ``cancel``, apart from those for connecting to the cluster."""
     workflows.add_argument("type", metavar="TYPE", help="the type of the workflows")
     workflows.add_argument("--status", choices=get_args(WorkflowStatus), help="only those with this status")
     workflows.add_argument("--limit", type=int, default=1000, metavar="COUNT", help="at most so many (default: %(default)s)")

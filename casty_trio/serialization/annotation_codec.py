@@ -61,13 +61,13 @@ class AnnotationCodec:
         return encoded
 
     def describe_unknown_field(self, encoded: bytes) -> str:
-        """Name a field in an encoded value that decoding would drop, and the remedy; usually empty."""
+        """Return a warning about a field of an encoded value that its class lacks; "" if there is no such field."""
         if self.annotation in (bytes, str, int, float, bool):
             return ""
         try:
             if self.encode(self.decode(encoded, stored=True)) == encoded:
                 return ""
-        except (DecodeError, EncodeError):  # whoever decodes it reports that
+        except (DecodeError, EncodeError):  # the code that uses the value reports this error
             return ""
         return describe_unknown_field(self._codec, self._name, self._prefix + encoded)
 

@@ -92,7 +92,7 @@ class TypeDirectory(Protocol):
         ...
 
     def recode(self, value: Any, decode: Callable[[bytes], Any]) -> Any:
-        """Encode and decode a plain value, but keep its refs."""
+        """Encode a plain value, and pass the bytes to ``decode``. Refs in the value stay the same objects."""
         ...
 
 
@@ -106,7 +106,7 @@ class CattrsHooks:
 
     Attributes:
         checks_models: whether readers run the validators of pydantic models.
-        has_checked: whether a reader has done that. The validators may have changed the value.
+        has_checked: whether a reader has run such validators. The validators may have changed the value.
     """
 
     def __init__(self, converter: cattrs.Converter, inspector: TypeInspector, directory: TypeDirectory) -> None:
@@ -151,7 +151,7 @@ class CattrsHooks:
         return decode_checked
 
     def _whole_reader(self, annotation: Any) -> Callable[[Any], Any]:
-        """Return a function that decodes a body as its wire type, and reads the result."""
+        """Return a function that decodes a body with msgspec, and converts the wire value to the annotated type."""
         decode, read = self._directory.decoder(self.wire(annotation)).decode, self.reader(annotation)
         is_native = self._inspector.native(annotation)
         if not self._inspector.holds_times(annotation):
@@ -174,7 +174,7 @@ class CattrsHooks:
         return decode_with_zones
 
     def _parts_reader(self, decode: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """Return a function that decodes bodies with tagged values. Beyond `MAX_SCANS`, it raises a `DecodeError`."""
+        """Wrap a decoder, so that it raises a `DecodeError` if nested tagged values need more than `MAX_SCANS` scans."""
 
         def decode_parts(body: Any) -> Any:
             if self._bytes_left is not None:  # this body is inside another one
@@ -191,6 +191,7 @@ class CattrsHooks:
         return decode_parts
 
     def _functions(self, annotation: Any) -> tuple[Write, Read]:
+        """Return the writer and the reader of a type."""
         info = self._inspector.info(annotation)
         if self._inspector.native(info.annotation):
             return self._native_functions(annotation)
@@ -209,6 +210,7 @@ class CattrsHooks:
         return self._cached[info.annotation]
 
     def _native_functions(self, annotation: Any) -> tuple[Write, Read]:
+        """Return the writer and the reader of a type that msgspec supports. They only take care of zoned times."""
         if not self._inspector.holds_extensions(annotation):
             return identity, identity
 
@@ -230,7 +232,10 @@ class CattrsHooks:
         return write, read
 
     def _custom_functions(self, annotation: Any) -> tuple[Write, Read]:
-        """Return functions that call the user's hooks. No type limits the plain values, so their size is checked."""
+        """Return a writer and a reader that call the user's cattrs hooks for a type.
+
+        No annotation limits the depth of the values that these hooks handle, so both functions check it.
+        """
         unstructure = self._converter.get_unstructure_hook(annotation)
         structure = self._converter.get_structure_hook(annotation)
 
@@ -274,6 +279,7 @@ class CattrsHooks:
         return self._wires[key]
 
     def _serves(self, annotation: Any) -> bool:
+        """Whether cattrs should use the hooks of this class for a type, because the user has no hook for it."""
         # cattrs calls this for any type that a user's hook passes on, also for unsupported ones.
         try:
             return self._inspector.info(annotation).kind is not TypeKind.CUSTOM
@@ -309,6 +315,7 @@ class CattrsHooks:
                 return Any
 
     def _wire_record(self, info: TypeInfo, bare: bool) -> Any:
+        """Return the wire type of a class with fields: a typed dict, or a struct for a class that is encoded as an array."""
         native = self._inspector.native(info.annotation)
         if native and _is_array(info.cls):
             return self._wire_array(info)
@@ -338,11 +345,12 @@ class CattrsHooks:
         return array
 
     def _plain_reader(self, annotation: Any) -> Callable[[Any, Any], Any]:
+        """Return the cattrs hook that creates a value of a type from untyped data, which a user's hook has passed on."""
         decode = self.body_reader(annotation)
         return lambda value, _: self._directory.recode(hide_zoned_times(value), decode)
 
     def _make_functions(self, info: TypeInfo) -> tuple[Write, Read]:
-        """Create the writer and the reader of a type that is not native."""
+        """Create the writer and the reader of a type that msgspec cannot restore by itself."""
         match info.kind:
             case TypeKind.OPEN:
                 return (
@@ -435,6 +443,7 @@ class CattrsHooks:
             for name, item in record.items():
                 record[name] = readers[name](item)
             model = restore_model(cls, record)
+            # Validators may change the model, so `Codec.decode` discards this copy and decodes the message again.
             if self.checks_models:
                 self.has_checked = True
                 check(model)
@@ -535,7 +544,7 @@ def _check_hashes(keys: list[Any]) -> list[Any]:
 
 
 def _expect(value: Any, info: TypeInfo, error: type[Exception]) -> Any:
-    """Return a value, or raise the error if it is not of the class of a type."""
+    """Return ``value`` if it is an instance of ``info.cls``, and raise ``error`` otherwise."""
     if not _is_instance(value, info.cls):
         raise error(f"expected {name_of(info.annotation)}, not {name_of(type(value))}")
     return value
@@ -575,7 +584,10 @@ def _union_classes(info: TypeInfo, inspector: TypeInspector) -> tuple[dict[type,
 
 
 def _similar_member(value: Any, members: list[TypeInfo]) -> Any:
-    """Return the class of the member of a union that takes a value of another class; None if there is none."""
+    """Find the member of a union for a value whose exact class is not a member. Returns its class, or None.
+
+    For example, a `dict` matches a typed dict, a `PosixPath` matches `Path`, and a ``Page`` matches ``Page[int]``.
+    """
     cls = class_of(value)
     typed_dicts = [member for member in members if member.kind is TypeKind.DATA and member.cls is dict]
     if typed_dicts and issubclass(cls, dict):
@@ -588,7 +600,10 @@ def _similar_member(value: Any, members: list[TypeInfo]) -> Any:
 
 
 def _choose_typed_dict(value: dict[str, Any], members: list[TypeInfo]) -> TypeInfo:
-    """Choose a typed dict by its keys and literals. Trying to encode each one could take exponential time."""
+    """Choose the typed dict of a union that fits the keys and literals of a value, or raise an `EncodeError`.
+
+    Trying to encode the value as each member could take exponential time.
+    """
     fitting = [member for member in members if fits_typed_dict(value, member.fields)] if len(members) > 1 else members
     types = [{f.name: strip_annotation(f.annotation) for f in member.fields if f.name in value} for member in fitting]
     if not fitting or any(each != types[0] for each in types):
@@ -647,4 +662,4 @@ def _code(hook: Any) -> Any:
 
 
 def _ignore_ref(code: int, payload: memoryview) -> None:
-    """Reads a ref as None, for a check of the form only."""
+    """Decode a ref as None. This hook serves a decoder that only validates the structure of a body."""

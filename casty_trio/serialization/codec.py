@@ -57,17 +57,17 @@ from casty_trio.validation import check_given
 
 HANDLER_EXAMPLE: Final = (
     "its handler (def receive(ctx: ActorContext[Job], message: Job) -> Behavior[Job]), or for Behaviors.setup its "
-    "function (def begin(ctx: ActorContext[Job]) -> Behavior[Job])"
+    "function (def setup(ctx: ActorContext[Job]) -> Behavior[Job])"
 )
 
-TEXT_LIMIT: Final = 500
-"""Maximum length of the part of a `DecodeError` that is the error text of a hook or a class of the program."""
+MAX_ERROR_LENGTH: Final = 500
+"""Maximum length of the part of a `DecodeError` that is the error message of a hook or a class of the program."""
 
 KEYED: Final = "$keyed:"
 """The wire name of a `KeyedMessage` is this prefix and the name of its message. Its body is the key and the message."""
 
 TRACED: Final = "$traced:"
-"""The same for a `TracedMessage`, whose body is the context and the message."""
+"""The prefix of the wire name of a `TracedMessage`. Its body is the trace context and the message."""
 
 _decode_traced: Final[StrictDecoder[tuple[msgspec.Raw, msgspec.Raw]]] = strict_decoder(
     tuple[msgspec.Raw, msgspec.Raw], "a message with the context of a trace", DecodeError
@@ -83,7 +83,7 @@ _ENVELOPE: Final = re.compile(r"(?:\$keyed:(?:\$traced:)?|\$traced:)(?!\$keyed:|
 _ENVELOPES: Final = (KeyedMessage, TracedMessage)
 
 _INVALID_VALUE: Final = re.compile(r"(?<=Invalid )((?:enum )?value) (?:.*(?= - at `[^`]*`$)|.*)")
-"""Finds the value of a field in the error texts of msgspec."""
+"""Finds the value of a field in the error messages of msgspec."""
 
 
 class RegisteredType(msgspec.Struct, frozen=True, eq=False):
@@ -116,7 +116,7 @@ class Codec:
     Parameters:
         types: types to register; see `register`.
         converter: a `cattrs.Converter` with hooks for types that could not be sent otherwise, or that should have another
-            form. It is copied. Its hooks turn values into None, bools, numbers, text, bytes, lists and dicts. If a hook
+            form. It is copied. Its hooks turn values into None, bools, numbers, strings, bytes, lists and dicts. If a hook
             passes parts of a value to its converter, create it with a hook factory that takes the converter, so that it uses
             the copy.
         max_decoded: the memory in bytes that a decoded message may take. Stored values have no limit.
@@ -139,6 +139,7 @@ class Codec:
         self._read_ref: RefReader = _refuse_refs
         self._encoder = Encoder(enc_hook=self._encode_other)
         self._inspector = TypeInspector(custom_type_test(converter))  # not the copy, which gets the hooks of `CattrsHooks`
+        # A plain converter, because the one that cattrs has for msgspec is made for JSON: it turns bytes into base64.
         own = cattrs.Converter(detailed_validation=False) if converter is None else converter.copy()
         self._hooks = CattrsHooks(own, self._inspector, self)
         self._has_converter = converter is not None
@@ -157,7 +158,7 @@ class Codec:
 
         Parameters:
             types: classes, unions, aliases, generics or ``Annotated``. A base class without fields stands for all its
-                present subclasses. Registering a type again only adds its new subclasses.
+                current subclasses. Registering a type again only adds its new subclasses.
 
         Returns:
             Whether these types are complete: no base class may get new subclasses, so another call has no effect.
@@ -221,12 +222,12 @@ class Codec:
         self.register(*types)
 
     def class_named(self, name: str) -> type | None:
-        """Return the class with a wire name; None if it is not known here."""
+        """Return the class with a wire name; None if it is not registered or named by `message`."""
         entry = self._by_name.get(name)
         return named_class(name) if entry is None else entry.cls
 
     def nested_classes(self, types: Iterable[Any]) -> dict[Any, Any]:
-        """Return the classes that occur only inside values of some registered types, each with one of these types."""
+        """Find the classes that occur only in the fields of ``types``. Maps each one to a type that contains it."""
         outer = [self._inspector.info(each) for each in types]
         bases = [info for info in outer if info.kind is TypeKind.OPEN]
         outer += [self._inspector.info(each) for base in bases for each in self._related_types(base)]
@@ -245,7 +246,10 @@ class Codec:
         return fingerprint(self._inspector, types)
 
     def is_declared(self, cls: type) -> bool:
-        """Whether a class is in a registered type, so that a restarted program knows it. Encoding a value is not enough."""
+        """Whether a class was registered through an annotation, so that the program can decode it after a restart.
+
+        A class that was only registered because one of its values was encoded does not count.
+        """
         return ActorRef in cls.__mro__ or (cls in self._by_class and cls not in self._learned)
 
     def encode(self, message: object, write_ref: RefWriter, *, stored: bool = False) -> tuple[str, bytes]:
@@ -257,7 +261,7 @@ class Codec:
             stored: whether a restarted program must know all classes in it.
 
         Raises:
-            EncodeError: a value in it cannot be encoded, and the text contains its field; or it is too deep.
+            EncodeError: a value in it cannot be encoded, and the error names its field; or it is too deep.
             MessageTooLargeError: it is not stored, and has so many parts that it would exceed `memory_limit`.
             UnsupportedTypeError: values of its class cannot be sent.
         """
@@ -271,6 +275,7 @@ class Codec:
                 return self.encode(builtin, write_ref, stored=stored)
             entry = self._learn(type(message))
             self._learned.add(type(message))
+        # Other types limit the depth of their values themselves, so their messages skip this walk.
         if not entry.is_bounded:
             check_size(message, lambda reason: EncodeError(f"{name_of(type(message))} cannot be encoded: {reason}"))
         before, self._write_ref = self._write_ref, write_ref
@@ -322,6 +327,7 @@ class Codec:
         hooks.checks_models = not stored
         try:
             entry = self._by_name.get(name) or self._entry_named(name)
+            # Stored values are checked only when they are written: a lower limit must not make data unreadable.
             may_be_too_large = len(body) > limit.unchecked and not stored and limit.check_body(name, body)
             message = entry.decode(body)
             if may_be_too_large:
@@ -338,7 +344,7 @@ class Codec:
             if ends_program(problem):
                 raise
             # The error may be logged, but not the value. If the program has raised it, msgspec keeps that as the cause.
-            reason = escaped(_INVALID_VALUE.sub(r"\1", describe_error(problem)), TEXT_LIMIT)
+            reason = escaped(_INVALID_VALUE.sub(r"\1", describe_error(problem)), MAX_ERROR_LENGTH)
             cause = problem.__cause__ if isinstance(problem, msgspec.ValidationError) else problem
             raise DecodeError(f"{name}: {reason}") from cause
         finally:
@@ -359,17 +365,18 @@ class Codec:
         return with_context(context, self.decode(name.removeprefix(TRACED), bytes(inner), read_ref, limit=limit))
 
     def check_copy(self, value: object, name: str, copy: object) -> None:
-        """Check that a value with a wire name has survived encoding and decoding.
+        """Check that ``copy``, the result of encoding and decoding ``value``, has the same data. ``name`` is its wire name.
 
         Raises:
             EncodeError: the copy differs from the value.
         """
         entry = self._by_name[name.removeprefix(KEYED).removeprefix(TRACED)]
+        # `==` may compare only ids. That matters if the user's hooks took part, because they can lose other data.
         check_copy(bare_message(value), bare_message(copy), trust_equality=not entry.may_use_hooks)
 
     @property
     def inspector(self) -> TypeInspector:
-        """The structure of types, as this codec encodes them."""
+        """The inspector that describes how this codec encodes each type."""
         return self._inspector
 
     @property
@@ -418,7 +425,7 @@ class Codec:
         return unpack_time(payload) if code == ZONED_TIME else self._read_ref(code, payload)
 
     def recode(self, value: Any, decode: Callable[[bytes], Any]) -> Any:
-        """Encode and decode a plain value, but keep its refs."""
+        """Encode a plain value, and pass the bytes to ``decode``. Refs in the value stay the same objects."""
         refs: list[ActorRef[Any]] = []
 
         def keep(ref: ActorRef[Any]) -> tuple[int, bytes]:
@@ -448,6 +455,7 @@ class Codec:
             self._admits, self._may_lose_class = before
 
     def _note_untagged(self, entry: RegisteredType) -> None:
+        """Make the running `encode` compare classes if the type has a field in which a subclass would lose its class."""
         if entry.untagged and any(map(type.__subclasses__, entry.untagged)):
             self._may_lose_class = True
 
@@ -472,7 +480,7 @@ class Codec:
         return name_of(cls)
 
     def _encode_other(self, value: Any) -> Any:
-        """Encode a ref as an extension, and a snapshot as its builtin. msgspec calls this for unknown values."""
+        """Encode a value that msgspec does not support: a ref, a zoned time, or an immutable collection."""
         cls = class_of(value)
         if ActorRef in cls.__mro__:
             return Ext(*self._write_ref(value))
@@ -485,7 +493,10 @@ class Codec:
     # Registration
 
     def _gather(self, annotation: Any, fresh: dict[type, Any]) -> bool:
-        """Add the unregistered classes in a type to ``fresh``, with their annotations. See `register` for the result."""
+        """Add the unregistered classes in a type to ``fresh``, with their annotations.
+
+        Returns False if the type contains a base class that may get further subclasses.
+        """
         todo, seen = [(annotation, MESSAGE_TYPE)], dict[int, TypeInfo]()
         while todo:
             further, place = todo.pop()
@@ -505,8 +516,8 @@ class Codec:
     def _related_types(self, info: TypeInfo) -> Iterator[Any]:
         """Yield further types to register: the messages of a ref, and the subclasses of a base class without fields.
 
-        Also the items of a container if they have hooks. Then the container has a hook, too. But if it is the whole message,
-        it is encoded as a container of any items.
+        The item types of a container with a user's hook are included. If such a container is the whole message, it is
+        encoded as a container of `Any`, so the classes of its items must be registered.
         """
         if info.kind is TypeKind.REF:
             yield from (handled for handled in get_args(info.annotation) if not isinstance(handled, TypeVar))
@@ -535,6 +546,7 @@ class Codec:
                 )
 
     def _prepare(self, cls: type, annotation: Any) -> RegisteredType:
+        """Create the functions that encode and decode the values of a class."""
         write, encode = self._hooks.writer(annotation), self._encoder.encode
         encode_value: Callable[[Any], bytes] = encode if write is identity else lambda value: encode(write(value))
         untagged = frozenset(self._inspector.untagged_classes(annotation))
@@ -544,6 +556,7 @@ class Codec:
         return RegisteredType(cls, wire_name(cls), write, encode_value, decode, untagged, is_bounded, may_use_hooks)
 
     def _learn(self, cls: type) -> RegisteredType:
+        """Register a class at its first use, and return its entry."""
         if ActorRef in cls.__mro__:
             return self._by_class[ActorRef]
         self.register(cls)
@@ -555,6 +568,7 @@ class Codec:
         return entry
 
     def _entry_named(self, name: str) -> RegisteredType:
+        """Register the class that `message` has given a wire name, or raise an `UnknownTypeNameError`."""
         cls = named_class(name)
         if cls is not None:
             return self._learn(cls)

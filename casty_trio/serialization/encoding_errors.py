@@ -1,4 +1,4 @@
-"""Error texts for types that cannot be sent."""
+"""Error messages for types that cannot be sent."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Any, Final, ForwardRef
 from casty_trio.errors import UnsupportedTypeError
 
 MESSAGE_TYPE: Final = "a message type"
-"""The place of a type in error texts, if it is in no field."""
+"""Replaces the name of a field in an error about a type that is the whole message."""
 
 
 def name_of(cls: Any, field: str | None = None) -> str:
-    """Return the name of a class, or of one of its fields, for error texts."""
+    """Return the name of a class, or of one of its fields, for error messages."""
     name = f"{cls.__module__}.{cls.__qualname__}" if isinstance(cls, type) else str(cls)
     return name if field is None else f"{name}.{field}"
 
@@ -23,13 +23,13 @@ def unsupported_type(context: str, annotation: Any, reason: str) -> UnsupportedT
 
 
 def reason_against(cls: Any) -> str:
-    """Say why a class cannot be sent, and what to use instead."""
+    """Return the reason why a class cannot be sent, and what to use instead."""
     if cls is abc.Callable:  # pyright: ignore[reportUnknownMemberType] # the class without parameters
         return "functions cannot be encoded; send an enum, a name or a ref"
     if cls is type:
         return "classes cannot be encoded; send an enum or a name"
     if isinstance(cls, str):
-        return "its annotation is text; pass the type itself"
+        return "its annotation is a string; pass the type itself"
     if isinstance(cls, ForwardRef):
         name = cls.__forward_arg__
         return (

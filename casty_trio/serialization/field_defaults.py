@@ -65,5 +65,5 @@ def defaults_of(cls: Any) -> Mapping[str, FieldDefault]:
 
 
 def _factory_in(default: object) -> Callable[[], object] | None:
-    """msgspec and attrs keep a factory in an object that takes the place of the default."""
+    """Return the function in a ``Factory`` default of msgspec or attrs; None for any other default."""
     return getattr(default, "factory", None) if type(default).__name__ == "Factory" else None

@@ -26,7 +26,7 @@ def fingerprint(inspector: TypeInspector, types: Iterable[Any]) -> bytes:
 
 
 class _Description:
-    """Describes types as text. The fields of each class are described only once, because classes may contain each other.
+    """Describes types as strings. The fields of each class are described only once, because classes may contain each other.
 
     Attributes:
         classes: the data classes that were named so far.

@@ -1,6 +1,6 @@
 """Finds the values of a state that a ``default_factory`` has generated, such as a random token or the time of creation.
 
-Such a value would be another one after the next start. So an entity stores it, even if its method only reads.
+Such a value would be different after the next start. So an entity stores it, even if its method only reads.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def _field_names(cls: Any) -> Sequence[str]:
 
 
 def generated_values(state: object, second: object, stored: bytes | None = None) -> list[object]:
-    """The values in a state that another start may not repeat.
+    """Return the values in a state that a ``default_factory`` may generate differently at the entity's next start.
 
     A value counts if it differs between two states that were created in the same way. A factory such as ``date.today``
     gives the same value twice. So any single value from a factory counts, too, unless it is empty or zero.

@@ -1,13 +1,13 @@
 """Limits the memory that one message takes after decoding.
 
 Arrays and maps are the danger: one byte becomes a list, a set or an object. Other values grow far less. Each step of the
-check is slower than the one before it, and runs only if that one leaves a doubt:
+check is slower than the one before it, and runs only if that one is inconclusive:
 
 1. A short body cannot reach the limit. For most messages, this comparison is the whole cost.
 2. The arrays and maps in the body are counted. With too many, the message is refused before it is decoded.
 3. The decoded message is measured, because the body does not show whether an array becomes a tuple or a set.
 
-So a message that is refused takes at most some times the limit, and only for a moment.
+So a message that is refused takes at most a few times the limit, and only for a moment.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class MemoryLimit:
         return self if max_bytes is None or max_bytes >= self.max_bytes else MemoryLimit(max_bytes, "Mailbox.max_bytes")
 
     def check_body(self, name: str, body: bytes | memoryview, error: type[Exception] = DecodeError) -> bool:
-        """Check a message before it is decoded. Returns whether `check_value` has to follow.
+        """Estimate the decoded size from the encoded body. Returns whether the caller must also call `check_value`.
 
         It raises ``error`` if the body has too many arrays and maps.
         """
@@ -105,7 +105,10 @@ class MemoryLimit:
 
 
 def _count_containers(body: memoryview, items: int, allowed: float) -> tuple[int, int]:
-    """Count the arrays and maps among the first items, until there are more than allowed. Also return where that was."""
+    """Count the arrays and maps among the first ``items`` of a body, but stop when there are more than ``allowed``.
+
+    Returns the count, and the offset in bytes at which counting has stopped.
+    """
     containers, position, end = 0, 0, len(body)
     for _ in range(items):
         if position >= end or containers > allowed:

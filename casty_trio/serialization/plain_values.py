@@ -23,12 +23,12 @@ def encode_plain(plain: object) -> bytes:
 
 
 def is_map(plain: object) -> bool:
-    """Whether a plain value was a map. Classes and dicts may also be encoded as arrays."""
+    """Whether a result of `decode_plain` is a MessagePack map. Objects and dicts may also be encoded as arrays."""
     return isinstance(plain, dict)
 
 
 def field_keys(cls: Any, fields: tuple[Field, ...], plain: Any) -> dict[str, str | int]:
-    """Return the key or the position of each field of a class in one of its plain values, by the name of the field."""
+    """Map the name of each field of a class to its key or index in ``plain``, an object that `decode_plain` returned."""
     if is_map(plain):
         return {field.name: field.name if field.name in plain else field.key for field in fields}
     return {field.name: position for position, field in enumerate(fields, tag_key(cls) is not None)}

@@ -28,7 +28,7 @@ def strict_decoder(kind: Any, what: str, malformed: type[Exception] = ProtocolEr
 
     Parameters:
         kind: the type.
-        what: name of the message in error texts.
+        what: name of the message in error messages.
         malformed: class of the error for malformed bytes.
     """
     decode = msgspec.msgpack.Decoder[Any](kind).decode

@@ -266,7 +266,7 @@ def _check_fields(model: Any, validate: Callable[[Any], Any]) -> Any:
 
 
 def _without_parsers(node: Any, definitions: dict[str, Schema]) -> Any:
-    """Copy a schema so that it accepts finished values by the names of their fields.
+    """Copy a pydantic core schema without aliases and input parsers, so that it accepts the values of an existing model.
 
     The copy does not look into other models, which have their own check, and it does not contain itself. So its time is
     linear, although pydantic tries the members of a union in turn.
@@ -299,7 +299,7 @@ def _without_parsers(node: Any, definitions: dict[str, Schema]) -> Any:
 def _check_result(validator: Callable[..., Any], value: Any, check_input: Callable[[Any], Any], *info: Any) -> Any:
     """Check a value that a validator of the mode "after" has produced.
 
-    The constraints describe the input of the validator. They also hold for its result, unless it converts a text, as by
+    The constraints describe the input of the validator. They also hold for its result, unless it converts a string, as by
     hashing a password. Such a validator changes its own result again. Limits of numbers always apply.
     """
     try:
@@ -319,6 +319,7 @@ def _function_of(schema: Schema) -> Any:
 
 
 def _is_parser(schema: Schema) -> bool:
+    """Whether a node of a core schema converts raw input, so that it may not accept its own result."""
     function = _function_of(schema)
     if schema["type"] == "function-wrap":
         return not is_from_pydantic(function)

@@ -146,16 +146,16 @@ ZONED_TIME: Final = 16
 KEPT_REF: Final = 127
 """Extension code of refs while `EncodedMessage.decode` runs. The payload is an index in `EncodedMessage.refs`."""
 
-_texts: Final = b"|".join(b"[\\x%02x].{%d}" % (0xA0 + size, size) for size in range(32))
+_short_strings: Final = b"|".join(b"[\\x%02x].{%d}" % (0xA0 + size, size) for size in range(32))
 _FIXED: Final = re.compile(
     rb"(?:[\x00-\x9f\xc0\xc2\xc3\xe0-\xff]|[\xcc\xd0].|[\xcd\xd1\xdc\xde].{2}|[\xca\xce\xd2\xdd\xdf].{4}|[\xcb\xcf\xd3].{8}|"
-    + _texts
+    + _short_strings
     + rb")*+",
     re.DOTALL,
 )
 """Matches items whose size follows from the first byte. A container counts as its header only, because its items follow."""
 
-_TEXTS: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
+_STRINGS: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
 _EXTENSIONS: Final = {0xC7: 1, 0xC8: 2, 0xC9: 4}
 _FIXED_EXTENSIONS: Final = {0xD4: 1, 0xD5: 2, 0xD6: 4, 0xD7: 8, 0xD8: 16}
 
@@ -182,12 +182,12 @@ class EncodedMessage:
         self._decode_body = decode_body
         self.parts: list[bytes] = []
         self.refs: list[ActorRef[Any]] = []
-        begin = 0
+        part_start = 0
         for start, code, payload, end in _extensions(body):
-            self.parts.append(body[begin:start])
+            self.parts.append(body[part_start:start])
             self.refs.append(read_ref(code, memoryview(body)[payload:end]))
-            begin = end
-        self.parts.append(body[begin:])
+            part_start = end
+        self.parts.append(body[part_start:])
 
     def __repr__(self) -> str:
         return f"<encoded {self.name}>"
@@ -221,18 +221,18 @@ def decode_for_logs(message: Any) -> Any:
 
 
 def _extensions(body: bytes) -> list[tuple[int, int, int, int]]:
-    """For each ref in a body: start of the extension, its code, and start and end of the payload."""
+    """Find the refs in an encoded body. Returns (start, extension code, start of the payload, end) for each one."""
     found: list[tuple[int, int, int, int]] = []
     position, size = 0, len(body)
     while True:
         fixed = _FIXED.match(body, position)
         assert fixed is not None  # it also matches nothing
-        position = max(position, fixed.end())  # `position` is beyond the end if a text was cut off
+        position = max(position, fixed.end())  # `position` is beyond the end if a string was cut off
         if position >= size:
             break
         first = body[position]
-        if first in _TEXTS:
-            width = _TEXTS[first]
+        if first in _STRINGS:
+            width = _STRINGS[first]
             position += 1 + width + int.from_bytes(body[position + 1 : position + 1 + width], "big")
             continue
         if first in _FIXED_EXTENSIONS:

@@ -44,7 +44,7 @@ def unmarked_type(annotation: Any) -> Any:
 
 
 def unmarked(decoded: Any) -> Any:
-    """The value of a secret, from a value of `marked_type`."""
+    """Return the value inside a `MarkedSecret`. Any other value is returned unchanged."""
     marked: MarkedSecret[Any] = decoded
     return marked.value if type(marked) is MarkedSecret else decoded
 

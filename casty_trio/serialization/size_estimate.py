@@ -83,7 +83,7 @@ def _learn(kind: type) -> _Measure:
 
 
 def _own_size(value: object) -> tuple[()]:
-    """Marks classes whose objects have no parts, and differ in size."""
+    """Return no parts. `estimate_size` measures objects with this function, such as strings, by ``__sizeof__`` alone."""
     return ()
 
 

@@ -33,7 +33,7 @@ RefEncoder: TypeAlias = Callable[[ActorRef[Any]], tuple[int, bytes] | None]
 
 
 class StoredValue(msgspec.Struct, frozen=True, array_like=True):
-    """The first items of a stored value. A snapshot has further ones."""
+    """The wire name, version and body with which each stored value starts. A snapshot has further items."""
 
     name: str
     version: int
@@ -41,7 +41,7 @@ class StoredValue(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StoredTracedMessage(StoredValue, frozen=True):
-    """A stored message. Outside a trace, it has no context."""
+    """A stored message with its trace context, which is empty if the message is not part of a trace."""
 
     context: msgspec.Raw = msgspec.Raw()
 
@@ -66,7 +66,10 @@ def stored_name(stored: bytes) -> str:
 
 
 def _name_after_move(name: str, expected: Any) -> str:
-    """The wire name of the only class in a type that differs from a stored name just by its module; otherwise that name."""
+    """Return the new wire name of a stored class that has moved to another module.
+
+    The result is ``name`` itself, unless exactly one class in the type ``expected`` has the same qualified name.
+    """
     classes = [runtime_class(each) for each in union_members(expected)]
     found = [cls for cls in classes if isinstance(cls, type) and cls.__qualname__ == name.partition(":")[2]]
     return wire_name(found[0]) if len(found) == 1 else name
@@ -76,7 +79,7 @@ class StateCodec:
     """Encodes and decodes the states and events of one system.
 
     Parameters:
-        codec: knows the types.
+        codec: encodes the bodies, and has the registered types.
         write_ref: encodes refs that outlive their nodes, of entities and singletons; returns None for others.
         read_ref: decodes them.
         foreign: whether another program may decode the values, so that this one need not know their classes.
@@ -126,7 +129,7 @@ class StateCodec:
             self._warn(text)
 
     def fingerprint(self, *types: Any) -> bytes:
-        """See `Codec.fingerprint`. Repeated calls cost little."""
+        """Return a hash of the names and types of all fields in some types. The result is cached."""
         if types not in self._fingerprints:
             self._fingerprints[types] = self.codec.fingerprint(types)
         return self._fingerprints[types]
@@ -136,7 +139,7 @@ class StateCodec:
         return wire_name(cls)
 
     def check_declared(self, value: object) -> None:
-        """Check that a restarted program knows the class of a value.
+        """Check that the class of a value would be registered after a restart, so that the value could be decoded.
 
         Raises:
             EncodeError: it is neither part of an annotation nor named.
@@ -242,12 +245,15 @@ class StateCodec:
         return name, bytes(body)
 
     def _upcasters(self, name: str) -> tuple[Upcaster, ...]:
-        """The upcasters of the class that this system knows under a name. A reload may have defined a newer one."""
+        """Return the upcasters of the class that this system has registered under a wire name.
+
+        After a reload of its module, a newer class with this name may have other upcasters.
+        """
         cls = self.codec.class_named(name)
         return () if cls is None else upcasters_of(cls)
 
     def comparable(self, stored: bytes) -> Hashable:
-        """Return an object that is equal for equal items of sets: the item, or the bytes if they cannot be read.
+        """Return a key by which encoded items of a set are compared: the decoded item, or its bytes if decoding fails.
 
         The bytes of equal items may differ: those of 5 and 5.0, of sets, and of objects whose class has got a new field.
         """

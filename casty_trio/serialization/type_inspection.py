@@ -127,7 +127,7 @@ def fields_of(annotation: Any) -> tuple[Field, ...]:
 
 
 def _key_of_typed_dict(cls: Any, name: str, hint: Any) -> Field:
-    """Describe a key of a typed dict. Python does not see ``NotRequired`` in an annotation that is text."""
+    """Describe a key of a typed dict. Python does not see ``NotRequired`` in an annotation that is a string."""
     required, metadata = name in cls.__required_keys__, list[object]()
     while (origin := get_origin(hint)) is typing.Annotated or is_qualifier(origin):
         required = origin is typing.Required or (required and origin is not typing.NotRequired)
@@ -150,7 +150,7 @@ def fits_typed_dict(value: dict[Any, Any], fields: tuple[Field, ...]) -> bool:
 
 
 def _initialised_field(cls: Any, listed: Any, hint: Any) -> Field:
-    """Describe a field of a dataclass or attrs class, as these libraries list it."""
+    """Convert a field from `dataclasses.fields` or `attrs.fields` to a `Field` with the type ``hint``."""
     if hint is None:
         raise UnsupportedTypeError(f"{name_of(cls, listed.name)} has no type: annotate it")
     alias = getattr(listed, "alias", None) or listed.name
@@ -285,7 +285,7 @@ class TypeInfo(msgspec.Struct, frozen=True, eq=False):
 
 
 MAX_REMEMBERED: Final = 2_000
-"""The annotations whose structure is found by their identity."""
+"""Maximum number of annotations in the cache that is keyed by `id`."""
 
 
 class TypeInspector:
@@ -307,7 +307,7 @@ class TypeInspector:
 
         Parameters:
             annotation: the type.
-            context: place of the type, for error texts.
+            context: place of the type, for error messages.
 
         Raises:
             UnsupportedTypeError: values of the type cannot be sent.
@@ -316,7 +316,7 @@ class TypeInspector:
             return seen[1]
         try:
             key = strip_annotation(annotation)
-            # Literal[1] equals Literal[True], but their texts differ.
+            # Literal[1] equals Literal[True], but their strings differ.
             known = self._infos.get((key, str(key)))
             if known is None:
                 known = self._infos[key, str(key)] = self._inspect(key, context)
@@ -373,7 +373,10 @@ class TypeInspector:
         )
 
     def untagged_classes(self, annotation: Any) -> Iterator[type]:
-        """Yield the data classes in a type that msgspec encodes without a tag. It does not check their class."""
+        """Yield the data classes in a type whose objects msgspec encodes without the name of their class.
+
+        An object of a subclass in such a place would be decoded as the annotated class.
+        """
         for info in self.reach(annotation):
             is_plain = info.kind is TypeKind.PLAIN_UNION and self.native(info.annotation)
             if is_plain or info.kind in (TypeKind.DATA, *HOLDERS):
@@ -381,7 +384,7 @@ class TypeInspector:
                 yield from (part.cls for part in parts if part.kind is TypeKind.DATA and self.native(part.annotation))
 
     def mark_refused(self, annotation: Any) -> None:
-        """Treat a type as not native from now on, because msgspec has refused it."""
+        """Record that msgspec cannot decode a type, so that `CattrsHooks` handles it from now on."""
         self._refused.add(self.info(annotation).annotation)
 
     def _is_native_alone(self, info: TypeInfo) -> bool:
@@ -448,7 +451,7 @@ def declaring_class(info: TypeInfo) -> Any:
 
 
 def parts_with_places(info: TypeInfo, place: str) -> Iterator[tuple[Any, str]]:
-    """Yield the types that a type contains, each with the name of the nearest field for error texts."""
+    """Yield the types that a type contains, each with the name of the nearest field for error messages."""
     if info.kind is TypeKind.DATA:
         for field in info.fields:
             yield field.annotation, name_of(info.annotation, field.name)

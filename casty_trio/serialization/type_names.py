@@ -21,7 +21,7 @@ from casty_trio.serialization.pydantic_models import generic_origin
 
 C = TypeVar("C", bound=type)
 
-NAME_LIMIT = 200
+MAX_NAME_LENGTH = 200
 _ATTRIBUTE = "__casty_wire_name__"
 _UPCASTERS = "__casty_upcasters__"
 _REMOVED = "__casty_removed_fields__"
@@ -73,10 +73,10 @@ def message(name: str, *, upcasters: Sequence[Upcaster] = (), removed_fields: Se
         'shop.AddItem'
     """
     # `@message` without parentheses passes the class.
-    is_name = isinstance(name, str) and 0 < len(name) <= NAME_LIMIT and name.isprintable()
+    is_name = isinstance(name, str) and 0 < len(name) <= MAX_NAME_LENGTH and name.isprintable()
     if not is_name or name in BUILTINS.values():
         raise UnsupportedTypeError(
-            f"{name!r} is not a valid wire name: use 1 to {NAME_LIMIT} printable characters, and not the name of a builtin"
+            f"{name!r} is not a valid wire name: use 1 to {MAX_NAME_LENGTH} printable characters, and not the name of a builtin"
         )
     if isinstance(removed_fields, str) or not all(isinstance(each, str) for each in removed_fields):
         raise UnsupportedTypeError(f'removed_fields must be a list of names, such as ["note"], not {removed_fields!r:.200}')
@@ -95,7 +95,7 @@ def message(name: str, *, upcasters: Sequence[Upcaster] = (), removed_fields: Se
 
 
 def set_wire_name(cls: type, name: str) -> None:
-    """Give a class a name. Unlike with `message`, only codecs that have registered the class know it."""
+    """Give a class a wire name. Unlike with `message`, only codecs that have registered the class can decode it."""
     setattr(cls, _ATTRIBUTE, name)
 
 

@@ -66,7 +66,7 @@ class UnknownFields:
         self._ignored = ignored
 
     def add_to(self, encoded: bytes) -> bytes:
-        """Add the fields to the encoding of the next state.
+        """Copy the unknown fields into the encoded next state, and return the new bytes.
 
         Raises:
             EncodeError: it is not clear to which object a field belongs. The message names the field and the remedy.
@@ -98,16 +98,16 @@ def find_unknown_fields(codec: StateCodec, stored: bytes, expected: Any = None) 
 
 
 def describe_unknown_field(codec: StateCodec, name: str, body: bytes) -> str:
-    """Name one unknown field in the body of a value with a wire name, and the remedy; empty if there is none."""
+    """Return a warning about a field in an encoded body that its class lacks; "" if there is no such field."""
     objects = _ObjectFinder(codec, frozenset()).find(name, decode_plain(body))
     return next((f"{_describe(each)}. {_remedy(each)}" for each in objects if each.unknown), "")
 
 
 class _ObjectFinder:
-    """Lists the objects in one plain value, guided by its type.
+    """Finds all objects of data classes in a value that was decoded as dicts and lists, guided by its type.
 
     Parameters:
-        codec: knows the types.
+        codec: has the registered types.
         ignored: classes with names of fields that do not count for the content of an object.
 
     Attributes:
@@ -122,12 +122,15 @@ class _ObjectFinder:
         self._objects: list[_Object] = []
 
     def find(self, name: str, plain: Any) -> list[_Object]:
-        """Return the objects in the body of a value with a wire name."""
+        """Return the objects of data classes in ``plain``, the decoded body of a value with the wire name ``name``."""
         self._visit(self._codec.class_named(name), plain, None)
         return self._objects
 
     def _visit(self, annotation: Any, plain: Any, step: Hashable) -> Hashable:
-        """Return the content of a value. ``step`` leads to it, and becomes a part of the places of its objects."""
+        """Collect the objects in a value, and return a hashable copy of the value without its unknown fields.
+
+        ``step`` is the field name, key or index of the value in its parent. It is added to the place of each object.
+        """
         if not isinstance(plain, dict | list | tuple):
             return plain if plain == plain else "NaN"
         first = len(self._objects)
@@ -166,7 +169,11 @@ class _ObjectFinder:
                 return encode_plain(plain)
 
     def _items_content(self, annotation: Any, items: Iterable[Any]) -> list[Hashable]:
-        """Visit items whose place is their content. Equal items keep their places while their number stays the same."""
+        """Collect the objects in the items of a list or set, and return a hashable copy of each item.
+
+        An item is identified by its content, not by its index. Equal items are numbered, and keep their identity as long as
+        their count stays the same.
+        """
         found: list[tuple[Hashable, list[_Object]]] = []
         for item in items:
             first = len(self._objects)
@@ -196,7 +203,7 @@ class _ObjectFinder:
 
 
 def _has_shape(member: TypeInfo, plain: Any) -> bool:
-    """Whether a member of a native union is encoded like a plain value. Only one member is a map, and one an array."""
+    """Whether a member of an untagged union has the form of ``plain``: map or array. At most one member has each form."""
     if member.kind is TypeKind.DATA:
         is_struct = issubclass(member.cls, msgspec.Struct)
         is_array = member.cls.__struct_config__.array_like if is_struct else issubclass(member.cls, tuple)
@@ -210,12 +217,15 @@ def _tag_of(member: TypeInfo) -> str | None:
 
 
 def _may_omit_fields(info: TypeInfo) -> bool:
-    """Whether this release, too, stores objects of a class without some of their fields."""
+    """Whether the encoding of a class may lack fields, as for typed dicts and structs with ``omit_defaults``."""
     return info.cls is dict or (issubclass(info.cls, msgspec.Struct) and info.cls.__struct_config__.omit_defaults)
 
 
 def _match(old_objects: list[_Object], new_objects: list[_Object]) -> list[tuple[_Object, _Object]]:
-    """Return each old object that has a successor, with this successor; see the table in the docstring of the module."""
+    """Pair the objects of the old state with those of the new state that inherit their unknown fields.
+
+    The docstring of the module has the rules. Raises an `EncodeError` if the pairs are ambiguous.
+    """
     classes = {each.cls for each in old_objects if each.unknown}
     unmatched = {(each.cls, each.place): each for each in new_objects if each.cls in classes}
     kept, changed = list[tuple[_Object, _Object]](), list[tuple[_Object, _Object]]()
@@ -235,7 +245,10 @@ def _match(old_objects: list[_Object], new_objects: list[_Object]) -> list[tuple
 def _check_not_moved(
     changed: list[tuple[_Object, _Object]], gone: list[_Object], added: dict[Hashable, list[_Object]]
 ) -> None:
-    """Refuse a change at a place if an object may have moved to or from that place instead, as in a swap."""
+    """Raise an `EncodeError` if an object that seems changed in place may have moved instead, as in a swap.
+
+    Its unknown fields would then be copied to the wrong object.
+    """
     sources = _by_content([*gone, *(old for old, _ in changed)])
     for old, new in changed:
         if old.unknown and (old.cls, old.content) in added:
@@ -246,7 +259,10 @@ def _check_not_moved(
 
 
 def _match_moved(gone: list[_Object], added: dict[Hashable, list[_Object]]) -> list[tuple[_Object, _Object]]:
-    """Match objects that have left their places with equal ones at new places, in their order."""
+    """Pair each object that is gone from its place in the state with an equal object at a new place.
+
+    Raises an `EncodeError` if an object with unknown fields has no clear match, and may not have been deleted.
+    """
     pairs, lost, unexplained = list[tuple[_Object, _Object]](), list[_Object](), dict(added)
     for key, twins in _by_content(gone).items():
         successors = added.get(key, [])

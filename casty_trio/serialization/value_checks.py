@@ -85,7 +85,7 @@ def check_copy(value: object, copy: object, *, trust_equality: bool) -> None:
             may compare only ids.
 
     Raises:
-        EncodeError: the copy differs. The text names the field, but no value.
+        EncodeError: the copy differs. The error names the field, but no value.
     """
     if trust_equality and _is_equal(value, copy):
         return
@@ -111,7 +111,7 @@ def check_classes(value: object, copy: object) -> None:
 
 
 def all_parts(value: object) -> list[Any]:
-    """Return a value that can be encoded, and all items and fields in it, at any depth."""
+    """Return a list of a value and of all items and fields in it, at any depth. The value must not contain itself."""
     found, level = [value], [value]
     while level:
         getters = {cls: getter for cls in set(map(class_of, level)) if (getter := _parts_getter(cls)) is not None}
@@ -136,7 +136,7 @@ def _check_class(owner: type, part: object, copied: object) -> None:
 
 
 def _differences(value: object, copy: object) -> Iterator[tuple[tuple[type, str | None], Any, Any]]:
-    """Yield the parts of a value that differ from their copies, each after the class and the field that contain it."""
+    """Yield ``((class, field), part, copied part)`` for each part of a value that differs from its copy."""
     todo: list[tuple[tuple[type, str | None], Any, Any]] = [((type(value), None), value, copy)]
     seen: dict[tuple[int, int], Pair] = {}  # keeps the objects, so that their ids stay unique
     while todo:
@@ -202,7 +202,10 @@ def _fingerprint(key: object) -> int:
 
 
 def _pairs_of_objects(part: Any, copied: Any) -> Iterable[Pair] | None:
-    """Compare objects of a class that only hooks know. Their `==` is not enough, because it may compare only ids."""
+    """Return the pairs of values that remain to be compared for an object and its copy; None if the two differ.
+
+    This is for classes that only the user's hooks can encode. Their `==` is not enough, because it may compare only ids.
+    """
     cls = class_of(part)
     has_own_format = cls.__reduce__ is not object.__reduce__ or cls.__getstate__ is not object.__getstate__
     if has_own_format and not hasattr(cls, "__iter__") and _is_equal(part, copied):

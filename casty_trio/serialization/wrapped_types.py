@@ -15,7 +15,7 @@ from casty_trio.serialization.encoding_errors import name_of
 from casty_trio.serialization.pydantic_models import is_from_pydantic
 from casty_trio.serialization.secret_values import MarkedSecret, marked_type, unmarked
 
-_TEXTS: Final = (PurePath, ipaddress.IPv4Address, ipaddress.IPv6Address, ipaddress.IPv4Network, ipaddress.IPv6Network)
+_STRING_LIKE: Final = (PurePath, ipaddress.IPv4Address, ipaddress.IPv6Address, ipaddress.IPv4Network, ipaddress.IPv6Network)
 """Classes that `str` and their constructor convert exactly."""
 
 
@@ -37,7 +37,7 @@ def wrapper_of(annotation: Any) -> ValueConversion | None:
     """Return the conversion for a type; None if there is none. Its errors contain no values, because errors are logged."""
     cls: Any = get_origin(annotation) or annotation
     bases: tuple[type, ...] = getattr(cls, "__mro__", ())
-    if any(base in _TEXTS for base in bases):
+    if any(base in _STRING_LIKE for base in bases):
         return _wrapper(cls, str, str, cls)
     return _pydantic_wrapper(cls, annotation) if bases and hasattr(cls, "__get_pydantic_core_schema__") else None
 
@@ -51,8 +51,10 @@ def _pydantic_wrapper(cls: Any, annotation: Any) -> ValueConversion | None:
     adapter = pydantic.TypeAdapter(annotation)
     return ValueConversion(
         str if is_from_pydantic(cls) and int not in cls.__mro__ else Any,
-        _discreet(cls, lambda value: adapter.dump_python(value, mode="json", round_trip=True, warnings="error")),
-        _discreet(cls, lambda plain: adapter.validate_json(msgspec.json.encode(plain))),
+        _without_value_in_errors(
+            cls, lambda value: adapter.dump_python(value, mode="json", round_trip=True, warnings="error")
+        ),
+        _without_value_in_errors(cls, lambda plain: adapter.validate_json(msgspec.json.encode(plain))),
     )
 
 
@@ -62,7 +64,7 @@ def _wrapper(cls: type, part: Any, unwrap: Callable[[Any], Any], wrap: Callable[
             raise EncodeError(f"expected {name_of(cls)}, not {name_of(type(value))}")
         return unwrap(value)
 
-    return ValueConversion(part, unwrap_checked, _discreet(cls, wrap))
+    return ValueConversion(part, unwrap_checked, _without_value_in_errors(cls, wrap))
 
 
 def _secret_wrapper(cls: Any, value_type: Any) -> ValueConversion:
@@ -78,11 +80,13 @@ def _secret_type(annotation: Any, cls: type) -> Any:
     return next((get_args(each)[0] for each in generics if get_args(each)), Any)
 
 
-def _discreet(cls: type, convert: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    def convert_discreetly(value: Any) -> Any:
+def _without_value_in_errors(cls: type, convert: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Wrap a conversion, so that its `ValueError` does not contain the value, which may be a secret."""
+
+    def convert_safely(value: Any) -> Any:
         try:
             return convert(value)
         except ValueError:
             raise ValueError(f"the value is not a valid {name_of(cls)}") from None
 
-    return convert_discreetly
+    return convert_safely

@@ -2,7 +2,8 @@
 
 msgspec encodes a datetime with a zone as a timestamp, which arrives in UTC, and it has no hook for times. So a *zoned* time
 is replaced by a MessagePack extension before msgspec sees it. Times in UTC and plain naive times are not zoned. A value
-without a zoned time takes the usual way through msgspec, and pays only for one look at its times.
+without a zoned time takes the usual way through msgspec, and pays only for one check of its times. The encoding of
+its class does not change, so adding a field with a time is a compatible change.
 """
 
 from __future__ import annotations
@@ -70,7 +71,10 @@ def hide_zoned_times(value: object) -> Any:
 
 
 def convert_bare(bare: Any, annotation: Any, read_extension: Callable[[int, memoryview], Any]) -> Any:
-    """Convert a value of the bare wire type to its native type. Unlike a decoder, `msgspec.convert` keeps zones."""
+    """Decode the refs and zoned times that a decoder has left as `Ext`, and convert the value to the annotated type.
+
+    Unlike a decoder, `msgspec.convert` keeps time zones.
+    """
 
     def resolve(leaf: Any) -> Any:
         if type(leaf) is Ext:
@@ -99,7 +103,7 @@ class BareArray(msgspec.Struct, array_like=True):
 
 
 class ZoneTests:
-    """Creates a `ZoneTest` for native types. A test visits only the fields that may contain times.
+    """Creates functions that check values of a type for times with a zone. They visit only fields that may have times.
 
     A test handles all values of one place together, so most of its loops run in C.
     """
@@ -109,7 +113,7 @@ class ZoneTests:
         self._tests: dict[TypeInfo, ZoneTest] = {}
 
     def test_for(self, annotation: Any) -> ZoneTest:
-        """Return the test for a type with times. It may raise any exception for a value of another type."""
+        """Return a function that checks values of a type for zoned times. Values of other types may make it raise."""
         info = self._inspector.info(annotation)
         if info not in self._tests:
             self._tests[info] = lambda values: self._tests[info](values)  # for a type that contains itself
@@ -135,7 +139,7 @@ class ZoneTests:
         return test
 
     def _selector(self, info: TypeInfo, number: int) -> Callable[[list[Any]], Iterable[Any]]:
-        """Return a function that takes values of a type, and returns their values for one of its parts."""
+        """Return a function that extracts one part, such as a field, from many values. ``number`` indexes ``info.parts``."""
         match info.kind:
             case TypeKind.DATA | TypeKind.ROW:
                 get = attrgetter(info.fields[number].name) if info.fields else itemgetter(number)

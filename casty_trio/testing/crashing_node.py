@@ -30,7 +30,7 @@ from casty_trio.model.workflow import UNDER_WAY
 from casty_trio.stores.sqlite_store import MemoryClock, MemoryStore, reach_memory_store
 from casty_trio.stores.state_store import StateCommit
 from casty_trio.testing.event_loops import wait_all_tasks_blocked
-from casty_trio.testing.step_order import PATIENCE, RunningAttempts, StepOrder, TrackedAttempt
+from casty_trio.testing.step_order import SLOW_AFTER, RunningAttempts, StepOrder, TrackedAttempt
 from casty_trio.testing.system import OfflineEnv, TestSystem
 from casty_trio.workflows.records import JournalEntry, Phase, WorkflowState
 from casty_trio.workflows.step_attempts import Attempt, Failed, current_step
@@ -42,10 +42,10 @@ REVIEWED_STATES: Final = "SELECT position, kind, state FROM casty_message JOIN c
 
 
 TICK: Final = 0.25
-"""Virtual seconds between two looks at steps that wait."""
+"""Virtual seconds between two polls of steps that wait."""
 
 THREAD_TICK: Final = 0.001
-"""Seconds of real time that threads get at each look."""
+"""Seconds of real time that threads get at each poll."""
 
 CRASHED_CALL: Final = 3.0
 """Seconds for which a crashed node's call of the store hangs before it fails. The node ends before it logs that."""
@@ -123,7 +123,10 @@ class Course:
         return not (self.has_crashed or self.cancelled or self.is_over)
 
     def cancellable(self) -> list[tuple[str, str]]:
-        """A child is cancelled by its parent, and a second ``cancel()`` would interrupt a clean-up."""
+        """Return type and id of the workflows that the check may cancel: unfinished, not cancelled, and without a parent.
+
+        A child is cancelled by its parent, and a second ``cancel()`` would interrupt a clean-up.
+        """
         return [key for key, state in self.states.items() if not (state.has_ended or state.parent or state.cancels)]
 
     def cancel_points(self) -> list[int]:
@@ -140,7 +143,7 @@ class StandingClock(MemoryClock):
 
 
 class CrashingStore(MemoryStore):
-    """A store with a standing clock, which reports each commit before and after it."""
+    """A store in memory whose clock moves only when it is set. It calls ``on_commit`` before and after each commit."""
 
     clock: StandingClock
     on_commit: Callable[[str, Sequence[StateCommit]], None]
@@ -158,7 +161,7 @@ class CrashingStore(MemoryStore):
 
 
 class CrashingNode(TestSystem):
-    """One process in a run. After its crash, another one continues with the same store."""
+    """A node that `check_workflow` can crash at any commit or step. Another one then continues with the same store."""
 
     def __init__(self, store: CrashingStore, course: Course) -> None:
         self._course, self._standing_clock = course, store.clock
@@ -182,10 +185,10 @@ class CrashingNode(TestSystem):
             served.type.run_step = self._run_step
 
     def _serve_schedule(self, cls: object) -> None:
-        """A check runs only the workflows that its scenario starts."""
+        """Ignore the schedule of a class, because a check runs only the workflows that its scenario starts."""
 
     async def run(self, on_start: Callable[[], None], on_end: Callable[[], None]) -> None:
-        """Run until the crash."""
+        """Run the node until it crashes. The callbacks are called after its start, and before it stops."""
         reach_memory_store.set(self._reach_store)
         try:
             with self._scope:
@@ -215,17 +218,18 @@ class CrashingNode(TestSystem):
     # --- The order of the steps ---------------------------------------------------------------------------------------
 
     async def settle(self) -> None:
-        """Also wait for the held attempts, but not for slow ones."""
+        """Wait until the node is idle, and all finished steps have been allowed to return. Slow steps are not awaited."""
         await super().settle()
         while self._attempts.held:
             await self._attempts.wait_for_change()
             await super().settle()
 
     async def _release_attempts(self) -> None:
+        """Let one finished step return whenever the node is idle. `StepOrder` chooses the step."""
         while True:
             while not self._attempts.held:
                 await self._attempts.wait_for_change()
-            with anyio.move_on_after(PATIENCE), suppress(CastyError):  # the scenario gets the error from its own call
+            with anyio.move_on_after(SLOW_AFTER), suppress(CastyError):  # the scenario gets the error from its own call
                 await super().settle()
             if self._cancellation is not None and not self._cancellation.is_set():
                 await self._cancellation.wait()
@@ -251,7 +255,10 @@ class CrashingNode(TestSystem):
         return math.inf if due is None else float(due)
 
     async def move_to(self, moment: float) -> None:
-        """Set the clock of the store, unless a slow step ends first. A sum of delays would differ between the runs."""
+        """Move the store's clock to ``moment``. If a running step ends before then, leave the clock as it is.
+
+        The time is absolute, because a sum of delays would differ between the runs.
+        """
         if any(self._attempts):
             with anyio.move_on_after(moment - self._standing_clock.time):
                 await self._attempts.wait_for_change()
@@ -260,7 +267,7 @@ class CrashingNode(TestSystem):
         self._standing_clock.time = moment
 
     def review_now(self) -> None:
-        """Let the timers that continue interrupted workflows be due, so that the crash takes no time."""
+        """Make the timers that resume interrupted workflows due now, so that a crash takes no time."""
         served = self._cluster.workflows.served
         for position, kind, stored in self._database.execute(REVIEWED_STATES, (REVIEW,)).fetchall():
             if kind in served and stored is not None and self._decode_state(stored).phase is Phase.WORKING:
@@ -274,6 +281,7 @@ class CrashingNode(TestSystem):
     # --- Points -------------------------------------------------------------------------------------------------------
 
     def _reach(self, text: str, lost_methods: tuple[str, ...] = (), *, may_cancel: bool = False) -> None:
+        """Record a `FaultPoint`, and crash the node or start the cancellation if the plan has chosen this point."""
         course = self._course
         # A crash would save a failed step one back-off, and so change all later times. The step runs again anyway.
         if not course.takes_points or self._unstored_failures:
@@ -286,7 +294,7 @@ class CrashingNode(TestSystem):
             course.scenario_scope.cancel()
 
     async def cancel_workflows(self) -> None:
-        """Carry out the cancellation of this run, if it has one."""
+        """Cancel the workflows that this run has chosen, if any. Then let the waiting steps continue."""
         for type_name, workflow_id in self._course.cancelled:
             await self.workflow(self._cluster.workflows.served[type_name].type.cls, workflow_id).cancel()
         if self._cancellation is not None:
@@ -338,6 +346,7 @@ class CrashingNode(TestSystem):
             step.result = result
 
     async def _pass(self, text: str) -> None:
+        """Record a `FaultPoint` before or after a step, and block the step during a crash or a cancellation."""
         self._reach(text, may_cancel=True)
         if self.has_crashed:
             await anyio.sleep_forever()  # the crash cancels it
@@ -395,7 +404,7 @@ class _RepeatableEnv(OfflineEnv):
         return self._course.plan.started + self._clock.now()
 
     def _place(self) -> str:
-        """Identifies the code of the program that runs now; empty for the node's own tasks."""
+        """Return a seed that identifies the running step attempt or method call; "" in the node's own tasks."""
         step, method, task = current_step.get(), current_method.get(), running_task()
         if step is not None:
             self._course.drawing_steps.add(step.call_id)

@@ -91,11 +91,11 @@ class CrashingSystem(WorkflowAccess):
             await process.move_towards(end)
 
     async def settle(self) -> None:
-        """See `TestSystem.settle`. Each call of the scenario does this by itself."""
+        """Wait until entities are idle, and workflows wait or have ended. Each call of the scenario does this by itself."""
         await self._process.settle()
 
     async def restart_entities(self) -> None:
-        """See `TestSystem.restart_entities`."""
+        """Stop all entities and workflows. The next call or timer starts them from the store."""
         await self._process.call(CrashingNode.restart_entities)
 
     def check_at_end(self, check: EndCheck, /) -> None:

@@ -27,7 +27,7 @@ from casty_trio.testing.virtual_clock import VirtualClock
 Args = TypeVarTuple("Args")
 Ready = list[tuple[selectors.SelectorKey, int]]
 
-LONGEST_SLEEP = 86_400.0
+MAX_SLEEP = 86_400.0
 """Seconds of real time. Selectors refuse much longer timeouts."""
 
 
@@ -81,7 +81,7 @@ async def wait_all_tasks_blocked() -> None:
 
 
 class ClockedTimer(asyncio.TimerHandle):
-    """A timer of `ClockedLoop`. A cancelled timer releases its callback and its context at once."""
+    """A timer of `ClockedLoop`. A cancelled timer releases its callback and its context immediately."""
 
     def __init__(self, when: float, call: Callable[[], object], loop: asyncio.AbstractEventLoop, context: Context) -> None:
         super().__init__(when, call, (), loop, Context())
@@ -129,7 +129,7 @@ class ClockedLoop(asyncio.SelectorEventLoop):
         return timer
 
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:
-        """Wait for the threads without the timeout, to which the clock would jump at once."""
+        """Wait for the threads without the timeout, to which the clock would jump immediately."""
         await super().shutdown_default_executor()
 
     async def wait_until_idle(self) -> None:
@@ -139,7 +139,10 @@ class ClockedLoop(asyncio.SelectorEventLoop):
         await waiter
 
     def _wait(self, select: Callable[[float], Ready], timeout: float | None) -> Ready:
-        """Called in every turn of the loop. The timeout is None if no callback is ready."""
+        """Poll the sockets, and schedule the timers that are due. Called in every turn of the loop, in place of ``select``.
+
+        The timeout is None if no callback is ready.
+        """
         ready = select(0)
         if not ready and timeout is None and self._next_deadline() > self.time():
             ready = self._idle(select)
@@ -151,7 +154,7 @@ class ClockedLoop(asyncio.SelectorEventLoop):
         return ready
 
     def _idle(self, select: Callable[[float], Ready]) -> Ready:
-        """Wake the tasks that wait for this moment. Without any, sleep or jump to the next deadline."""
+        """Wake the callers of `wait_until_idle`. If there are none, sleep or move the clock to the next timer."""
         if self._idle_waiters:
             for waiter in self._idle_waiters:
                 if not waiter.cancelled():
@@ -159,7 +162,7 @@ class ClockedLoop(asyncio.SelectorEventLoop):
             self._idle_waiters.clear()
             return []
         clock, deadline = self._mock_clock, self._next_deadline()
-        sleep = min(clock.deadline_to_sleep_time(deadline), LONGEST_SLEEP)
+        sleep = min(clock.deadline_to_sleep_time(deadline), MAX_SLEEP)
         if deadline == math.inf or sleep <= clock.autojump_threshold:
             return select(sleep)
         ready = select(clock.autojump_threshold)

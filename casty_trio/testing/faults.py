@@ -2,7 +2,7 @@
 
 Each fault is a frozen value with a start time, a target and a duration, so plans can be printed, compared and shrunk.
 Times are virtual seconds since the start of the run. A fault without a duration lasts until the plan heals everything.
-A clock has only one drift at a time: a new one replaces the present one, and ends when the duration of either is over.
+A clock has only one drift at a time: a new one replaces the current one, and ends when the duration of either is over.
 
 To add a kind of fault, write a subclass of `Step` here. If random plans should have it, add a function that draws it to
 `MAKERS` in plan.py. Another kind in the default of `Swarm.kinds` changes the plan of every seed. Then find new seeds for the
@@ -103,7 +103,7 @@ class Kill(NodeFault):
 
 @dataclass(frozen=True)
 class Restart(Step):
-    """Kills the process of a node and restarts it at once. A node that is down is started.
+    """Kills the process of a node and restarts it immediately. A node that is down is started.
 
     Parameters:
         node: the node.
@@ -257,7 +257,7 @@ class CutAtByte(Step):
     Parameters:
         source: the sender.
         target: the receiver.
-        after: the number of further bytes; 0 breaks all connections between the nodes at once.
+        after: the number of further bytes; 0 breaks all connections between the nodes immediately.
     """
 
     source: str

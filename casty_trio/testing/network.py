@@ -63,10 +63,10 @@ class Conditions:
 
     def __post_init__(self) -> None:
         match self.delay:
-            case (float() | int() as least, float() | int() as most) if 0 <= least <= most < inf:
+            case (float() | int() as minimum, float() | int() as maximum) if 0 <= minimum <= maximum < inf:
                 pass
             case _:
-                refuse("Conditions.delay", self.delay, "the least and the most seconds")
+                refuse("Conditions.delay", self.delay, "the minimum and the maximum in seconds")
         check_number("Conditions.cut", self.cut, "a number from 0 to 1", 0, 1)
         check_count("Conditions.window", self.window, 1)
         check_number("Conditions.rate", self.rate, "bytes a second, 1 or more", 1)
@@ -76,7 +76,8 @@ class Conditions:
 class PipeRoute:
     """One direction between two hosts, shared by all their connections.
 
-    Latency and cuts have separate random generators, so that latency never depends on the number of bytes.
+    Latency and cuts have separate random generators, so that latency never depends on the number of bytes. That
+    number may differ between runs, because the length of a signature varies.
     """
 
     def __init__(self, conditions: Conditions, seed: str) -> None:
@@ -93,11 +94,11 @@ class PipeRoute:
         """The latency of the next send, in seconds."""
         if self.conditions.stalled:
             return inf
-        least, most = self.conditions.delay
-        return least + (most - least) * self._delays()
+        minimum, maximum = self.conditions.delay
+        return minimum + (maximum - minimum) * self._delays()
 
     def departure(self, size: int) -> float:
-        """The time at which the last of these bytes leaves, after all earlier ones."""
+        """Reserve bandwidth for ``size`` bytes, and return the virtual time at which the last one leaves the sender."""
         now, rate = trio.current_time(), self.conditions.rate
         if rate == inf:
             return now
@@ -441,7 +442,7 @@ Undo = Callable[[], object]
 
 
 def do_nothing() -> None:
-    """The end of a fault without a duration."""
+    """Do nothing. A fault that needs no undoing returns this as its `Undo`."""
 
 
 def stall(conditions: Conditions) -> Conditions:
@@ -551,7 +552,7 @@ class Network:
         return end
 
     def conditions(self, source: str, target: str) -> Conditions:
-        """The present conditions of one direction."""
+        """The current conditions of one direction."""
         conditions = self._exceptions.get((source, target), self._conditions)
         for fault in self._faults:
             if fault.ended_at == inf and fault.affects((source, target)):
@@ -591,7 +592,7 @@ class Network:
                 pipe.tear()
 
     def mend(self) -> None:
-        """Cancel the cuts that have not happened yet."""
+        """Cancel the calls of `cut` that still wait for their number of bytes."""
         for route in self._routes.values():
             route.fuse = inf
 
@@ -601,7 +602,7 @@ class Network:
         Parameters:
             host: the name of the host.
             refusing: whether only its process has died, so that the machine resets and refuses connections. Otherwise
-                nothing answers, and others notice it only by their timeouts, or when the host is back.
+                nothing replies, and others notice it only by their timeouts, or when the host is back.
         """
         if self._off.setdefault(host, do_nothing) is do_nothing and not refusing:  # its process may have died before
             self._off[host] = self.disturb(lambda way: host in way, stall)

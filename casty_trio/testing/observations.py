@@ -1,6 +1,6 @@
 """Compares the values that a scenario has returned in several runs.
 
-A value is split into named parts, and a part into items. Items are compared as texts, because an old and a new version of a
+A value is split into named parts, and a part into items. Items are compared as strings, because an old and a new version of a
 program may have classes of their own. Their order does not count, because concurrent steps may end in any order.
 """
 
@@ -20,7 +20,10 @@ MAX_TEXT_LENGTH: Final = 400
 
 
 def observe(value: object) -> Observation:
-    """Describe the present content of a value. Each element of a tuple or a dict is a part."""
+    """Take a snapshot of a scenario's result, to compare it with other runs.
+
+    Each element of a tuple or dict becomes a named part. A part counts its items as strings, without their order.
+    """
     if isinstance(value, tuple):
         parts = {f"returned[{place}]": each for place, each in enumerate(cast("tuple[object, ...]", value))}
     elif isinstance(value, Mapping):
@@ -31,7 +34,7 @@ def observe(value: object) -> Observation:
 
 
 def differences(found: Observation, expected: Sequence[Observation]) -> list[str]:
-    """Describe the parts that differ. With several expected observations, each item may agree with any of them."""
+    """Describe how a scenario's result differs from the expected results. Each item may agree with any one of them."""
     lines: list[str] = []
     for name in dict.fromkeys(name for each in (found, *expected) for name in each):
         part, allowed = found.get(name, Counter()), [each.get(name, Counter()) for each in expected]
@@ -42,7 +45,7 @@ def differences(found: Observation, expected: Sequence[Observation]) -> list[str
 
 
 def _items(value: object) -> list[str] | None:
-    """The texts of the items of a collection; None for other values."""
+    """Return the items of a collection as strings; None for other values."""
     if isinstance(value, Mapping):
         return [f"{key!r}: {_text(each)}" for key, each in cast("Mapping[object, object]", value).items()]
     if isinstance(value, list | Set | deque):

@@ -257,7 +257,7 @@ I = TypeVar("I", bound="Invariant")  # noqa: E741 - an invariant
 
 @dataclass(slots=True, eq=False)
 class Life:
-    """One start of a node.
+    """One run of a node's system, from its start to its end or crash.
 
     Parameters:
         node: the name of the node.
@@ -332,13 +332,13 @@ class Invariant:
 RECORDS = 60
 """Number of records that are printed after a failure."""
 
-LONGEST = 200
+MAX_RECORD_LENGTH = 200
 """Maximum number of characters of a printed record."""
 
 
 def _shorten(what: object) -> str:
     text = what if isinstance(what, str) else repr(what)
-    return text if len(text) <= LONGEST else f"{text[: LONGEST - 3]}..."
+    return text if len(text) <= MAX_RECORD_LENGTH else f"{text[: MAX_RECORD_LENGTH - 3]}..."
 
 
 class Observer:
@@ -391,7 +391,7 @@ class Observer:
         return self._living.get(node)
 
     def has_not_crashed(self, node: str) -> bool:
-        """Whether a node has not crashed, so that its reports count."""
+        """Whether the program of a node runs. Invariants ignore a crashed program, which still runs while it unwinds."""
         return self.nodes.host(node).alive
 
     def undisturbed(self, one: str, other: str) -> float:

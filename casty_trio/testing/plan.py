@@ -119,7 +119,7 @@ class Plan:
         return "\n".join([f"{head}, steps=(", *(f"    {step}," for step in self.steps), "))"])
 
 
-class _Drawing:
+class _FaultGenerator:
     """Draws random faults. At least two nodes stay up to create load."""
 
     def __init__(self, rng: random.Random, names: tuple[str, ...], longest: float) -> None:
@@ -150,8 +150,8 @@ class _Drawing:
         return faults.Partition(at, tuple(tuple(sorted(side)) for side in sides), self.seconds())
 
     def slow(self, at: float) -> Step:
-        least = round(self.rng.uniform(0.01, 0.5), 3)
-        delay = least, round(least + self.rng.uniform(0.0, 0.5), 3)
+        minimum = round(self.rng.uniform(0.01, 0.5), 3)
+        delay = minimum, round(minimum + self.rng.uniform(0.0, 0.5), 3)
         return faults.Slow(at, *self.two(), delay, self.rng.choice((8_000.0, 64_000.0, 1e9)), self.seconds())
 
     def slow_reader(self, at: float) -> Step:
@@ -170,21 +170,21 @@ class _Drawing:
         return round(0.1 + (self.longest - 0.1) * self.rng.random() ** 2, 2)
 
 
-MAKERS: Final[dict[type[Step], Callable[[_Drawing, float], Step]]] = {
+MAKERS: Final[dict[type[Step], Callable[[_FaultGenerator, float], Step]]] = {
     faults.Crash: lambda draw, at: draw.absence(faults.Crash, at),
     faults.Kill: lambda draw, at: draw.absence(faults.Kill, at),
     faults.Restart: lambda draw, at: faults.Restart(at, draw.node()),
     faults.Leave: lambda draw, at: draw.absence(faults.Leave, at),
     faults.Pause: lambda draw, at: draw.absence(faults.Pause, at),
-    faults.Skew: _Drawing.skew,
-    faults.Partition: _Drawing.partition,
+    faults.Skew: _FaultGenerator.skew,
+    faults.Partition: _FaultGenerator.partition,
     faults.Isolate: lambda draw, at: faults.Isolate(at, draw.node(), draw.seconds()),
     faults.OneWay: lambda draw, at: faults.OneWay(at, *draw.two(), draw.seconds()),
     faults.Stall: lambda draw, at: faults.Stall(at, *draw.two(), draw.seconds()),
     faults.CutAtByte: lambda draw, at: faults.CutAtByte(at, *draw.two(), draw.rng.choice((0, draw.rng.randrange(3_000)))),
-    faults.Slow: _Drawing.slow,
-    faults.SlowReader: _Drawing.slow_reader,
-    faults.LongPause: _Drawing.long_pause,
+    faults.Slow: _FaultGenerator.slow,
+    faults.SlowReader: _FaultGenerator.slow_reader,
+    faults.LongPause: _FaultGenerator.long_pause,
     faults.LoseStore: lambda draw, at: faults.LoseStore(at, draw.node(), draw.seconds()),
 }
 """Functions that draw a random fault of each kind."""
@@ -222,7 +222,7 @@ class Swarm:
         rng = random.Random(f"{seed}:plan")
         nodes = rng.randint(*self.nodes)
         length = round(rng.uniform(*self.length), 1)
-        draw = _Drawing(rng, tuple(f"node-{number}" for number in range(1, nodes + 1)), self.longest)
+        draw = _FaultGenerator(rng, tuple(f"node-{number}" for number in range(1, nodes + 1)), self.longest)
         kinds = [kind for kind in self.kinds if rng.random() < self.chance] or [rng.choice(self.kinds)]
         pace, now, steps = rng.uniform(*self.pace), FORMING, list[Step]()
         while (now := round(now + rng.expovariate(1 / pace), 2)) < length:
@@ -245,7 +245,7 @@ def _draw_knobs(rng: random.Random) -> Knobs:
 TRIES = 200
 """Default number of attempts."""
 
-FEWEST = 3
+MIN_NODES = 3
 """Minimum number of nodes, because two cannot form a majority."""
 
 
@@ -308,7 +308,7 @@ def _simplify(plan: Plan, fails: Callable[[Plan], bool]) -> Plan:
         usual: dict[str, Any] = {each.name: getattr(Knobs(), each.name)}
         plan = attempt(replace(plan, knobs=replace(plan.knobs, **usual)))
     for _ in range(4):
-        if plan.nodes > FEWEST and not any(plan.names[-1] in step.nodes for step in plan.steps):
+        if plan.nodes > MIN_NODES and not any(plan.names[-1] in step.nodes for step in plan.steps):
             plan = attempt(replace(plan, nodes=plan.nodes - 1))
     end = max((step.at + (step.lasts if step.lasts < inf else 0.0) for step in plan.steps), default=0.0)
     return attempt(replace(plan, length=min(plan.length, end + 1.0)))
@@ -319,8 +319,8 @@ LEAVE_TIMEOUT = 60.0
 
 
 Setup = Callable[["Bench"], NodeProgram]
-"""A function of the bench that adds load and invariants, and returns the program of each node. The program has to pass its
-system to `Observer.attach`, or the invariants see no events."""
+"""A function that takes the bench, adds load and invariants, and returns the program of each node.  The program has to
+pass its system to `Observer.attach`, or the invariants see no events."""
 
 
 @dataclass(frozen=True)
@@ -448,13 +448,13 @@ class Bench:
         steps = sorted(self.plan.steps, key=lambda step: step.at)
         for step in steps:
             await trio.sleep_until(step.at)
-            self._begin(step)
+            self._start_fault(step)
         await trio.sleep_until(self.plan.length)
 
     async def calm(self) -> None:
         """Heal all faults, give the cluster time to recover, and check that it has."""
         self.observer.healed_at = trio.current_time()
-        self._begin(Heal(trio.current_time()))
+        self._start_fault(Heal(trio.current_time()))
         await trio.sleep(self.plan.calm)
         await self.observer.at_rest()
         await trio.sleep(1.0)
@@ -466,7 +466,7 @@ class Bench:
         self._undos.clear()
         self._nodes.restore()
 
-    def _begin(self, step: Step) -> bool:
+    def _start_fault(self, step: Step) -> bool:
         """Start a fault and count it. Returns whether it had an effect."""
         self.observer.note("", step)
         undo = step.begin(Stage(self._nodes, self.sim.network, self.heal, self.inject))
@@ -491,7 +491,7 @@ class Bench:
 
         After the plan has healed all faults, this does nothing and returns False.
         """
-        return self.observer.healed_at == inf and self._begin(step)
+        return self.observer.healed_at == inf and self._start_fault(step)
 
     async def _poll(self) -> None:
         while True:

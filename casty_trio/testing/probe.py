@@ -80,7 +80,7 @@ async def _run_actors() -> None:
 M = TypeVar("M")
 T = TypeVar("T")
 
-PATIENCE = 3.0
+EXPECT_TIMEOUT = 3.0
 """Seconds that a probe waits for a message."""
 SILENCE = 0.1
 """Seconds without a message that `TestProbe.expect_none` waits for."""
@@ -161,7 +161,7 @@ class TestProbe(Generic[M]):
             UsageError: ``wanted`` is an async function.
             SettingsError: the time is negative or not a number.
         """
-        await self._wait(lambda: bool(self._waiting), describe(wanted), self._patience(within))
+        await self._wait(lambda: bool(self._waiting), describe(wanted), self._timeout(within))
         message = self._waiting.popleft()
         if not matches(wanted, message):
             raise AssertionError(self._report(f"expected {describe(wanted)}, but got {message!r}", 1))
@@ -174,7 +174,7 @@ class TestProbe(Generic[M]):
             within: how long to wait for a message, in seconds.
 
         Raises:
-            AssertionError: a message arrived. The error is raised at once and shows it.
+            AssertionError: a message arrived. The error is raised immediately and shows it.
             SettingsError: the time is negative or not a number.
         """
         check_seconds("within", within)
@@ -205,7 +205,7 @@ class TestProbe(Generic[M]):
             UsageError: the ref cannot be watched from here.
             SettingsError: the time is negative or not a number.
         """
-        seconds = self._patience(within)
+        seconds = self._timeout(within)
         if self._ended(ref) is None:
             self.watch(ref)
         await self._wait(lambda: self._ended(ref) is not None, f"the end of {ref!r}", seconds)
@@ -237,10 +237,10 @@ class TestProbe(Generic[M]):
             wanted = "the block to be done" if self._wanted is None else self._wanted
             raise AssertionError(self._report(f"expected {wanted}, but it did not come about within {seconds:g} s"))
 
-    def _patience(self, within: float | None) -> float:
-        """How long to wait, in seconds."""
+    def _timeout(self, within: float | None) -> float:
+        """Return the timeout of an expectation: ``within`` if given, infinity inside a `within` block, or the default."""
         if within is None:
-            return math.inf if self._blocks else PATIENCE
+            return math.inf if self._blocks else EXPECT_TIMEOUT
         check_seconds("within", within)
         return within
 

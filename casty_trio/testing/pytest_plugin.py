@@ -92,7 +92,7 @@ def entity_system(request: pytest.FixtureRequest, actor_failures: ActorFailures,
 
 
 def _open(request: pytest.FixtureRequest, name: str, system: ActorSystem) -> Any:
-    """Let the plugin of the test enter the block of a system."""
+    """Return a running system for a fixture. The test's async plugin starts it, and stops it after the test."""
     item = request.node
     holder, test = SystemHolder(name, system), item.obj
     if iscoroutinefunction(test):
@@ -173,7 +173,10 @@ class SystemHolder:
         return guarded
 
     async def _finish_messages(self) -> None:
-        """The wait is bounded, because actors may send messages to each other without end."""
+        """Let actors handle their remaining messages after a test, and run the functions of ``check_at_end``.
+
+        The wait is bounded, because actors may send messages to each other without end.
+        """
         for _ in range(ROUNDS):
             await anyio.lowlevel.checkpoint()
         if isinstance(self._system, TestSystem):

@@ -260,9 +260,10 @@ class SimulatedHost:
 
         Parameters:
             reset: whether only the process dies. Then the machine resets its connections and refuses new ones. Otherwise the
-                machine is off and does not answer until the next start.
+                machine is off and does not reply until the next start.
         """
         self.crashes += 1
+        # The network goes first. Otherwise, the `finally` blocks of the program could still notify its peers.
         self._network.take_off(self.name, refusing=reset)
         if self._process is not None:
             self._process.crashed = True
@@ -461,7 +462,7 @@ class Simulation:
         """Add values to the digest, and to the trace if there is one.
 
         Parameters:
-            values: anything with the same repr in every process. A set of texts has no fixed order, so record
+            values: anything with the same repr in every process. A set of strings has no fixed order, so record
                 ``sorted(...)`` of it.
 
         Raises:
@@ -481,7 +482,7 @@ def _refuse_default_env() -> Env:
 
 
 class _Run(trio.abc.Instrument, Generic[T]):
-    """One scenario. Computes the checksum of its steps, and checks that it ends."""
+    """One run of a scenario. Computes the checksum of its task steps, and detects timeouts, deadlocks and livelocks."""
 
     def __init__(self, scenario: Callable[[Simulation], Awaitable[T]], seed: int, trace: bool, deadline: float) -> None:
         self._scenario = scenario
@@ -505,13 +506,13 @@ class _Run(trio.abc.Instrument, Generic[T]):
         return f"{self._crc:08x}"
 
     def record(self, text: str) -> None:
-        """Add a text to the checksum."""
+        """Add a string to the checksum."""
         self._crc = crc32(text.encode(), self._crc)
         if self.trace is not None:
             self.trace.append(f"{trio.current_time():.9f} record {text}")
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        """Called by Trio."""
+        """Add a task step to the checksum and the trace, and check for a livelock. Trio calls this."""
         index = self._indices.get(task)
         if index is None:
             index = self._indices[task] = self._tasks
@@ -613,7 +614,7 @@ def simulate(
 def run_scenario(
     call: str, scenario: Callable[[Simulation], Awaitable[T]], seed: int, *, trace: bool, deadline: float, quiet: bool
 ) -> Result[T]:
-    """Do what `simulate` describes. ``call`` is the call of the program that repeats the run, for the note of a failure."""
+    """Run a scenario as `simulate` does. ``call`` is the source code that repeats the run, for the note of a failure."""
     try:
         anyio.get_cancelled_exc_class()
     except RuntimeError:

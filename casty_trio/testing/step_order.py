@@ -16,7 +16,7 @@ import anyio
 
 from casty_trio.workflows.step_attempts import Attempt
 
-PATIENCE: Final = 20.0
+SLOW_AFTER: Final = 20.0
 """Virtual seconds after which an attempt is *slow*: nothing waits for it any more. It may wait for its cancellation."""
 
 
@@ -46,18 +46,21 @@ class TrackedAttempt:
 
     @property
     def is_slow(self) -> bool:
-        return self.seconds is None and anyio.current_time() - self.started > PATIENCE
+        return self.seconds is None and anyio.current_time() - self.started > SLOW_AFTER
 
 
 class Choice(NamedTuple):
-    """A moment at which several attempts were held, and the number of points that the run had passed by then."""
+    """A moment at which several finished steps could return next.
+
+    ``options`` is their number, and ``points`` is the number of fault points that the run had passed by then.
+    """
 
     options: int
     points: int
 
 
 class StepOrder:
-    """The plan and the record of the order in one run.
+    """Chooses and records the order in which concurrent steps return in one run of `check_workflow`.
 
     Parameters:
         picks: the attempt to release at each of the first choices. 0 is the fastest one, which later choices take.
@@ -85,18 +88,21 @@ class StepOrder:
 
     @property
     def first_new_point(self) -> int:
-        """The number of the first point that the order from which this one is derived does not have."""
+        """The index of the first fault point after the last choice in ``picks``.
+
+        Earlier points need no check, because they are the same in the order from which this one is derived.
+        """
         return max((choice.points for choice in self.choices[: len(self.picks)]), default=0)
 
     def variations(self) -> Iterator[tuple[int, ...]]:
-        """The picks of the orders that differ from this one in one later choice."""
+        """Yield the ``picks`` of each order that starts with this one's picks, and differs in exactly one later choice."""
         for place in range(len(self.picks), len(self.choices)):
             for pick in reversed(range(1, self.choices[place].options)):
                 yield (*self.picks, *[0] * (place - len(self.picks)), pick)
 
 
 class RunningAttempts:
-    """The attempts on one node."""
+    """The step attempts that run on one node, or have finished and wait for their turn to return."""
 
     def __init__(self) -> None:
         self._attempts: list[TrackedAttempt] = []
@@ -124,7 +130,7 @@ class RunningAttempts:
         await attempt.released.wait()
 
     async def wait_for_change(self) -> None:
-        """Wait until an attempt is held or has ended."""
+        """Wait until a step attempt has its outcome and waits for its turn, or has ended."""
         await self._changed.wait()
 
     def _notify(self) -> None:

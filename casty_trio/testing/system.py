@@ -67,10 +67,10 @@ STALL_TIMEOUT: Final = 120.0
 """Seconds for which `TestSystem.settle` waits for the next handled message."""
 
 TURNS: Final = 10
-"""Turns of the event loop between two looks at the store."""
+"""Turns of the event loop between two polls of the store."""
 
-QUICK_LOOKS: Final = 10
-"""Looks without progress after which `TestSystem.settle` sleeps between them, because a method waits for something."""
+QUICK_POLLS: Final = 10
+"""Polls without progress after which `TestSystem.settle` sleeps between them, because a method waits for something."""
 
 ROUNDING: Final = 1e-5
 """Seconds. The clock moves so much past a timer, so that no rounding error keeps the timer from firing."""
@@ -80,7 +80,7 @@ NEXT_DUE: Final = "SELECT min(due) - now() FROM casty_message WHERE set_aside = 
 ALARMS: Final = "SELECT state FROM casty_message JOIN casty_entity USING (kind, id) WHERE name = ?"
 
 RESULT_INTERVAL: Final = 0.005
-"""Seconds of real time between two looks at a workflow whose result a test awaits."""
+"""Seconds of real time between two polls of a workflow whose result a test awaits."""
 
 RESULT_PATIENCE: Final = 10.0
 """Seconds of real time after which a test that awaits a result learns that all workflows only wait."""
@@ -302,13 +302,17 @@ class TestSystem(ClusteredActorSystem):
         return self._runtime.persistence
 
     def _next_delay(self) -> float | None:
-        """Seconds until the next message that `settle` has not seen is due. Real time may have passed it meanwhile."""
+        """Return the seconds until the next stored timer or rate-limited step is due; None if there is none.
+
+        The result is 0 if one has become due since the last `settle`.
+        """
         [(delay,)] = self._database.execute(NEXT_DUE, (self._settled_at,))
         delays = [line.due - self._rate_time() for line in self._rate_lines] + ([] if delay is None else [delay])
         return max(0.0, min(delays)) if delays else None
 
     def _rate_time(self) -> float:
-        """The clock of the store does not work in the thread of a step."""
+        """Return the time for the rate limits of steps, including the seconds that `advance` has skipped."""
+        # The clock of the store does not work in the thread of a step.
         return self._runtime.env.now() + self._skipped if self._has_threads else self._clock.now()
 
     @property
@@ -325,6 +329,7 @@ class TestSystem(ClusteredActorSystem):
         await self.settle()
 
     async def _skip_backoff(self) -> None:
+        """Advance the time to the next retry of a failed step, or to the next step that waits for its rate limit."""
         stored = [
             state for (state,) in self._database.execute(ALARMS, (ALARM,)) if stored_name(state) == wire_name(WorkflowState)
         ]
@@ -368,10 +373,10 @@ class TestSystem(ClusteredActorSystem):
 
     async def _wait_for_workflows(self) -> None:
         with anyio.move_on_after(STALL_TIMEOUT):
-            looks = 0
+            polls = 0
             while self._has_busy_workflows():
-                looks += 1
-                await _let_others_run(looks)
+                polls += 1
+                await _let_others_run(polls)
             return
         raise WaitTimeoutError(
             f"a step of a workflow has not ended for {STALL_TIMEOUT:g} s: advance() moves the sleeps of run, but not "
@@ -381,12 +386,12 @@ class TestSystem(ClusteredActorSystem):
     async def _wait_for_one(self, due: list[DueMessage]) -> None:
         """Wake the recipients of some messages, and wait until one of them has handled a message or has failed."""
         with anyio.move_on_after(STALL_TIMEOUT):
-            looks = 0
+            polls = 0
             while set(due) <= set(await self._due_messages()):
-                looks += 1
+                polls += 1
                 for message in due:  # each time, because the node may not have got its shards yet
                     self._persistence.wake_actor(message.kind, message.entity_id, message.position)
-                await _let_others_run(looks)
+                await _let_others_run(polls)
             return
         raise WaitTimeoutError(f"{_recipients(due)} has not handled a stored message for {STALL_TIMEOUT:g} s")
 
@@ -428,11 +433,11 @@ async def run_checks(checks: Iterable[EndCheck]) -> None:
             raise AssertionError(f"the check {getattr(check, '__name__', check)} has returned False")
 
 
-async def _let_others_run(looks: int) -> None:
+async def _let_others_run(polls: int) -> None:
     for _ in range(TURNS):
         await checkpoint()
-    if looks > QUICK_LOOKS:
-        await anyio.sleep(min(0.001 * (looks - QUICK_LOOKS), 0.1))
+    if polls > QUICK_POLLS:
+        await anyio.sleep(min(0.001 * (polls - QUICK_POLLS), 0.1))
 
 
 def _recipients(messages: list[DueMessage]) -> str:

@@ -6,8 +6,8 @@ longer with it.
 
 `deterministic` makes one `trio.run` depend on a seed. Trio shuffles runnable tasks with a private generator, and keeps
 waiters in sets that are ordered by memory address. Its flag for Hypothesis sorts the tasks before shuffling them. Both
-the flag and a seeded generator are needed. The garbage collector is off inside, because finalizers would run at random
-points; `simulate` starts it after a fixed number of steps.
+the flag and a seeded generator are needed: seeding alone seems to work in small tests, and fails in large ones.
+The garbage collector is off inside; `simulate` runs it after a fixed number of steps.
 
 `Freezer` suspends tasks as SIGSTOP suspends a process. Events that the tasks wait for still occur, timers included, but
 the tasks do not run. The code under test needs no support for this.
@@ -50,6 +50,7 @@ def deterministic(seed: int) -> Generator[None]:
         setattr(SCHEDULER, FLAG, True)
         generator.seed(f"{seed}:scheduler")
         random.seed(f"{seed}:random")  # noqa: TID251 - scenarios may use the module's functions
+        # The collector finalizes suspended async generators in cycles, at moments that depend on memory addresses.
         gc.disable()
         yield
     finally:
@@ -61,7 +62,7 @@ def deterministic(seed: int) -> Generator[None]:
 
 
 def runner() -> Any:
-    """Trio's private object of the present run, with the queue of tasks that are about to run."""
+    """Trio's private object of the current run, with the queue of tasks that are about to run."""
     return SCHEDULER.GLOBAL_RUN_CONTEXT.runner
 
 
@@ -127,7 +128,7 @@ class Freezer(trio.abc.Instrument):
         self._queue.extend(task for task in waiting if not self._hold(task))
 
     def thaw(self, root: trio.lowlevel.Task) -> None:
-        """Resume the tasks. Everything that has become due meanwhile is due now."""
+        """Resume a suspended task and its descendants. The tasks that were woken meanwhile run now."""
         held = self._held.pop(root, None)
         if held is None:
             return
@@ -136,7 +137,7 @@ class Freezer(trio.abc.Instrument):
         self._queue.extend(held)
 
     def task_scheduled(self, task: trio.lowlevel.Task) -> None:
-        """Called by Trio directly after it has queued the task."""
+        """Take a suspended task out of the run queue again. Trio calls this directly after it has queued a task."""
         if self._hold(task):
             self._queue.pop()
 

@@ -150,7 +150,10 @@ def _refuse_running_loop() -> None:
 
 
 def _in_other_orders(first: _Run, limit: int) -> list[_Run]:
-    """The undisturbed runs. Orders that differ from the first one in few and early choices have priority."""
+    """Run the scenario without faults in other orders of its steps. Returns up to ``limit`` runs, including ``first``.
+
+    Orders that differ from the first one in few and early choices have priority.
+    """
     __tracebackhide__ = True
     runs, waiting = [first], deque(first.course.order.variations())
     while waiting and len(runs) < limit:
@@ -202,7 +205,7 @@ class _Progress:
 
 @contextmanager
 def _without_logs() -> Generator[None]:
-    """Each further run would repeat the lines of the first one, and add those of its crash."""
+    """Silence the package's loggers. Each further run would repeat the lines of the first one, and add its crash."""
     logger = logging.getLogger("casty_trio")
     level = logger.level
     logger.setLevel(logging.CRITICAL)
@@ -282,19 +285,22 @@ class _Run:
             raise
 
     def problems(self, expected: Sequence[_Run]) -> list[str]:
-        """Describe how this run differs."""
+        """Return lines that describe the error of this run, or how its result differs from the expected runs."""
         if self.error is not None:
             return [describe_error(self.error).splitlines()[0]]
         return differences(self.observation, [each.observation for each in expected])
 
     def repeated_steps(self, first: _Run) -> dict[tuple[str, str], int]:
-        """The attempts that the crash has added, by the title of the step and its call id."""
+        """Count the step attempts that this run has made in addition to ``first``, by title and call id of the step."""
         added = self.course.attempts - first.course.attempts
         return {step: number for step, number in added.items() if step in first.course.attempts}
 
 
 def _has_only_other_random_values(run: _Run, expected: Sequence[_Run]) -> bool:
-    """A repeated step gets new random values, and may return them. So try again with the expected ones in the repetition."""
+    """Whether a run differs from the expected ones only because a repeated step has drawn new random values.
+
+    To find out, the scenario runs again, and the repeated attempt gets the values of the run without a crash.
+    """
     course = run.course
     repeats = {call_id: number for (_, call_id), number in run.repeated_steps(expected[0]).items()}
     if course.drawing_steps.isdisjoint(repeats):
