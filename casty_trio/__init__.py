@@ -92,7 +92,7 @@ from casty_trio.model.workflow import WorkflowHandle, WorkflowInfo
 from casty_trio.queues.queue_options import Queue, QueueInfo
 from casty_trio.receive_channel import MailboxReceiveChannel
 from casty_trio.schedules.access import Schedules
-from casty_trio.serialization.codec import Serializer, as_converter
+from casty_trio.serialization.custom_serializers import Serializer, as_converter
 from casty_trio.serialization.type_names import message
 from casty_trio.settings import Settings, ShardingSettings
 from casty_trio.stores.postgres_store import PostgresStore

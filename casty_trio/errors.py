@@ -343,7 +343,7 @@ class IndexNotReadyError(AskError):
 class PoisonMessageError(AskError):
     """The ask of a durable entity is not repeated any more, because its handler has blocked or ended a node.
 
-    The message has changed nothing. The error names the entity and the class of the message. Do not ask again before you have
+    The message has changed nothing. The error names the entity and the class of the message. Do not ask again until you have
     corrected the handler: a new ask would harm further nodes.
     """
 

@@ -104,7 +104,7 @@ SWARM = Swarm(
     length=(15.0, 20.0),
     calm=5.0,
     pace=(1.0, 3.0),
-    longest=5.0,
+    max_duration=5.0,
 )
 
 

@@ -67,7 +67,7 @@ NO_EVENTS: tuple[str, list[Any]] = (
     "Event, a subclass of it, or a tuple of such classes",
     [int, Exception, None, "DeadLetter", [Event], OTHER_OBJECT],
 )
-HOST: tuple[str, list[Any]] = ("a text of at most 255 characters", [1, None, b"localhost", "x" * 256, True])
+HOST: tuple[str, list[Any]] = ("a string of at most 255 characters", [1, None, b"localhost", "x" * 256, True])
 PORT = whole_number(0, 65_535)
 
 
@@ -207,7 +207,12 @@ def settings_classes() -> Iterator[Row]:
     yield "within", keyword(OneForOneStrategy, "within"), *POSITIVE
     yield "backoff", keyword(OneForOneStrategy, "backoff"), *of_class("casty_trio.model.restart_strategies.Backoff")
     yield "decider", keyword(OneForOneStrategy, "decider"), "a function of an exception", [1, "stop"]
-    yield "Conditions.delay", keyword(Conditions, "delay"), "the least and the most seconds", [5, (1,), (2, 1), ("a", "b")]
+    yield (
+        "Conditions.delay",
+        keyword(Conditions, "delay"),
+        "the minimum and the maximum in seconds",
+        [5, (1,), (2, 1), ("a", "b")],
+    )
     yield "Conditions.cut", keyword(Conditions, "cut"), "a number from 0 to 1", [*NO_NUMBERS, -0.1, 1.1]
     yield "Conditions.window", keyword(Conditions, "window"), *whole_number(1)
 
@@ -323,7 +328,7 @@ def test_least_and_greatest_values_are_valid(capacity: float) -> None:
     assert ActorSettings(grace=0, hook_timeout=0.0, logged_dead_letters=0).grace == 0
     assert Backoff(1, 1, 1, 0).delay(3, runtime_of(ActorSystem()).env.rng) == 1
     assert client(contact_points=[["node-1", 65_535]], connect_timeout=math.inf).contact_points == (("node-1", 65_535),)
-    assert node_of(node(port=65_535, messages=iter([int]))).codec.names
+    assert node_of(node(port=65_535, messages=iter([int]))).codec.registry.names
 
 
 MethodRow = tuple[str, Callable[[Any, Any], Awaitable[object]], str, list[Any]]

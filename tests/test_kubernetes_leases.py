@@ -47,7 +47,9 @@ def before_writes(monkeypatch: pytest.MonkeyPatch, interfere: Callable[[], objec
 
 async def test_lease_that_was_created_beforehand_needs_no_right_to_create(namespace: Namespace) -> None:
     namespace.allow_only("coordination.k8s.io", "leases", ["get", "update"], resourceNames=["billing"])
-    with pytest.raises(OSError, match=r'answers 403 for the lease billing: .* cannot create resource "leases" in API group'):
+    with pytest.raises(
+        OSError, match=r'returned 403 for the lease billing: .* cannot create resource "leases" in API group'
+    ):
         await lease_in(namespace).acquire("crashed")
     namespace.call("POST", "leases", {"metadata": {"name": "billing"}})
     assert await lease_in(namespace).acquire("crashed")
@@ -122,8 +124,8 @@ async def test_attempts_to_write_a_lease_are_limited(namespace: Namespace, monke
 
 
 async def test_refusals_of_the_api_are_errors_with_their_reason(namespace: Namespace) -> None:
-    with pytest.raises(OSError, match=r"answers 422 for the lease Billing: .* lower case"):
+    with pytest.raises(OSError, match=r"returned 422 for the lease Billing: .* lower case"):
         await leases.KubernetesLease("Billing", **namespace.options).acquire("holder")
     (namespace.folder / "token").write_text("expired")
-    with pytest.raises(OSError, match="the API answers 401 for the lease billing: Unauthorized"):
+    with pytest.raises(OSError, match="the API returned 401 for the lease billing: Unauthorized"):
         await lease_in(namespace).acquire("holder")

@@ -10,15 +10,14 @@ from __future__ import annotations
 import argparse
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import anyio
-import msgspec
 
 from casty_trio.cli import calls
+from casty_trio.cli.ask_and_publish import ask_entity, publish_message
 from casty_trio.cli.cluster_options import (
     DISCOVERY,
     ClientCommand,
@@ -27,12 +26,12 @@ from casty_trio.cli.cluster_options import (
     run_client_command,
     split_entity,
 )
+from casty_trio.cli.cluster_status import list_members, list_services, list_shards, ping_nodes
 from casty_trio.cli.entity_details import inspect_entity
-from casty_trio.cli.imports import import_object
 from casty_trio.cli.member_removal import add_removal_arguments, down, drain
 from casty_trio.cli.node import add_node_command
 from casty_trio.cli.option_parser import OptionParser, Subcommands
-from casty_trio.cli.output import write_json, write_rows
+from casty_trio.cli.output import write_json
 from casty_trio.cli.passwords import check_passwords
 from casty_trio.cli.queues import add_queue_commands
 from casty_trio.cli.schedules import add_schedule_commands
@@ -42,20 +41,11 @@ from casty_trio.cli.state_messages import add_message_commands
 from casty_trio.cli.top import add_top_arguments, top
 from casty_trio.cli.workflow_check import add_check_command
 from casty_trio.cli.workflows import add_workflow_arguments, cancel, list_workflows, resume
-from casty_trio.client.client import ClusterClient
 from casty_trio.discovery import from_text
 from casty_trio.discovery.lookups import ask_once
 from casty_trio.env import Env, RealEnv
 from casty_trio.errors import CastyError, SettingsError
 from casty_trio.model.address import format_address
-from casty_trio.model.entity import shard_of
-from casty_trio.model.events import TopologySnapshot
-from casty_trio.model.member import Member
-from casty_trio.model.ref import ActorRef
-from casty_trio.monitoring.reports import is_internal_type
-from casty_trio.serialization.json_values import from_json, to_json
-from casty_trio.serialization.pydantic_models import input_name, is_model, parse_model
-from casty_trio.serialization.type_inspection import fields_of, is_data, runtime_class
 from casty_trio.transport.session import MIN_BYTES, secret_text
 from casty_trio.validation import import_extra
 
@@ -147,20 +137,20 @@ def _parser() -> argparse.ArgumentParser:
         client_command("drain", drain, "let a member hand over its work and leave the cluster"),
         client_command("down", down, "declare a member down, for example one that stays unreachable"),
     )
-    client_command("members", _members, "print the members of a cluster and their status")
-    shards = client_command("shards", _shards, "print the node of each shard, or of one entity")
+    client_command("members", list_members, "print the members of a cluster and their status")
+    shards = client_command("shards", list_shards, "print the node of each shard, or of one entity")
     shards.add_argument("entity", nargs="?", metavar="TYPE/ID", help="print only the node on which this entity runs")
-    client_command("services", _services, "print the registered services and their actors")
+    client_command("services", list_services, "print the registered services and their actors")
     calls.add_call_arguments(client_command("call", _call, "call a method of an entity, and print JSON", has_json=False))
-    ask = client_command("ask", _ask, "send a message to an entity, and print its reply")
+    ask = client_command("ask", ask_entity, "send a message to an entity, and print its reply")
     ask.add_argument("entity", metavar="TYPE/ID", help="the sharded type and the id of the entity")
-    publish = client_command("publish", _publish, "publish a message to a topic", has_json=False)
+    publish = client_command("publish", publish_message, "publish a message to a topic", has_json=False)
     publish.add_argument("topic", metavar="TOPIC", help="its name")
     for command in (ask, publish):
         command.add_argument("message", metavar="MODULE:CLASS", help="the class of the message")
         command.add_argument("fields", nargs="?", default="{}", metavar="JSON", help="its fields, as a JSON object")
     ping = "connect to each node of a cluster, and print the time; exit with 1 if a node does not reply"
-    client_command("ping", _ping, ping)
+    client_command("ping", ping_nodes, ping)
     add_node_command(commands)
     discover = commands.add_parser("discover", help="print the nodes that a discovery finds; exit with 1 if it finds none")
     discover.set_defaults(run=_discover)
@@ -197,183 +187,10 @@ def _add_cert(commands: Subcommands) -> None:
         kind.add_argument("--days", type=int, default=days, help="days until it expires (default: %(default)s)")
 
 
-# Commands that connect to a cluster as a client
-
-
-async def _read_topology(client: ClusterClient) -> TopologySnapshot:
-    async with client:  # it is entered once the cluster's state is known
-        return client.topology
-
-
-async def _members(options: argparse.Namespace, env: Env) -> None:
-    topology = await _read_topology(create_client(options, env))
-    rows: list[dict[str, Any]] = [
-        {
-            "node_id": member.node_id,
-            "host": member.host,
-            "port": member.port,
-            "uid": member.uid,
-            "status": str(member.status),
-            "roles": list(member.roles),
-            "leader": topology.leader is not None and topology.leader.uid == member.uid,
-            "unreachable": member in topology.unreachable,
-        }
-        for member in topology.members
-    ]
-    table = [
-        [
-            row["node_id"],
-            format_address(row["host"], row["port"]),
-            row["status"],
-            ",".join(row["roles"]) or "-",
-            " ".join(mark for mark in ("leader", "unreachable") if row[mark]),
-        ]
-        for row in rows
-    ]
-    write_rows(options, "members", rows, ["NODE", "ADDRESS", "STATUS", "ROLES", ""], table)
-
-
-async def _shards(options: argparse.Namespace, env: Env) -> None:
-    topology = await _read_topology(create_client(options, env))
-    if options.entity is not None:
-        _write_home(options, dict(topology.shard_homes))
-        return
-    types = [(name, homes) for name, homes in topology.shard_homes if not is_internal_type(name)]
-    rows = [
-        {"type": name, "num_shards": len(homes), "homes": [_home_as_json(home) for home in homes]} for name, homes in types
-    ]
-    table = [  # one line for each type and member with shards of it, and one for shards without a home
-        [name, str(len(homes)), *_place(home), str(homes.count(home))]
-        for name, homes in types
-        for home in (*topology.members, None)
-        if home in homes
-    ]
-    write_rows(options, "shards", rows, ["TYPE", "SHARDS", "NODE", "ADDRESS", "HERE"], table)
-
-
-def _write_home(options: argparse.Namespace, shard_homes: Mapping[str, Sequence[Member | None]]) -> None:
-    """Print the node of one entity."""
-    shard_type, entity_id = split_entity(options.entity)
-    if shard_type not in shard_homes:
-        raise SettingsError(f"the cluster has no sharded type {shard_type!r}")
-    homes = shard_homes[shard_type]
-    shard = shard_of(entity_id, len(homes))
-    row = {"entity": options.entity, "shard": shard, "home": _home_as_json(homes[shard])}
-    table = [[options.entity, str(shard), *_place(homes[shard])]]
-    write_rows(options, "entities", [row], ["ENTITY", "SHARD", "NODE", "ADDRESS"], table)
-
-
-def _home_as_json(home: Member | None) -> dict[str, object] | None:
-    return {"node_id": home.node_id, "host": home.host, "port": home.port} if home is not None else None
-
-
-def _place(home: Member | None) -> list[str]:
-    return [home.node_id, format_address(*home.address)] if home is not None else ["-", "-"]
-
-
-async def _services(options: argparse.Namespace, env: Env) -> None:
-    topology = await _read_topology(create_client(options, env))
-    names = {member.address: member.node_id for member in topology.members}
-    rows = [
-        {"key": each.key, "node_id": names.get(each.node or ("", 0), "-"), "path": each.path, "uri": each.address.uri}
-        for each in topology.registry
-    ]
-    table = [[row["key"], row["node_id"], row["uri"]] for row in rows]
-    write_rows(options, "services", rows, ["SERVICE", "NODE", "ACTOR"], table)
-
-
-async def _ping(options: argparse.Namespace, env: Env) -> int:
-    """Print the time to connect to each node. Nodes are tried in turn, so the measurements do not disturb each other."""
-    topology = await _read_topology(create_client(options, env))
-    rows: list[dict[str, Any]] = []
-    width = max(len(member.node_id) for member in topology.members)
-    for member in topology.members:
-        started, error_text = env.now(), None
-        try:
-            await _read_topology(create_client(options, env, contacts=[member.address]))
-        except (CastyError, OSError) as error:
-            error_text = "; ".join([str(error), *getattr(error, "__notes__", ())])
-        time = None if error_text else round((env.now() - started) * 1_000, 1)
-        node = {"node_id": member.node_id, "host": member.host, "port": member.port}
-        rows.append({**node, "milliseconds": time, "error": error_text})
-        if not options.json:  # immediately, because the next nodes may not reply
-            result = f"no reply: {error_text}" if error_text else f"{time} ms"
-            sys.stdout.write(f"{member.node_id:{width}}  {format_address(*member.address)}  {result}\n")
-    if options.json:
-        write_json({"nodes": rows})
-    return int(any(row["error"] for row in rows))
-
-
 async def _call(options: argparse.Namespace, env: Env) -> int:
     type_name, entity_id = split_entity(options.entity)
     async with create_client(options, env, messages=calls.MESSAGES) as client:
         return await calls.call_method(client, type_name, entity_id, options)
-
-
-async def _ask(options: argparse.Namespace, env: Env) -> None:
-    shard_type, entity_id = split_entity(options.entity)
-    message_class, fields, reply_field = _read_message(options)
-    client = create_client(options, env, messages=[message_class])
-
-    def create(reply_to: ActorRef[Any] | None = None) -> object:
-        return _create(message_class, fields | ({reply_field: reply_to} if reply_field else {}))
-
-    async with client:
-        entity = client.entity_ref(shard_type, entity_id)
-        if reply_field:
-            reply: Any = await client.ask(entity, create, timeout=options.timeout)
-            sys.stdout.write(_format_reply(reply, as_json=options.json) + "\n")
-        else:
-            entity.tell(create())
-
-
-def _format_reply(reply: object, *, as_json: bool) -> str:
-    if not as_json:
-        return reply if isinstance(reply, str) else repr(reply)
-    return to_json(reply)
-
-
-async def _publish(options: argparse.Namespace, env: Env) -> None:
-    message_class, fields, reply_field = _read_message(options)
-    if reply_field:
-        raise SettingsError(f"{message_class.__name__} expects a reply, which a publisher cannot receive: ask an entity")
-    message = _create(message_class, fields)
-    async with create_client(options, env, messages=[message_class]) as client:
-        client.publish(options.topic, message)
-
-
-def _read_message(options: argparse.Namespace) -> tuple[type, dict[str, Any], str | None]:
-    """Return the class of a message, its fields from the JSON, and the name of the field for the reply ref.
-
-    The reply field is the first one of type `ActorRef` that is not in the JSON; None if there is none.
-
-    Raises:
-        SettingsError: it is not a class with annotated fields, or the JSON does not match them.
-    """
-    cls = import_object(options.message)
-    if not isinstance(cls, type):
-        raise SettingsError(f"{cls!r} is not a message class")
-    hints = {field.alias: field.annotation for field in fields_of(cls)} if is_data(cls) else {}
-    try:
-        fields = msgspec.json.decode(options.fields, type=dict[str, Any])
-        if not is_model(cls):  # a model parses its input itself, with its aliases and validators
-            fields = {name: from_json(value, hints[name]) for name, value in fields.items()}
-    except KeyError as error:
-        raise SettingsError(f"{cls.__name__} has no field {error}") from error
-    except (ValueError, TypeError, msgspec.MsgspecError) as error:  # in older releases, MsgspecError is not a ValueError
-        raise SettingsError(f"{cls.__name__} cannot hold these fields: {error}") from error  # they may contain secrets
-    refs = [name for name, hint in hints.items() if name not in fields and runtime_class(hint) is ActorRef]
-    return cls, fields, input_name(cls, refs[0]) if refs else None
-
-
-def _create(cls: type, fields: dict[str, Any]) -> object:
-    try:
-        return parse_model(cls, fields) if is_model(cls) else cls(**fields)
-    except (TypeError, ValueError) as error:
-        raise SettingsError(f"cannot create {cls!r}: {error}") from error
-
-
-# Other commands
 
 
 def _discover(options: argparse.Namespace, env: Env) -> int:

@@ -57,7 +57,8 @@ from casty_trio.model.workflow import WorkflowHandle
 from casty_trio.monitoring import requests
 from casty_trio.monitoring.inspector import Inspector
 from casty_trio.schedules.access import ScheduleAccess
-from casty_trio.serialization.codec import Codec, Serializer, as_converter
+from casty_trio.serialization.codec import Codec
+from casty_trio.serialization.custom_serializers import Serializer, as_converter
 from casty_trio.settings import ASK_TIMEOUT, LinkSettings, Settings, SettingsSection, merge_settings
 from casty_trio.stores.member_directory import StoreDirectory
 from casty_trio.stores.state_store import StateStore

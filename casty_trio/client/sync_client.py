@@ -32,7 +32,7 @@ from casty_trio.model.schedule import ScheduleInfo
 from casty_trio.model.workflow import StartKeywords, WorkflowHandle, WorkflowInfo, WorkflowShape, WorkflowStatus
 from casty_trio.queues.queue_options import QueueInfo
 from casty_trio.schedules.access import NO_ARGUMENT
-from casty_trio.serialization.codec import Serializer
+from casty_trio.serialization.custom_serializers import Serializer
 from casty_trio.settings import Settings, SettingsSection
 from casty_trio.stores.state_store import StateStore
 from casty_trio.tls import Config

@@ -110,7 +110,7 @@ class DataService(DataAccess):
         self._runtime = cluster.runtime
         self._now = cluster.runtime.env.now
         self._replica = Replica(cluster.runtime.uid, self._on_changed, codec.comparable)
-        self._kinds = KindChecker(self._replica.shapes, codec.codec.class_named)
+        self._kinds = KindChecker(self._replica.shapes, codec.codec.registry.class_named)
         reader = partial(ItemReader, decode=codec.decode, warn=cluster.node.throttled_log.warning)
         self._views = _Views(self._replica, reader)
         self._storage = (

@@ -139,7 +139,7 @@ class Ec2Discovery(_AwsDiscovery):
         if not self._ports:
             refuse("ports", self.ports, "one port at least")
         for port in self._ports:
-            check_port("each of ports", port, least=1)
+            check_port("each of ports", port, minimum=1)
         wanted = {"instance-state-name": "running", f"tag:{self.tag_key}": self.service, **(self.filters or {})}
         self._filters = [
             {"Name": name, "Values": [values] if isinstance(values, str) else list(values)}

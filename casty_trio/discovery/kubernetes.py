@@ -219,7 +219,7 @@ class Kubernetes:
     def __post_init__(self) -> None:
         check_fields(self)
         if self.port is not None:
-            check_port("port", self.port, least=1)
+            check_port("port", self.port, minimum=1)
         check_choice("resource", self.resource, ("endpointslices", "endpoints"))
         self._api = KubernetesApi(self.account, self.timeout, self.env or RealEnv())
 

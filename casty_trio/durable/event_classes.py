@@ -43,7 +43,7 @@ class EventClasses:
 
     def selects(self, name: str) -> bool | None:
         """Whether the reader decodes the events with a wire name; None if this program does not know their class."""
-        cls = self._codec.class_named(name)
+        cls = self._codec.registry.class_named(name)
         if cls is None and name in self._subclasses:
             cls = self._subclasses[name]
             self._codec.register(cls)

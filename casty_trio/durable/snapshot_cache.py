@@ -86,7 +86,7 @@ def encode_snapshot(codec: StateCodec, behavior: Durable[Any], state: object, or
     classes = set(map(type, parts))
     if datetime in classes and any(type(part) is datetime and loses_zone(part) for part in parts):
         raise EncodeError("the state contains a datetime whose time zone would be lost: use a ZoneInfo")
-    names = tuple(sorted(wire_name(cls) for cls in classes if codec.codec.class_named(wire_name(cls)) is cls))
+    names = tuple(sorted(wire_name(cls) for cls in classes if codec.codec.registry.class_named(wire_name(cls)) is cls))
     fingerprint = _fingerprint(codec, behavior, names)
     return encode(Snapshot(*decode_row(encoded), origin, _policy_version(behavior), names, fingerprint)), copy
 
@@ -98,4 +98,4 @@ def _policy_version(behavior: Durable[Any]) -> int:
 def _fingerprint(codec: StateCodec, behavior: Durable[Any], classes: tuple[str, ...]) -> bytes:
     """A class that is unknown here counts as None, so it changes the result."""
     types = behavior.state_types() or (class_of(behavior.new_state()),)
-    return codec.fingerprint(*types, *map(codec.codec.class_named, classes))
+    return codec.fingerprint(*types, *map(codec.codec.registry.class_named, classes))

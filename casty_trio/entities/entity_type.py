@@ -87,7 +87,9 @@ class Method:
     @cached_property
     def field_keys(self) -> frozenset[str]:
         """The names of all fields in the classes of its parameters."""
-        return frozenset(key for each in self.parameters.values() for key in self._codec.codec.field_keys(each.annotation))
+        return frozenset(
+            key for each in self.parameters.values() for key in self._codec.codec.registry.field_keys(each.annotation)
+        )
 
     def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Give each argument of a caller its name.

@@ -1,18 +1,16 @@
 """`Codec` encodes messages as MessagePack, and decodes them. To encode a message of a new class, it registers the class.
 
 For each class, registration decides how its values are encoded: by msgspec alone, or also by `CattrsHooks`. A codec belongs
-to one system and one thread. Other nodes can only name types that are registered here or named by `message`; nothing is
-imported because a message names it. Decoding raises `DecodeError` and nothing else.
+to one system and one thread. Decoding raises `DecodeError` and nothing else.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from pathlib import Path, PurePath
-from typing import Any, Final, Protocol, TypeVar, get_args, runtime_checkable
+from typing import Any, Final
 
 import cattrs
 import msgspec
@@ -22,8 +20,6 @@ from casty_trio.errors import (
     DecodeError,
     EncodeError,
     MessageTooLargeError,
-    SettingsError,
-    UnknownTypeNameError,
     UnsupportedTypeError,
 )
 from casty_trio.model.failures import describe_error, ends_program, escaped
@@ -32,28 +28,21 @@ from casty_trio.model.keyed_message import AskKey, KeyedMessage
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.traced_message import TracedMessage, bare_message, with_context
 from casty_trio.serialization.cattrs_hooks import CattrsHooks, custom_type_test, identity
-from casty_trio.serialization.encoding_errors import MESSAGE_TYPE, name_of, unsupported_type
+from casty_trio.serialization.encoding_errors import name_of
 from casty_trio.serialization.fingerprints import fingerprint
 from casty_trio.serialization.memory_limit import MemoryLimit
 from casty_trio.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
-from casty_trio.serialization.pydantic_models import generic_origin, is_from_pydantic
 from casty_trio.serialization.refs import ZONED_TIME, EncodedMessage, RefReader, RefWriter
 from casty_trio.serialization.type_inspection import (
-    TypeInfo,
     TypeInspector,
     TypeKind,
     class_of,
-    fields_of,
-    is_data,
     is_named_tuple,
-    msgspec_accepts,
-    parts_with_places,
-    subclasses,
 )
 from casty_trio.serialization.type_names import BUILTINS, named_class, wire_name
+from casty_trio.serialization.type_registry import RegisteredType, TypeRegistry
 from casty_trio.serialization.value_checks import MAX_DEPTH, TOO_DEEP, check_classes, check_copy, check_size, named_parts
 from casty_trio.serialization.zoned_times import LateValue, unpack_time
-from casty_trio.validation import check_given
 
 HANDLER_EXAMPLE: Final = (
     "its handler (def receive(ctx: ActorContext[Job], message: Job) -> Behavior[Job]), or for Behaviors.setup its "
@@ -86,30 +75,6 @@ _INVALID_VALUE: Final = re.compile(r"(?<=Invalid )((?:enum )?value) (?:.*(?= - a
 """Finds the value of a field in the error messages of msgspec."""
 
 
-class RegisteredType(msgspec.Struct, frozen=True, eq=False):
-    """How the values of one registered class are encoded.
-
-    Attributes:
-        cls: the class.
-        name: its wire name.
-        write: turns values into plain ones for msgspec.
-        encode: encodes values.
-        decode: decodes values.
-        untagged: data classes that the values contain without a tag.
-        is_bounded: whether the class limits the depth of its values.
-        may_use_hooks: whether values may contain parts that the user's hooks encode.
-    """
-
-    cls: type
-    name: str
-    write: Callable[[Any], Any]
-    encode: Callable[[Any], bytes]
-    decode: Callable[[Any], Any]
-    untagged: frozenset[type]
-    is_bounded: bool
-    may_use_hooks: bool
-
-
 class Codec:
     """Encodes and decodes the messages of one system.
 
@@ -123,6 +88,7 @@ class Codec:
 
     Attributes:
         memory_limit: checks ``max_decoded``.
+        registry: the registered types.
 
     Examples:
         >>> codec = Codec()
@@ -142,12 +108,10 @@ class Codec:
         # A plain converter, because the one that cattrs has for msgspec is made for JSON: it turns bytes into base64.
         own = cattrs.Converter(detailed_validation=False) if converter is None else converter.copy()
         self._hooks = CattrsHooks(own, self._inspector, self)
+        self.registry: TypeRegistry = TypeRegistry(self._inspector, self._prepare)
         self._has_converter = converter is not None
-        self._admits: Callable[[type], bool] = self._is_registered  # in the fields of any type, during `encode`
+        self._admits: Callable[[type], bool] = self.registry.is_registered  # in the fields of any type, during `encode`
         self._may_lose_class = False  # whether the running `encode` has met an untagged class that has subclasses
-        self._by_class: dict[type, RegisteredType] = {}
-        self._by_name: dict[str, RegisteredType] = {}
-        self._learned: set[type] = set()  # classes that were registered because a value was encoded
         self.register(*BUILTINS)
         types = tuple(types)
         self._has_own_types = bool(types)
@@ -172,28 +136,7 @@ class Codec:
             >>> codec.register(int | list[str])
             True
         """
-        fresh: dict[type, Any] = {}
-        is_complete = True
-        for annotation in types:
-            is_complete = self._gather(annotation, fresh) and is_complete
-        if not fresh:
-            return is_complete
-        self._check_names(fresh)
-        for annotation in fresh.values():
-            # If msgspec refuses a type that seemed native, this type and all that contain it are encoded in parts.
-            if self._inspector.native(annotation) and not msgspec_accepts(annotation):
-                self._inspector.mark_refused(annotation)
-        entries: list[RegisteredType] = []
-        for cls, annotation in fresh.items():
-            try:
-                entries.append(self._prepare(cls, annotation))
-            except (TypeError, ValueError) as problem:  # such as impossible constraints in an `Annotated`
-                if isinstance(problem, UnsupportedTypeError):
-                    raise
-                raise unsupported_type(MESSAGE_TYPE, annotation, f"msgspec refuses it: {problem}") from problem
-        self._by_class.update({entry.cls: entry for entry in entries})
-        self._by_name.update({entry.name: entry for entry in entries})
-        return is_complete
+        return self.registry.register(types)
 
     def register_sendable(self, types: Iterable[object]) -> None:
         """Register the types that can be sent, and skip the others: an actor may get those from its own node only."""
@@ -221,36 +164,9 @@ class Codec:
             )
         self.register(*types)
 
-    def class_named(self, name: str) -> type | None:
-        """Return the class with a wire name; None if it is not registered or named by `message`."""
-        entry = self._by_name.get(name)
-        return named_class(name) if entry is None else entry.cls
-
-    def nested_classes(self, types: Iterable[Any]) -> dict[Any, Any]:
-        """Find the classes that occur only in the fields of ``types``. Maps each one to a type that contains it."""
-        outer = [self._inspector.info(each) for each in types]
-        bases = [info for info in outer if info.kind is TypeKind.OPEN]
-        outer += [self._inspector.info(each) for base in bases for each in self._related_types(base)]
-        found = {part.cls: info.annotation for info in outer for part in self._inspector.reach(info.annotation)}
-        for info in outer:
-            found.pop(info.cls, None)
-        return found
-
-    def field_keys(self, annotation: Any) -> set[str]:
-        """Return the names on the wire of all fields in the classes of a registered type."""
-        parts = self._inspector.reach(annotation)
-        return {field.key for part in parts if is_data(part.cls) for field in fields_of(part.annotation)}
-
     def fingerprint(self, types: Iterable[Any]) -> bytes:
         """Return a hash of the names and types of all fields in some types. It is the same in every process."""
         return fingerprint(self._inspector, types)
-
-    def is_declared(self, cls: type) -> bool:
-        """Whether a class was registered through an annotation, so that the program can decode it after a restart.
-
-        A class that was only registered because one of its values was encoded does not count.
-        """
-        return ActorRef in cls.__mro__ or (cls in self._by_class and cls not in self._learned)
 
     def encode(self, message: object, write_ref: RefWriter, *, stored: bool = False) -> tuple[str, bytes]:
         """Return the wire name and the body of a message. An unknown class is registered first.
@@ -265,7 +181,7 @@ class Codec:
             MessageTooLargeError: it is not stored, and has so many parts that it would exceed `memory_limit`.
             UnsupportedTypeError: values of its class cannot be sent.
         """
-        entry = self._by_class.get(type(message))
+        entry = self.registry.by_class.get(type(message))
         if entry is None:
             if isinstance(message, EncodedMessage):
                 return message.name, message.encode(write_ref)
@@ -273,8 +189,7 @@ class Codec:
                 return self._encode_envelope(message, write_ref)
             if (builtin := as_builtin(message)) is not message:
                 return self.encode(builtin, write_ref, stored=stored)
-            entry = self._learn(type(message))
-            self._learned.add(type(message))
+            entry = self.registry.register_undeclared(type(message))
         # Other types limit the depth of their values themselves, so their messages skip this walk.
         if not entry.is_bounded:
             check_size(message, lambda reason: EncodeError(f"{name_of(type(message))} cannot be encoded: {reason}"))
@@ -326,7 +241,7 @@ class Codec:
         hooks = self._hooks
         hooks.checks_models = not stored
         try:
-            entry = self._by_name.get(name) or self._entry_named(name)
+            entry = self.registry.by_name.get(name) or self.registry.register_named(name)
             # Stored values are checked only when they are written: a lower limit must not make data unreadable.
             may_be_too_large = len(body) > limit.unchecked and not stored and limit.check_body(name, body)
             message = entry.decode(body)
@@ -370,7 +285,7 @@ class Codec:
         Raises:
             EncodeError: the copy differs from the value.
         """
-        entry = self._by_name[name.removeprefix(KEYED).removeprefix(TRACED)]
+        entry = self.registry.by_name[name.removeprefix(KEYED).removeprefix(TRACED)]
         # `==` may compare only ids. That matters if the user's hooks took part, because they can lose other data.
         check_copy(bare_message(value), bare_message(copy), trust_equality=not entry.may_use_hooks)
 
@@ -379,13 +294,8 @@ class Codec:
         """The inspector that describes how this codec encodes each type."""
         return self._inspector
 
-    @property
-    def names(self) -> tuple[str, ...]:
-        """The wire names of all registered types, sorted."""
-        return tuple(sorted(self._by_name))
-
     def __repr__(self) -> str:
-        return f"<Codec of {len(self._by_name)} types>"
+        return f"<Codec of {len(self.registry.by_name)} types>"
 
     # The interface for `CattrsHooks`
 
@@ -401,10 +311,9 @@ class Codec:
                 f"{name_of(cls)} is in a field of any type, and is not registered: name it with @message, "
                 "or in messages=[...] of a node or client"
             )
-        entry = self._by_class.get(cls)
+        entry = self.registry.by_class.get(cls)
         if entry is None:
-            entry = self._learn(cls)
-            self._learned.add(cls)
+            entry = self.registry.register_undeclared(cls)
         self._note_untagged(entry)
         return entry.name, entry.write(value)
 
@@ -414,7 +323,7 @@ class Codec:
         Raises:
             UnknownTypeNameError: no type with this name is registered.
         """
-        return (self._by_name.get(name) or self._entry_named(name)).decode(body)
+        return (self.registry.by_name.get(name) or self.registry.register_named(name)).decode(body)
 
     def decoder(self, wire: Any) -> Decoder[Any]:
         """Create a decoder for a wire type. It decodes refs with the ``read_ref`` of the running `decode`."""
@@ -442,8 +351,13 @@ class Codec:
     def _encode_checked(self, message: object, entry: RegisteredType, stored: bool) -> bytes:
         """Encode a message, and check that no object of a subclass would arrive as one of its base class."""
         before = self._admits, self._may_lose_class
-        # A typed dict is a plain dict at run time. So only its values can show which classes it contains.
-        self._admits = self.is_declared if stored else self._is_sendable if entry.cls is dict else self._is_registered
+        if stored:
+            self._admits = self.registry.is_declared
+        elif entry.cls is dict:
+            # A typed dict is a plain dict at run time. So only its values can show which classes it contains.
+            self._admits = self.registry.is_sendable
+        else:
+            self._admits = self.registry.is_registered
         self._may_lose_class = False
         try:
             self._note_untagged(entry)
@@ -458,14 +372,6 @@ class Codec:
         """Make the running `encode` compare classes if the type has a field in which a subclass would lose its class."""
         if entry.untagged and any(map(type.__subclasses__, entry.untagged)):
             self._may_lose_class = True
-
-    def _is_registered(self, cls: type) -> bool:
-        return cls in self._by_class
-
-    def _is_sendable(self, cls: type) -> bool:
-        with suppress(UnsupportedTypeError):
-            return cls in self._by_class or self._inspector.info(cls).kind is not TypeKind.OPEN
-        return False
 
     def _place_of_fault(self, message: Any) -> str:
         """Return the name of a message's class, with its first field that cannot be encoded."""
@@ -490,61 +396,6 @@ class Codec:
             return builtin
         raise EncodeError(f"the type of its field does not allow a {name_of(cls)}: correct the value or the annotation")
 
-    # Registration
-
-    def _gather(self, annotation: Any, fresh: dict[type, Any]) -> bool:
-        """Add the unregistered classes in a type to ``fresh``, with their annotations.
-
-        Returns False if the type contains a base class that may get further subclasses.
-        """
-        todo, seen = [(annotation, MESSAGE_TYPE)], dict[int, TypeInfo]()
-        while todo:
-            further, place = todo.pop()
-            info = self._inspector.info(further, place)
-            if id(info) in seen:
-                continue
-            seen[id(info)] = info
-            cls = info.cls
-            self._learned.discard(cls)
-            is_class = isinstance(cls, type) and cls is not object and info.kind is not TypeKind.OPEN
-            if is_class and cls not in self._by_class and cls not in fresh:
-                fresh[cls] = cls if info.kind is not TypeKind.CUSTOM else info.annotation
-                todo.append((fresh[cls], place))
-            todo += [*parts_with_places(info, place), *((known, place) for known in self._related_types(info))]
-        return all(info.kind is not TypeKind.OPEN or info.cls is object for info in seen.values())
-
-    def _related_types(self, info: TypeInfo) -> Iterator[Any]:
-        """Yield further types to register: the messages of a ref, and the subclasses of a base class without fields.
-
-        The item types of a container with a user's hook are included. If such a container is the whole message, it is
-        encoded as a container of `Any`, so the classes of its items must be registered.
-        """
-        if info.kind is TypeKind.REF:
-            yield from (handled for handled in get_args(info.annotation) if not isinstance(handled, TypeVar))
-        elif info.kind is TypeKind.DATA and not is_from_pydantic(generic_origin(info.cls)):
-            yield from {generic_origin(info.cls)} - {info.cls}  # ``Page(items=[1])`` is no object of ``Page[int]``
-        elif info.kind is TypeKind.OPEN and info.cls is not object and not is_from_pydantic(info.cls):
-            # The newest class of each name: the first one stays alive if a decorator replaces it or its module is reloaded.
-            yield from {(wire_name(each), name_of(each)): each for each in subclasses(info.cls) if is_data(each)}.values()
-        elif info.kind is TypeKind.WRAPPED and info.cls in (Path, PurePath):
-            yield type(info.cls())  # such as `PosixPath`, for the values of a typed dict
-        elif info.kind is TypeKind.CUSTOM:
-            for part in get_args(info.annotation):
-                with suppress(UnsupportedTypeError):  # the hook may be for the container alone
-                    self._inspector.reach(part)
-                    yield part
-
-    def _check_names(self, fresh: Iterable[type]) -> None:
-        taken = {name: entry.cls for name, entry in self._by_name.items()}
-        for cls in fresh:
-            name = wire_name(cls)
-            other = taken.setdefault(name, cls)
-            if other is not cls:
-                raise UnsupportedTypeError(
-                    f"{cls!r} and {other!r} are two classes of one wire name, {name!r}: define the class once, at the top "
-                    'of a module, or name each with @message("..."); after a reload, use a new client or system'
-                )
-
     def _prepare(self, cls: type, annotation: Any) -> RegisteredType:
         """Create the functions that encode and decode the values of a class."""
         write, encode = self._hooks.writer(annotation), self._encoder.encode
@@ -554,30 +405,6 @@ class Codec:
         may_use_hooks = TypeKind.CUSTOM in kinds or (TypeKind.OPEN in kinds and self._has_converter)
         decode, is_bounded = self._hooks.body_reader(annotation), self._inspector.is_bounded(annotation)
         return RegisteredType(cls, wire_name(cls), write, encode_value, decode, untagged, is_bounded, may_use_hooks)
-
-    def _learn(self, cls: type) -> RegisteredType:
-        """Register a class at its first use, and return its entry."""
-        if ActorRef in cls.__mro__:
-            return self._by_class[ActorRef]
-        self.register(cls)
-        entry = self._by_class.get(cls)
-        if entry is None:  # `object`, or a base class without fields
-            raise UnsupportedTypeError(
-                f"a plain {name_of(cls)} cannot be sent: it has no fields; send an object of a subclass"
-            )
-        return entry
-
-    def _entry_named(self, name: str) -> RegisteredType:
-        """Register the class that `message` has given a wire name, or raise an `UnknownTypeNameError`."""
-        cls = named_class(name)
-        if cls is not None:
-            return self._learn(cls)
-        raise UnknownTypeNameError(
-            f"no type is registered here under the wire name '{escaped(name)}': if both programs define this class, move it "
-            "to one module that both import; if you have moved or renamed it, give it this name with @message; otherwise "
-            "import its module, and name it with @message, in the annotation of its handler or sharded factory, or in "
-            "messages=[...] of a node or client; or update this node, if others run a newer version"
-        )
 
 
 def _encode_keyed(key: AskKey, body: bytes) -> bytes:
@@ -589,67 +416,3 @@ def _encode_keyed(key: AskKey, body: bytes) -> bytes:
 
 def _refuse_refs(*_: Any) -> Any:
     raise EncodeError("refs can only be encoded or decoded as part of a message")
-
-
-@runtime_checkable
-class Serializer(Protocol):
-    """Encodes the values of some classes that have an encoding of their own, such as Protocol Buffers.
-
-    Use the same serializer on both ends: pass it to a client as ``serializer=``, and to a node as
-    ``converter=as_converter(serializer)``. The encoded values are sent as bytes inside the message, so the limits for its
-    size apply.
-    """
-
-    @property
-    def types(self) -> Iterable[type]:
-        """The classes that the serializer encodes, without their subclasses."""
-        ...
-
-    def encode(self, value: Any) -> bytes:
-        """Encode a value of one of the classes."""
-        ...
-
-    def decode(self, data: bytes, kind: type[Any]) -> Any:
-        """Decode a value of class ``kind``. If it raises, the message counts as malformed."""
-        ...
-
-
-def as_converter(serializer: Serializer, base: cattrs.Converter | None = None) -> cattrs.Converter:
-    """Create a cattrs converter that uses a serializer.
-
-    Parameters:
-        serializer: encodes the values of its types.
-        base: a converter with hooks for other types. It is copied.
-
-    Raises:
-        SettingsError: an argument has the wrong type.
-
-    Examples:
-        >>> ClusteredActorSystem("shop", host, 25520, "node-1", converter=as_converter(ProtobufSerializer()))
-    """
-    if base is not None:
-        check_given("base", base, cattrs.Converter)
-    if not isinstance(serializer, Serializer):
-        raise SettingsError(f"serializer must have types, encode(value) and decode(data, kind), not {serializer!r:.200}")
-    converter = base.copy() if base is not None else cattrs.Converter()
-
-    def write(value: Any) -> bytes:
-        data: object = serializer.encode(value)
-        if type(data) is not bytes:
-            raise TypeError(f"{serializer!r:.100} gave {type(data).__name__} for a {type(value).__name__}, not bytes")
-        return data
-
-    def read(data: Any, kind: type[Any]) -> Any:
-        if type(data) is not bytes:
-            raise ValueError(f"a {kind.__name__} must be encoded as bytes, not as {type(data).__name__}")
-        value = serializer.decode(data, kind)
-        if not isinstance(value, kind):
-            raise TypeError(f"{serializer!r:.100} gave {type(value).__name__} for a {kind.__name__}")
-        return value
-
-    for kind in serializer.types:
-        if not isinstance(kind, type):
-            raise SettingsError(f"each of a serializer's types must be a class, not {kind!r:.200}")
-        converter.register_unstructure_hook(kind, write)
-        converter.register_structure_hook(kind, read)
-    return converter

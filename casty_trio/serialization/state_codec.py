@@ -114,7 +114,7 @@ class StateCodec:
             self._declared[types] = self.codec.register(*types)
         if is_repeated:
             return
-        for cls, stored in self.codec.nested_classes(types).items():
+        for cls, stored in self.codec.registry.nested_classes(types).items():
             if isinstance(cls, type) and upcasters_of(cls):
                 self.warn_once(
                     (cls, "upcasters"),
@@ -145,7 +145,7 @@ class StateCodec:
             EncodeError: it is neither part of an annotation nor named.
         """
         cls = type(cast("object", bare_message(value)))
-        if not self.codec.is_declared(cls) and named_class(wire_name(cls)) is not cls:
+        if not self.codec.registry.is_declared(cls) and named_class(wire_name(cls)) is not cls:
             raise EncodeError(
                 f"{name_of(cls)} cannot be stored, because a restarted program would not know it: annotate the parameters "
                 'of the handlers with their classes, or name this one with @message("...")'
@@ -220,10 +220,10 @@ class StateCodec:
             name, version, body = decode_row(stored)
         except (msgspec.MsgspecError, RecursionError) as error:
             raise DecodeError(f"a stored state is damaged: {error}") from error
-        if expected is not None and self.codec.class_named(name) is None:
+        if expected is not None and self.codec.registry.class_named(name) is None:
             name = _name_after_move(name, expected)
         upcasters = self._upcasters(name)
-        if version > 1 + len(upcasters) and self.codec.class_named(name) is not None:
+        if version > 1 + len(upcasters) and self.codec.registry.class_named(name) is not None:
             raise StateVersionError(
                 f"{name} was stored in version {version}, and this program knows {1 + len(upcasters)}: "
                 "update this node before others store the new version, and never remove an upcaster"
@@ -249,7 +249,7 @@ class StateCodec:
 
         After a reload of its module, a newer class with this name may have other upcasters.
         """
-        cls = self.codec.class_named(name)
+        cls = self.codec.registry.class_named(name)
         return () if cls is None else upcasters_of(cls)
 
     def comparable(self, stored: bytes) -> Hashable:

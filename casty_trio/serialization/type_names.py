@@ -76,7 +76,8 @@ def message(name: str, *, upcasters: Sequence[Upcaster] = (), removed_fields: Se
     is_name = isinstance(name, str) and 0 < len(name) <= MAX_NAME_LENGTH and name.isprintable()
     if not is_name or name in BUILTINS.values():
         raise UnsupportedTypeError(
-            f"{name!r} is not a valid wire name: use 1 to {MAX_NAME_LENGTH} printable characters, and not the name of a builtin"
+            f"{name!r} is not a valid wire name: use 1 to {MAX_NAME_LENGTH} printable characters, "
+            "and not the name of a builtin"
         )
     if isinstance(removed_fields, str) or not all(isinstance(each, str) for each in removed_fields):
         raise UnsupportedTypeError(f'removed_fields must be a list of names, such as ["note"], not {removed_fields!r:.200}')

@@ -123,7 +123,7 @@ class _ObjectFinder:
 
     def find(self, name: str, plain: Any) -> list[_Object]:
         """Return the objects of data classes in ``plain``, the decoded body of a value with the wire name ``name``."""
-        self._visit(self._codec.class_named(name), plain, None)
+        self._visit(self._codec.registry.class_named(name), plain, None)
         return self._objects
 
     def _visit(self, annotation: Any, plain: Any, step: Hashable) -> Hashable:
@@ -164,7 +164,7 @@ class _ObjectFinder:
             case TypeKind.PLAIN_UNION | TypeKind.UNION | TypeKind.OPEN:
                 name, body = plain
                 members = [part for part in info.parts if _tag_of(self._info(part)) == name]
-                return name, self._visit(members[0] if members else self._codec.class_named(name), body, None)
+                return name, self._visit(members[0] if members else self._codec.registry.class_named(name), body, None)
             case _:
                 return encode_plain(plain)
 

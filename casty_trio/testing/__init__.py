@@ -7,6 +7,7 @@ cancels a workflow at every point. See docs/how-to/test-actors.md.
 """
 
 from casty_trio.testing import faults as faults
+from casty_trio.testing.bench import Bench as Bench, Report as Report, Setup as Setup, run_plan as run_plan
 from casty_trio.testing.crashing_system import CrashingSystem as CrashingSystem, ScenarioSystem as ScenarioSystem
 from casty_trio.testing.event_loops import virtual_time as virtual_time, wait_all_tasks_blocked as wait_all_tasks_blocked
 from casty_trio.testing.failures import (
@@ -35,17 +36,9 @@ from casty_trio.testing.observer import (
     Nodes as Nodes,
     Observer as Observer,
 )
-from casty_trio.testing.plan import (
-    Bench as Bench,
-    Knobs as Knobs,
-    Plan as Plan,
-    Report as Report,
-    Setup as Setup,
-    Swarm as Swarm,
-    run_plan as run_plan,
-    shrink as shrink,
-)
+from casty_trio.testing.plan import Knobs as Knobs, Plan as Plan, Swarm as Swarm
 from casty_trio.testing.probe import TestProbe as TestProbe
+from casty_trio.testing.shrinking import shrink as shrink
 from casty_trio.testing.simulation import (
     Clock as Clock,
     NodeProgram as NodeProgram,

@@ -66,7 +66,7 @@ class FaultPoint(NamedTuple):
 
 
 @dataclass(frozen=True)
-class CoursePlan:
+class RunPlan:
     """The plan of one run of a scenario.
 
     Attributes:
@@ -87,7 +87,7 @@ class CoursePlan:
     follows: Sequence[TrackedAttempt] = ()
 
 
-class Course:
+class RunRecord:
     """The record of one run of a scenario, across its nodes.
 
     Attributes:
@@ -103,8 +103,8 @@ class Course:
 
     scenario_scope: anyio.CancelScope
 
-    def __init__(self, plan: CoursePlan) -> None:
-        self.plan: CoursePlan = plan
+    def __init__(self, plan: RunPlan) -> None:
+        self.plan: RunPlan = plan
         self.order: StepOrder = StepOrder(plan.picks, plan.follows)
         self.points: list[FaultPoint] = []
         self.attempts: Counter[tuple[str, str]] = Counter()
@@ -163,8 +163,8 @@ class CrashingStore(MemoryStore):
 class CrashingNode(TestSystem):
     """A node that `check_workflow` can crash at any commit or step. Another one then continues with the same store."""
 
-    def __init__(self, store: CrashingStore, course: Course) -> None:
-        self._course, self._standing_clock = course, store.clock
+    def __init__(self, store: CrashingStore, record: RunRecord) -> None:
+        self._record, self._standing_clock = record, store.clock
         self._scope = anyio.CancelScope()
         self._attempts = RunningAttempts()
         self._unstored_failures: dict[tuple[str, int], None] = {}  # by `TrackedAttempt.place`
@@ -177,7 +177,7 @@ class CrashingNode(TestSystem):
         self._database.execute("DELETE FROM casty_member")  # otherwise, it would wait for the crashed node
 
     def _new_env(self) -> Env:
-        return _RepeatableEnv(self._standing_clock, self._course)
+        return _RepeatableEnv(self._standing_clock, self._record)
 
     def serve(self, cls: Any, /, *args: Any, **kwargs: Any) -> None:
         super().serve(cls, *args, **kwargs)
@@ -234,7 +234,7 @@ class CrashingNode(TestSystem):
             if self._cancellation is not None and not self._cancellation.is_set():
                 await self._cancellation.wait()
             elif held := self._attempts.held:
-                self._course.order.release_one(held, len(self._course.points))
+                self._record.order.release_one(held, len(self._record.points))
 
     def _count_busy_steps(self) -> int:
         return super()._count_busy_steps() - sum(each.is_held or each.is_slow for each in self._attempts)
@@ -282,27 +282,27 @@ class CrashingNode(TestSystem):
 
     def _reach(self, text: str, lost_methods: tuple[str, ...] = (), *, may_cancel: bool = False) -> None:
         """Record a `FaultPoint`, and crash the node or start the cancellation if the plan has chosen this point."""
-        course = self._course
+        record = self._record
         # A crash would save a failed step one back-off, and so change all later times. The step runs again anyway.
-        if not course.takes_points or self._unstored_failures:
+        if not record.takes_points or self._unstored_failures:
             return
-        course.points.append(point := FaultPoint(text, lost_methods, may_cancel and bool(course.cancellable())))
-        if course.has_crashed:
+        record.points.append(point := FaultPoint(text, lost_methods, may_cancel and bool(record.cancellable())))
+        if record.has_crashed:
             self.crash()
-        elif point.may_cancel and course.plan.cancel_at is not None and len(course.points) > course.plan.cancel_at:
-            course.cancelled, self._cancellation = course.cancellable(), anyio.Event()
-            course.scenario_scope.cancel()
+        elif point.may_cancel and record.plan.cancel_at is not None and len(record.points) > record.plan.cancel_at:
+            record.cancelled, self._cancellation = record.cancellable(), anyio.Event()
+            record.scenario_scope.cancel()
 
     async def cancel_workflows(self) -> None:
         """Cancel the workflows that this run has chosen, if any. Then let the waiting steps continue."""
-        for type_name, workflow_id in self._course.cancelled:
+        for type_name, workflow_id in self._record.cancelled:
             await self.workflow(self._cluster.workflows.served[type_name].type.cls, workflow_id).cancel()
         if self._cancellation is not None:
             await wait_all_tasks_blocked()
             self._cancellation.set()
 
     def _on_commit(self, when: str, commits: Sequence[StateCommit]) -> None:
-        if not self._course.takes_points:
+        if not self._record.takes_points:
             return
         names, lost_methods, waits = list[str](), list[str](), False
         for commit in commits:
@@ -313,7 +313,7 @@ class CrashingNode(TestSystem):
             elif commit.state is not None:
                 state, entries = self._decode_state(commit.state), [self._decode_entry(each) for each in commit.events]
                 if when == "after":
-                    self._course.states[key] = state
+                    self._record.states[key] = state
                     waits |= state.phase is Phase.WAITING and bool(entries)
                     for number in [*(entry.number for entry in entries), *_failed_steps(state)]:
                         self._unstored_failures.pop((names[-1], number), None)
@@ -330,12 +330,12 @@ class CrashingNode(TestSystem):
         assert task is not None  # it is a task of the workflow's entity
         entity = cast("ActorCell[Any]", task.cell).context.entity
         await self._pass(f"before the step {step.title}")
-        self._course.attempts[step.title, step.call_id] += 1
+        self._record.attempts[step.title, step.call_id] += 1
         attempt = TrackedAttempt(step, (f"{entity.shard_type}/{entity.entity_id}", step.number))
         with self._attempts.track(attempt):
             await perform()
             if isinstance(result := step.result, Failed):
-                self._course.step_errors.append(result.error)
+                self._record.step_errors.append(result.error)
                 if not step.is_taken:
                     self._unstored_failures[attempt.place] = None
                 return
@@ -375,10 +375,10 @@ _NO_JITTER: Final = _Middle()
 class _RepeatableEnv(OfflineEnv):
     """Gives each method and each attempt of a step a random generator of its own."""
 
-    def __init__(self, clock: StandingClock, course: Course) -> None:
+    def __init__(self, clock: StandingClock, record: RunRecord) -> None:
         super().__init__(clock)
-        self._course = course
-        self._rng = random.Random(course.has_crashed)  # the next node needs another uid
+        self._record = record
+        self._rng = random.Random(record.has_crashed)  # the next node needs another uid
         self._generators: dict[str, random.Random] = {}
 
     @property
@@ -401,14 +401,14 @@ class _RepeatableEnv(OfflineEnv):
         return anyio.current_time()
 
     def wall_time(self) -> float:
-        return self._course.plan.started + self._clock.now()
+        return self._record.plan.started + self._clock.now()
 
     def _place(self) -> str:
         """Return a seed that identifies the running step attempt or method call; "" in the node's own tasks."""
         step, method, task = current_step.get(), current_method.get(), running_task()
         if step is not None:
-            self._course.drawing_steps.add(step.call_id)
-            attempt = self._course.attempts[step.title, step.call_id] - self._course.plan.repeats.get(step.call_id, 0)
+            self._record.drawing_steps.add(step.call_id)
+            attempt = self._record.attempts[step.title, step.call_id] - self._record.plan.repeats.get(step.call_id, 0)
             return f"{step.call_id} {attempt}"
         if task is None:
             return ""

@@ -19,7 +19,7 @@ from casty_trio.entities.options import EntityBase, options_of as entity_options
 from casty_trio.errors import SystemClosedError, UsageError, WaitTimeoutError
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.workflow import UNDER_WAY, WorkflowInfo
-from casty_trio.testing.crashing_node import Course, CrashingNode, CrashingStore
+from casty_trio.testing.crashing_node import CrashingNode, CrashingStore, RunRecord
 from casty_trio.testing.system import EndCheck, TestSystem
 from casty_trio.transport.messages import ShardQuery
 from casty_trio.validation import check_callable, check_seconds
@@ -111,7 +111,7 @@ class CrashingSystem(WorkflowAccess):
             >>> system.check_at_end(lambda: shop.in_stock + len(shop.shipped) == 10)
         """
         check_callable("the check", check)
-        if self._process.course.states:
+        if self._process.record.states:
             raise UsageError("call check_at_end before a workflow starts: a cancellation ends the scenario from then on")
         self._process.checks.append(check)
 
@@ -135,8 +135,8 @@ class Process:
 
     node: CrashingNode
 
-    def __init__(self, course: Course, tasks: TaskGroup) -> None:
-        self.course: Course = course
+    def __init__(self, record: RunRecord, tasks: TaskGroup) -> None:
+        self.record: RunRecord = record
         self.store: CrashingStore = CrashingStore()
         self.served: dict[str, Serve] = {}
         self.has_new_version: bool = False
@@ -153,7 +153,7 @@ class Process:
                 if not self.node.has_crashed:
                     return
                 await self._has_ended.wait()
-            self.node = CrashingNode(self.store, self.course)
+            self.node = CrashingNode(self.store, self.record)
             has_started, self._has_ended = anyio.Event(), anyio.Event()
             self._tasks.start_soon(self._run_node, has_started, self._has_ended)
             await has_started.wait()

@@ -67,7 +67,7 @@ class Step(ABC):
         return tuple(getattr(self, name) for name in ("node", "source", "target", "one", "other") if hasattr(self, name))
 
     @abstractmethod
-    def begin(self, stage: Stage) -> Undo | None:
+    def start(self, stage: Stage) -> Undo | None:
         """Start the fault and return a function that ends it; None if the fault has no effect now."""
 
 
@@ -90,14 +90,14 @@ class NodeFault(Step):
 class Crash(NodeFault):
     """Switches the machine of a node off, and on again."""
 
-    def begin(self, stage: Stage) -> Undo | None:
+    def start(self, stage: Stage) -> Undo | None:
         return (lambda: stage.nodes.start(self.node)) if stage.nodes.crash(self.node) else None
 
 
 class Kill(NodeFault):
     """Kills the process of a node and restarts it. Meanwhile, the machine refuses connections."""
 
-    def begin(self, stage: Stage) -> Undo | None:
+    def start(self, stage: Stage) -> Undo | None:
         return (lambda: stage.nodes.start(self.node)) if stage.nodes.crash(self.node, reset=True) else None
 
 
@@ -111,7 +111,7 @@ class Restart(Step):
 
     node: str
 
-    def begin(self, stage: Stage) -> Undo | None:
+    def start(self, stage: Stage) -> Undo | None:
         stage.nodes.crash(self.node, reset=True)
         stage.nodes.start(self.node)
         return do_nothing
@@ -120,14 +120,14 @@ class Restart(Step):
 class Leave(NodeFault):
     """Tells a node to leave, and restarts it."""
 
-    def begin(self, stage: Stage) -> Undo | None:
+    def start(self, stage: Stage) -> Undo | None:
         return (lambda: stage.nodes.start(self.node)) if stage.nodes.leave(self.node) else None
 
 
 class Pause(NodeFault):
     """Suspends the process of a node. A paused node cannot be paused again: the first pause determines the end."""
 
-    def begin(self, stage: Stage) -> Undo | None:
+    def start(self, stage: Stage) -> Undo | None:
         return (lambda: stage.nodes.resume(self.node)) if stage.nodes.pause(self.node) else None
 
 
@@ -144,8 +144,8 @@ class LongPause(Pause):
 
     offline: float = 0.0
 
-    def begin(self, stage: Stage) -> Undo | None:
-        resume = super().begin(stage)
+    def start(self, stage: Stage) -> Undo | None:
+        resume = super().start(stage)
         if resume is not None:
             stage.inject(Isolate(self.at, self.node, self.seconds + self.offline))
         return resume
@@ -154,7 +154,7 @@ class LongPause(Pause):
 class LoseStore(NodeFault):
     """Lets all calls of a `MemoryStore` from one node fail. The node still reaches the other nodes."""
 
-    def begin(self, stage: Stage) -> Undo | None:
+    def start(self, stage: Stage) -> Undo | None:
         return stage.nodes.host(self.node).lose_store()
 
 
@@ -174,7 +174,7 @@ class Skew(Step):
     drift: float = 0.0
     seconds: float = inf
 
-    def begin(self, stage: Stage) -> Undo | None:
+    def start(self, stage: Stage) -> Undo | None:
         host = stage.nodes.host(self.node)
         host.skew(self.jump)
         host.drift(self.drift, monotonic=True)
@@ -200,7 +200,7 @@ class Partition(Step):
     def nodes(self) -> tuple[str, ...]:
         return tuple(name for side in self.sides for name in side)
 
-    def begin(self, stage: Stage) -> Undo | None:
+    def start(self, stage: Stage) -> Undo | None:
         return stage.network.disturb(self._separates, stall)
 
     def _separates(self, way: Way) -> bool:
@@ -210,7 +210,7 @@ class Partition(Step):
 class Isolate(NodeFault):
     """Separates one node from all others."""
 
-    def begin(self, stage: Stage) -> Undo | None:
+    def start(self, stage: Stage) -> Undo | None:
         return stage.network.disturb(lambda way: self.node in way and way[0] != way[1], stall)
 
 
@@ -228,7 +228,7 @@ class OneWay(Step):
     target: str
     seconds: float = inf
 
-    def begin(self, stage: Stage) -> Undo | None:
+    def start(self, stage: Stage) -> Undo | None:
         return stage.network.disturb(lambda way: way == (self.source, self.target), stall)
 
 
@@ -246,7 +246,7 @@ class Stall(Step):
     other: str
     seconds: float = inf
 
-    def begin(self, stage: Stage) -> Undo | None:
+    def start(self, stage: Stage) -> Undo | None:
         return stage.network.disturb(lambda way: set(way) == {self.one, self.other}, stall)
 
 
@@ -264,7 +264,7 @@ class CutAtByte(Step):
     target: str
     after: int = 0
 
-    def begin(self, stage: Stage) -> Undo | None:
+    def start(self, stage: Stage) -> Undo | None:
         stage.network.cut(self.source, self.target, after=self.after)
         return stage.network.mend
 
@@ -287,7 +287,7 @@ class Slow(Step):
     rate: float = inf
     seconds: float = inf
 
-    def begin(self, stage: Stage) -> Undo | None:
+    def start(self, stage: Stage) -> Undo | None:
         return stage.network.disturb(lambda way: set(way) == {self.one, self.other}, self._slow)
 
     def _slow(self, conditions: Conditions) -> Conditions:
@@ -310,7 +310,7 @@ class SlowReader(Step):
     rate: float
     seconds: float = inf
 
-    def begin(self, stage: Stage) -> Undo | None:
+    def start(self, stage: Stage) -> Undo | None:
         return stage.network.disturb(lambda way: way[1] == self.node and way[0] != self.node, self._narrow)
 
     def _narrow(self, conditions: Conditions) -> Conditions:
@@ -321,6 +321,6 @@ class SlowReader(Step):
 class Heal(Step):
     """Ends all active faults: starts and resumes nodes, and restores the network and clocks."""
 
-    def begin(self, stage: Stage) -> Undo | None:
+    def start(self, stage: Stage) -> Undo | None:
         stage.heal()
         return do_nothing

@@ -82,7 +82,7 @@ ALARMS: Final = "SELECT state FROM casty_message JOIN casty_entity USING (kind, 
 RESULT_INTERVAL: Final = 0.005
 """Seconds of real time between two polls of a workflow whose result a test awaits."""
 
-RESULT_PATIENCE: Final = 10.0
+RESULT_TIMEOUT: Final = 10.0
 """Seconds of real time after which a test that awaits a result learns that all workflows only wait."""
 
 _wall_times_at_zero: WeakKeyDictionary[MemoryClock, float] = WeakKeyDictionary()
@@ -410,7 +410,7 @@ class _TestHandle(ProxyHandle[A, R]):
             while (info := await self.info()).status in UNDER_WAY:
                 if info != seen or self.is_busy():
                     seen, since = info, anyio.current_time()
-                elif anyio.current_time() - since > RESULT_PATIENCE:
+                elif anyio.current_time() - since > RESULT_TIMEOUT:
                     raise WaitTimeoutError(
                         f"the workflow {self._name} still waits for {', '.join(info.waits_for)}: before result(), "
                         "send its message, or move the time with advance()"

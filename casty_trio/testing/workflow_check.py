@@ -26,11 +26,11 @@ import anyio
 from casty_trio.env import RealEnv
 from casty_trio.errors import UsageError
 from casty_trio.model.failures import describe_error, leaf_errors
-from casty_trio.testing.crashing_node import Course, CoursePlan, CrashingNode
+from casty_trio.testing.crashing_node import CrashingNode, RunPlan, RunRecord
 from casty_trio.testing.crashing_system import CrashingSystem, Process
 from casty_trio.testing.event_loops import virtual_time
 from casty_trio.testing.failures import ActorFailures, NestedSimulationError, SimulationTimeoutError, WorkflowCheckError
-from casty_trio.testing.observations import Observation, differences, observe
+from casty_trio.testing.scenario_results import Observation, differences, observe
 from casty_trio.testing.system import run_checks
 from casty_trio.testing.virtual_clock import deterministic
 from casty_trio.validation import check_callable, check_choice, check_count, check_flag
@@ -130,12 +130,12 @@ def check_workflow(
     check_flag("progress", progress)
     check_choice("backend", backend, (None, "trio", "asyncio"))
     _refuse_running_loop()
-    first = _Run(scenario, CoursePlan(float(int(RealEnv().wall_time())), backend or "trio"))
+    first = _Run(scenario, RunPlan(float(int(RealEnv().wall_time())), backend or "trio"))
     if backend is None and first.needs_asyncio:
         first = first.again(backend="asyncio")
     if first.error is not None:
         raise first.error
-    if not first.course.points:
+    if not first.record.points:
         raise UsageError("the scenario has stored nothing, so there is nothing to check: let it start a workflow")
     with _without_logs():
         _check_all(_in_other_orders(first, orders), cancel, PROGRESS_INTERVAL if progress else math.inf)
@@ -155,20 +155,20 @@ def _in_other_orders(first: _Run, limit: int) -> list[_Run]:
     Orders that differ from the first one in few and early choices have priority.
     """
     __tracebackhide__ = True
-    runs, waiting = [first], deque(first.course.order.variations())
+    runs, waiting = [first], deque(first.record.order.variations())
     while waiting and len(runs) < limit:
         run = first.again(picks=waiting.popleft())
         if run.error is not None:
             raise _error("another order of the steps fails", run.problems([]), OTHER_ORDER, run) from run.error
         runs.append(run)
-        waiting.extend(run.course.order.variations())
+        waiting.extend(run.record.order.variations())
     return runs
 
 
 def _check_all(undisturbed: Sequence[_Run], cancel: bool, progress_interval: float) -> None:
     __tracebackhide__ = True
-    crashes = {run: range(run.course.order.first_new_point, len(run.course.points)) for run in undisturbed}
-    cancels = {run: run.course.cancel_points() if cancel else [] for run in undisturbed}
+    crashes = {run: range(run.record.order.first_new_point, len(run.record.points)) for run in undisturbed}
+    cancels = {run: run.record.cancel_points() if cancel else [] for run in undisturbed}
     progress = _Progress(sum(map(len, [*crashes.values(), *cancels.values()])), progress_interval)
     for base in undisturbed:
         expected = [base]
@@ -177,12 +177,12 @@ def _check_all(undisturbed: Sequence[_Run], cancel: bool, progress_interval: flo
             if new.error is not None:
                 raise _error("the new version fails", new.problems([]), NEW_VERSION_FAILS, base) from new.error
         for number in crashes[base]:
-            progress.start_run(f"a crash {base.course.points[number].text}")
+            progress.start_run(f"a crash {base.record.points[number].text}")
             run = base.in_same_order(crash_at=number)
             if run.problems(expected) and not _has_only_other_random_values(run, expected):
                 raise _report(run, expected) from run.error
         for number in cancels[base]:
-            point = base.course.points[number]
+            point = base.record.points[number]
             progress.start_run(f"a cancellation {point.text}")
             run = base.in_same_order(cancel_at=number)
             if run.error is not None:
@@ -224,9 +224,9 @@ class _Run:
         has_failed_check: whether the failure comes from a function of ``check_at_end``.
     """
 
-    def __init__(self, scenario: Scenario, plan: CoursePlan) -> None:
+    def __init__(self, scenario: Scenario, plan: RunPlan) -> None:
         self.scenario = scenario
-        self.course = course = Course(plan)
+        self.record = record = RunRecord(plan)
         self.observation: Observation = {}
         self.error: Exception | None = None
         self.has_new_version = self.has_failed_check = False
@@ -235,26 +235,26 @@ class _Run:
             with deterministic(0):
                 anyio.run(self._main, backend=backend, backend_options=options)
         except BaseException as error:  # such as `pytest.fail`
-            if course.has_crashed:
-                error.add_note(f"The node has crashed {course.points[-1].text}")
-            elif course.cancelled:
-                error.add_note(f"The workflow was cancelled {course.points[-1].text}")
+            if record.has_crashed:
+                error.add_note(f"The node has crashed {record.points[-1].text}")
+            elif record.cancelled:
+                error.add_note(f"The workflow was cancelled {record.points[-1].text}")
             raise
 
     def again(self, **changes: Any) -> _Run:
-        return _Run(self.scenario, replace(self.course.plan, **changes))
+        return _Run(self.scenario, replace(self.record.plan, **changes))
 
     def in_same_order(self, **changes: Any) -> _Run:
-        return self.again(picks=(), follows=self.course.order.ended, **changes)
+        return self.again(picks=(), follows=self.record.order.ended, **changes)
 
     @property
     def needs_asyncio(self) -> bool:
-        errors = [*self.course.step_errors, *([] if self.error is None else [self.error])]
+        errors = [*self.record.step_errors, *([] if self.error is None else [self.error])]
         return any(NEEDS_ASYNCIO.search(str(leaf)) for error in errors for leaf in leaf_errors(error))
 
     async def _main(self) -> None:
         async with anyio.create_task_group() as tasks:
-            process = Process(self.course, tasks)
+            process = Process(self.record, tasks)
             await process.start()
             with ActorFailures() as failures, anyio.move_on_after(DEADLINE) as deadline:
                 failures.allow(Exception)  # the first one becomes the error of the run
@@ -270,14 +270,14 @@ class _Run:
             process.node.crash()  # faster than a shutdown
 
     async def _run_scenario(self, process: Process) -> None:
-        with anyio.CancelScope() as self.course.scenario_scope:
+        with anyio.CancelScope() as self.record.scenario_scope:
             value = await self.scenario(CrashingSystem(process))
             await process.settle()
             self.observation = observe(value)
         await process.call(CrashingNode.cancel_workflows)
-        for type_name, workflow_id in self.course.cancelled:
+        for type_name, workflow_id in self.record.cancelled:
             await process.move_to_end(type_name, workflow_id, " after its cancellation")
-        self.course.is_over = True
+        self.record.is_over = True
         try:
             await run_checks(process.checks)
         except Exception:
@@ -292,8 +292,8 @@ class _Run:
 
     def repeated_steps(self, first: _Run) -> dict[tuple[str, str], int]:
         """Count the step attempts that this run has made in addition to ``first``, by title and call id of the step."""
-        added = self.course.attempts - first.course.attempts
-        return {step: number for step, number in added.items() if step in first.course.attempts}
+        added = self.record.attempts - first.record.attempts
+        return {step: number for step, number in added.items() if step in first.record.attempts}
 
 
 def _has_only_other_random_values(run: _Run, expected: Sequence[_Run]) -> bool:
@@ -301,9 +301,9 @@ def _has_only_other_random_values(run: _Run, expected: Sequence[_Run]) -> bool:
 
     To find out, the scenario runs again, and the repeated attempt gets the values of the run without a crash.
     """
-    course = run.course
+    record = run.record
     repeats = {call_id: number for (_, call_id), number in run.repeated_steps(expected[0]).items()}
-    if course.drawing_steps.isdisjoint(repeats):
+    if record.drawing_steps.isdisjoint(repeats):
         return False
     return not run.again(repeats=repeats).problems(expected)
 
@@ -311,18 +311,18 @@ def _has_only_other_random_values(run: _Run, expected: Sequence[_Run]) -> bool:
 def _report(run: _Run, expected: Sequence[_Run]) -> WorkflowCheckError:
     first, problems = expected[0], run.problems(expected)
     unrepeatable = first.in_same_order().problems([first])
-    if unrepeatable or not run.course.has_crashed:
+    if unrepeatable or not run.record.has_crashed:
         title, problems, cause = "two runs without a crash differ", unrepeatable or problems, UNREPEATABLE
     else:
         event = "deploy" if first.has_new_version else "crash"
-        title, cause = f"a {event} {run.course.points[-1].text} changes the outcome", _likely_cause(run, first)
-        cause += ORDER if first.course.order.choices and run.error is None else ""
+        title, cause = f"a {event} {run.record.points[-1].text} changes the outcome", _likely_cause(run, first)
+        cause += ORDER if first.record.order.choices and run.error is None else ""
     return _error(title, problems, cause, first)
 
 
 def _error(title: str, problems: Sequence[str], cause: str, base: _Run) -> WorkflowCheckError:
     lines = [title, *(f"Difference: {each}" for each in problems)]
-    order = base.course.order
+    order = base.record.order
     if order.picks:
         steps = [each.describe() for each in order.ended[:MAX_STEPS_SHOWN]] + ["..."] * (len(order.ended) > MAX_STEPS_SHOWN)
         lines.append(f"Order of the steps: {', '.join(steps)}")
@@ -336,6 +336,6 @@ def _likely_cause(run: _Run, first: _Run) -> str:
         return f"the step {steps} has run again, and is not idempotent: pass self.ctx.call_id to the service as its key"
     if first.has_new_version:
         return NEW_VERSION
-    if types := " or ".join(run.course.points[-1].lost_methods):
+    if types := " or ".join(run.record.points[-1].lost_methods):
         return f"a method of {types} has run again, and is not idempotent: pass self.ctx.call_id to the service as its key"
     return REPLAYED

@@ -240,7 +240,7 @@ def test_members_and_ping_show_all_nodes(start: Start, capsys: pytest.CaptureFix
 
     two.process.send_signal(signal.SIGSTOP)
     assert run("ping", "--system", "shop", "--contact", one.address, "--timeout", "1") == 1
-    assert re.search(r"^two .*  no answer: no contact point of shop answered within 1 s", capsys.readouterr().out, re.M)
+    assert re.search(r"^two .*  no reply: no contact point of shop answered within 1 s", capsys.readouterr().out, re.M)
     two.process.send_signal(signal.SIGCONT)
 
     assert two.end() == 0

@@ -141,7 +141,7 @@ async def test_missing_credentials_are_a_discovery_error(endpoint: str, monkeypa
 
 async def test_wrong_arguments_are_refused() -> None:
     for make, text in (
-        (lambda: discovery.Ec2Discovery(""), "service must be a text"),
+        (lambda: discovery.Ec2Discovery(""), "service must be a string"),
         (lambda: discovery.Ec2Discovery("shop", ports=()), "ports must be one port at least"),
         (lambda: discovery.EcsDiscovery("shop", port=0), "port must be"),
     ):

@@ -84,7 +84,7 @@ def test_missing_package_is_named_with_its_extra(monkeypatch: pytest.MonkeyPatch
 
 
 def test_empty_name_is_refused() -> None:
-    with pytest.raises(SettingsError, match="name must be a text"):
+    with pytest.raises(SettingsError, match="name must be a string"):
         discovery.DnsService("")
 
 

@@ -174,7 +174,7 @@ async def test_error_contains_the_answer_of_a_proxy(loop_name: str, api: Api, st
 def test_wrong_arguments_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(SettingsError, match="resource must be one of"):
         discovery.Kubernetes("shop", resource="pods")  # type: ignore[arg-type]
-    with pytest.raises(SettingsError, match="service must be a text"):
+    with pytest.raises(SettingsError, match="service must be a string"):
         discovery.Kubernetes("")
 
     def missing(name: str) -> None:

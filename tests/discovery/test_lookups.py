@@ -57,7 +57,7 @@ async def test_environment_variable_is_read_at_each_lookup(loop_name: str, monke
     monkeypatch.setenv("CASTY_TEST_CONTACTS", "10.0.0.1:port")
     with pytest.raises(DiscoveryError, match=r"CASTY_TEST_CONTACTS: '10.0.0.1:port' is no host:port"):
         await find()
-    with pytest.raises(SettingsError, match="variable must be a text"):
+    with pytest.raises(SettingsError, match="variable must be a string"):
         discovery.Environment("")
 
 

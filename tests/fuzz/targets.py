@@ -44,7 +44,7 @@ BODIES = (
     wire.CancelFrame,
     wire.StateFrame,
 )
-NAMES = CODEC.names
+NAMES = CODEC.registry.names
 FIRST_REF = 250
 """If the first byte is at least this, the rest is the payload of a ref."""
 

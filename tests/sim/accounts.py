@@ -37,7 +37,7 @@ from tests.sim.hand_offs import HandOffs
 from tests.sim.memberships import system_of
 
 if TYPE_CHECKING:
-    from casty_trio.testing.plan import Bench
+    from casty_trio.testing.bench import Bench
 
 __all__ = ["Deposit", "DurableChanges", "SimulatedStore", "accounts"]
 

@@ -28,7 +28,7 @@ from tests.sim.invariants import MessageOrder
 from tests.sim.memberships import system_of
 
 if TYPE_CHECKING:
-    from casty_trio.testing.plan import Bench
+    from casty_trio.testing.bench import Bench
 
 __all__ = ["AllHandled", "EntityTraffic", "HealthyStart", "Item", "OneInstance", "SettledShards", "Tally"]
 

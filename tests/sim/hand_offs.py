@@ -91,8 +91,8 @@ class CrashAtHandOff(Step):
     def kind(self) -> str:
         return kind_of(self.step, self.part)
 
-    def begin(self, stage: Stage) -> Undo | None:
-        return (Kill if self.reset else Crash)(self.at, self.node, self.seconds).begin(stage)
+    def start(self, stage: Stage) -> Undo | None:
+        return (Kill if self.reset else Crash)(self.at, self.node, self.seconds).start(stage)
 
 
 def draw_crashes(plan: Plan) -> list[CrashAtHandOff]:

@@ -31,7 +31,7 @@ from tests.sim.workflows import PLANNED_EVERY, WorkflowSwarm
 
 __all__ = ["SWARM", "jobs"]
 
-SWARM: Final = WorkflowSwarm(KINDS, nodes=(4, 4), length=(21.0, 24.0), calm=1.0, pace=(1.0, 3.5), longest=8.0)
+SWARM: Final = WorkflowSwarm(KINDS, nodes=(4, 4), length=(21.0, 24.0), calm=1.0, pace=(1.0, 3.5), max_duration=8.0)
 
 RECOVERY: Final = 115.0
 """Seconds after the calm in which all workflows have to end, and the queues have to become empty."""

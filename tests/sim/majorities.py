@@ -23,7 +23,7 @@ from casty_trio.testing import faults
 from casty_trio.testing.observer import Invariant, Life
 
 if TYPE_CHECKING:
-    from casty_trio.testing.plan import Bench
+    from casty_trio.testing.bench import Bench
 
 KINDS: Final = ("register", "flag", "set", "map", "counter")
 TURN: Final = 4.0

@@ -50,7 +50,7 @@ class MethodSwarm(Swarm):
         steps = [replace(step, at=round(step.at - shift, 2)) for step in plan.steps]
         for _ in range(rng.choice((0, 1, 2, 3))):
             callers = tuple(sorted(rng.sample(plan.names[:-1], rng.choice((1, 3)))))
-            at, seconds = round(rng.uniform(FIRST_FAULT, length), 2), round(rng.uniform(0.5, self.longest), 2)
+            at, seconds = round(rng.uniform(FIRST_FAULT, length), 2), round(rng.uniform(0.5, self.max_duration), 2)
             steps.append(StoreFault(at, callers, rng.choice(TROUBLES), seconds, rng.choice((1.0, 0.5, 0.2))))
         return replace(plan, length=length, steps=tuple(sorted(steps, key=lambda step: step.at)))
 
@@ -60,7 +60,7 @@ KINDS: Final = (
     *(faults.Partition, faults.Isolate, faults.OneWay, faults.CutAtByte),
 )
 
-SWARM: Final = MethodSwarm(KINDS, nodes=(4, 4), length=(24.0, 30.0), calm=2.0, pace=(1.5, 5.0), longest=14.0)
+SWARM: Final = MethodSwarm(KINDS, nodes=(4, 4), length=(24.0, 30.0), calm=2.0, pace=(1.5, 5.0), max_duration=14.0)
 
 
 class Request(NamedTuple):

@@ -15,7 +15,7 @@ from casty_trio import ActorContext, ActorRef, AskError, Behavior, Behaviors, Cl
 from casty_trio.testing.observer import Invariant
 
 if TYPE_CHECKING:
-    from casty_trio.testing.plan import Bench
+    from casty_trio.testing.bench import Bench
 
 TYPE: Final = "job"
 IDS: Final = tuple(f"j{number:02}" for number in range(30))

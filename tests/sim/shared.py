@@ -27,7 +27,7 @@ from tests.sim.accounts import SimulatedStore
 from tests.sim.majorities import MajorityReads, write_and_read
 
 if TYPE_CHECKING:
-    from casty_trio.testing.plan import Bench
+    from casty_trio.testing.bench import Bench
 
 __all__ = ["SharedNumbers", "shared"]
 

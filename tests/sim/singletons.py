@@ -21,7 +21,7 @@ from tests.sim.entities import AllHandled, HealthyStart, Item, OneInstance, Tall
 from tests.sim.invariants import MessageOrder
 
 if TYPE_CHECKING:
-    from casty_trio.testing.plan import Bench
+    from casty_trio.testing.bench import Bench
 
 __all__ = ["OneSingleton", "SingletonAnswers", "SingletonComplete", "SingletonOnce", "SingletonTraffic"]
 

@@ -51,7 +51,7 @@ SWARM: Final = Swarm(
     length=(110.0, 140.0),
     calm=70.0,
     pace=(6.0, 20.0),
-    longest=50.0,
+    max_duration=50.0,
 )
 """Few and long faults, so that both sides have time to remove each other. `LongPause` counts twice."""
 

@@ -55,7 +55,7 @@ class StoreFault(Step):
     def nodes(self) -> tuple[str, ...]:
         return self.callers
 
-    def begin(self, stage: Stage) -> Undo | None:
+    def start(self, stage: Stage) -> Undo | None:
         return do_nothing
 
 

@@ -59,7 +59,7 @@ class SplitSwarm(Swarm):
         rng = random.Random(f"{seed}:split")
         hosts = rng.choice((4, 4, 4, 4, 4, 5, 6))
         usual = (faults.Kill, faults.Restart, faults.Leave, faults.Pause, faults.OneWay, faults.CutAtByte)
-        plan = Swarm(usual, nodes=(hosts, hosts), length=(14.0, 14.0), pace=(2.0, 8.0), longest=3.0).plan(seed)
+        plan = Swarm(usual, nodes=(hosts, hosts), length=(14.0, 14.0), pace=(2.0, 8.0), max_duration=3.0).plan(seed)
         steps = [replace(step, at=round(step.at - 6.0, 2)) for step in plan.steps]
         at = round(rng.uniform(11.0, 15.0), 2)
         seconds = SETTLED_AFTER + CHECK_TIME if rng.random() < 0.35 else round(rng.uniform(5.0, 26.0), 2)

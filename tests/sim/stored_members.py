@@ -55,14 +55,14 @@ class StoreSwarm(Swarm):
 
     def _store_fault(self, rng: random.Random, plan: Plan) -> StoreFault:
         callers = rng.sample(plan.names, rng.choice((1, 1, rng.randint(1, plan.nodes), plan.nodes)))
-        seconds, share = round(rng.uniform(0.5, self.longest), 2), rng.choice((1.0, 1.0, 0.7, 0.2))
+        seconds, share = round(rng.uniform(0.5, self.max_duration), 2), rng.choice((1.0, 1.0, 0.7, 0.2))
         return StoreFault(_time(rng, plan), tuple(sorted(callers)), rng.choice(TROUBLES), seconds, share)
 
     def _crashes(self, rng: random.Random, plan: Plan) -> Iterator[Step]:
         """Most or all nodes crash, together or one by one. They start again together, or at different times."""
         at, gap, back = _time(rng, plan), rng.choice((0.0, 0.0, 2.0)), rng.choice((None, 1.0, 10.0))
         for name in rng.sample(plan.names, rng.randint(plan.nodes // 2 + 1, plan.nodes)):
-            yield rng.choice((Crash, Kill))(at, name, back or round(rng.uniform(0.1, self.longest), 2))
+            yield rng.choice((Crash, Kill))(at, name, back or round(rng.uniform(0.1, self.max_duration), 2))
             at = min(at + gap, plan.length)
 
 
@@ -71,7 +71,7 @@ def _time(rng: random.Random, plan: Plan) -> float:
     return round(rng.uniform(0.0 if rng.random() < 0.15 else FORMING, plan.length - 10.0), 2)
 
 
-SWARM: Final = StoreSwarm(nodes=(3, 5), length=(40.0, 55.0), calm=30.0, pace=(3.0, 10.0), longest=25.0)
+SWARM: Final = StoreSwarm(nodes=(3, 5), length=(40.0, 55.0), calm=30.0, pace=(3.0, 10.0), max_duration=25.0)
 
 
 class Row(NamedTuple):

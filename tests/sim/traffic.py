@@ -35,7 +35,7 @@ from tests.sim.invariants import (
 )
 
 if TYPE_CHECKING:
-    from casty_trio.testing.plan import Bench
+    from casty_trio.testing.bench import Bench
 
 __all__ = ["MESSAGES", "Traffic", "TrafficAnswer", "TrafficNote", "TrafficQuestion"]
 

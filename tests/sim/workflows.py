@@ -57,7 +57,7 @@ class WorkflowSwarm(MethodSwarm):
         return replace(plan, steps=tuple(leaves))
 
 
-SWARM: Final = WorkflowSwarm(KINDS, nodes=(4, 4), length=(20.0, 23.0), calm=1.0, pace=(1.0, 3.5), longest=10.0)
+SWARM: Final = WorkflowSwarm(KINDS, nodes=(4, 4), length=(20.0, 23.0), calm=1.0, pace=(1.0, 3.5), max_duration=10.0)
 
 
 class Oracles:

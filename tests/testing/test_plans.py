@@ -184,7 +184,7 @@ def test_overlapping_network_faults_are_combined() -> None:
         stage: Any = type("Stage", (), {"network": network})()
         await trio.sleep(5)
         assert network.fair_since(A, B) == 0
-        ends = [step.begin(stage) for step in (slow, narrow)]
+        ends = [step.start(stage) for step in (slow, narrow)]
         assert network.fair_since(A, B) == inf
         now, back = network.conditions(A, B), network.conditions(B, A)
         assert (now.delay, now.rate, now.window) == ((0.5, 1.0), 5_000.0, 64)

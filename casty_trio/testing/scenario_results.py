@@ -1,7 +1,7 @@
 """Compares the values that a scenario has returned in several runs.
 
-A value is split into named parts, and a part into items. Items are compared as strings, because an old and a new version of a
-program may have classes of their own. Their order does not count, because concurrent steps may end in any order.
+A value is split into named parts, and a part into items. Items are compared as strings, because an old and a new version of
+a program may have classes of their own. Their order does not count, because concurrent steps may end in any order.
 """
 
 from __future__ import annotations
