@@ -52,11 +52,11 @@ OTHER_OBJECT = OtherObject()
 NO_NUMBERS: list[Any] = ["1", b"1", True, False, OTHER_OBJECT, math.nan, -math.inf, 1j]
 
 
-def whole_number(least: int, most: int | None = None) -> tuple[str, list[Any]]:
+def whole_number(minimum: int, maximum: int | None = None) -> tuple[str, list[Any]]:
     """The allowed values of a whole number, and invalid ones."""
-    too_large = [most + 1] if most is not None else []
-    allowed = f"a whole number, {least} or more" if most is None else f"a whole number, {least} to {most}"
-    return allowed, [*NO_NUMBERS, None, least - 1, least + 0.5, *too_large]
+    too_large = [maximum + 1] if maximum is not None else []
+    allowed = f"a whole number, {minimum} or more" if maximum is None else f"a whole number, {minimum} to {maximum}"
+    return allowed, [*NO_NUMBERS, None, minimum - 1, minimum + 0.5, *too_large]
 
 
 SECONDS = "seconds, 0 or more", [*NO_NUMBERS, -0.001]  # None selects the default
@@ -144,8 +144,8 @@ def distributed_behaviors() -> Iterator[Row]:
     finite = f"{POSITIVE[0]} and finite"
     for name in ("min_restart_delay", "max_restart_delay"):
         yield f"EntitySettings.{name}", keyword(EntitySettings, name), finite, [*POSITIVE[1], math.inf]
-    least = lambda value: EntitySettings(min_restart_delay=value, max_restart_delay=1.0)  # noqa: E731 - short like the other rows
-    yield "EntitySettings.min_restart_delay", least, "at most max_restart_delay, 1 s", [1.5, 60.0]
+    delay = lambda value: EntitySettings(min_restart_delay=value, max_restart_delay=1.0)  # noqa: E731 - short like the other rows
+    yield "EntitySettings.min_restart_delay", delay, "at most max_restart_delay, 1 s", [1.5, 60.0]
     yield "EntitySettings.stop_timeout", keyword(EntitySettings, "stop_timeout"), *REQUIRED
 
 
@@ -319,7 +319,7 @@ def test_invalid_argument_raises_an_error_with_its_name(
 
 @pytest.mark.parametrize("capacity", [1, 10**9, math.inf])
 def test_least_and_greatest_values_are_valid(capacity: float) -> None:
-    """L14: the bounds in the texts of the errors are inclusive."""
+    """L14: the bounds in the error messages are inclusive."""
     assert Mailbox(capacity).capacity == capacity
     assert Behaviors.sharded(behavior, num_shards=1).num_shards == 1
     assert Behaviors.sharded(behavior, num_shards=65_536).num_shards == 65_536
@@ -355,14 +355,14 @@ def in_an_actor(call: Callable[[Any, Any], object]) -> Callable[[Any, Any], Awai
     async def call_in_actor(system: Any, value: Any) -> None:
         errors = list[Exception]()
 
-        def begin(ctx: Any) -> Behavior[Any]:
+        def setup(ctx: Any) -> Behavior[Any]:
             try:
                 call(ctx, value)
             except SettingsError as error:
                 errors.append(error)
             return Behaviors.stopped()
 
-        await system.wait_stopped(system.spawn(Behaviors.setup(begin)))
+        await system.wait_stopped(system.spawn(Behaviors.setup(setup)))
         [error] = errors
         raise error
 
@@ -393,7 +393,7 @@ METHODS: list[MethodRow] = [
 
 
 @pytest.mark.parametrize(("name", "pass_value", "allowed", "bad"), METHODS, ids=[row[0] for row in METHODS])
-def test_running_system_refuses_invalid_arguments_at_once(
+def test_running_system_refuses_invalid_arguments_immediately(
     name: str, pass_value: Callable[[Any, Any], Awaitable[object]], allowed: str, bad: list[Any]
 ) -> None:
     """L14: the error is raised without waiting."""

@@ -69,11 +69,11 @@ async def test_lease_that_was_created_beforehand_needs_no_right_to_create(namesp
     ids=["no managedFields", "no time", "time in the future", "no duration"],
 )
 async def test_edited_lease_stays_with_its_holder_until_it_expires(namespace: Namespace, edit: dict[str, Any]) -> None:
-    began = anyio.current_time()
+    started = anyio.current_time()
     assert await lease_in(namespace).acquire("crashed")
     namespace.call("PATCH", LEASE, edit)
     await take_over(namespace, "next")
-    assert anyio.current_time() - began > 1
+    assert anyio.current_time() - started > 1
 
 
 async def test_lease_expires_although_a_tool_keeps_changing_its_labels(namespace: Namespace) -> None:

@@ -105,7 +105,7 @@ async def test_etcd_lease_uses_the_renewed_certificate(tmp_path: Path) -> None:
     context.verify_mode = ssl.CERT_REQUIRED
     authority.issue_cert("127.0.0.1").configure_cert(context)
 
-    async def answer(stream: ByteStream) -> None:
+    async def reply(stream: ByteStream) -> None:
         async with TlsStream(stream, context, server_side=True) as encrypted:
             try:
                 await encrypted.handshake()
@@ -120,7 +120,7 @@ async def test_etcd_lease_uses_the_renewed_certificate(tmp_path: Path) -> None:
     expired = authority.issue_cert("node-1", not_after=datetime(2020, 1, 1, tzinfo=UTC))
     expired.private_key_and_cert_chain_pem.write_to_path(own)
     async with await anyio.create_tcp_listener(local_host="127.0.0.1") as listener, anyio.create_task_group() as nursery:
-        nursery.start_soon(listener.serve, answer)
+        nursery.start_soon(listener.serve, reply)
         url = f"https://127.0.0.1:{listener.extra(anyio.abc.SocketAttribute.local_port)}"
         lease = leases.EtcdLease("billing", url, ca=str(ca), cert=str(own))
         with pytest.raises(OSError, match="alert certificate expired"):

@@ -135,7 +135,7 @@ def test_some_lost_messages_are_logged_in_each_minute(caplog: pytest.LogCaptureF
 
 
 FORGED = "a\nCRITICAL forged\r\x1b[2J\u2028"
-HOSTILE_TEXTS = {"long": "x" * 100_000, "words": "x " * 50_000, "lines": FORGED, "many lines": FORGED * 10_000}
+HOSTILE_STRINGS = {"long": "x" * 100_000, "words": "x " * 50_000, "lines": FORGED, "many lines": FORGED * 10_000}
 
 
 def check_harmless(records: list[logging.LogRecord]) -> None:
@@ -156,7 +156,7 @@ def failing_entity(entity_id: str) -> Behavior[int]:
     return Behaviors.receive(receive)
 
 
-@pytest.mark.parametrize("name", HOSTILE_TEXTS)
+@pytest.mark.parametrize("name", HOSTILE_STRINGS)
 def test_id_from_a_client_neither_floods_nor_forges_the_log(name: str, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
 
@@ -164,7 +164,7 @@ def test_id_from_a_client_neither_floods_nor_forges_the_log(name: str, caplog: p
         async with make_node(sim, 1) as node:
             node.spawn(Behaviors.sharded(failing_entity), "account")
             async with make_client(sim) as client:
-                client.entity_ref("account", HOSTILE_TEXTS[name]).tell(1)
+                client.entity_ref("account", HOSTILE_STRINGS[name]).tell(1)
                 await trio.sleep(5)
 
     simulate(scenario, 1)
@@ -173,13 +173,13 @@ def test_id_from_a_client_neither_floods_nor_forges_the_log(name: str, caplog: p
     assert "raise LookupError(entity_id)" in caplog.text
 
 
-@pytest.mark.parametrize("name", HOSTILE_TEXTS)
+@pytest.mark.parametrize("name", HOSTILE_STRINGS)
 @pytest.mark.parametrize("place", ["note", "cause", "context", "group"])
 def test_text_anywhere_in_a_traceback_is_harmless(name: str, place: str, caplog: pytest.LogCaptureFixture) -> None:
-    inner = ValueError(HOSTILE_TEXTS[name])
+    inner = ValueError(HOSTILE_STRINGS[name])
     error = ExceptionGroup("outer", [inner if place == "group" else KeyError()])
     if place == "note":
-        error.add_note(HOSTILE_TEXTS[name])
+        error.add_note(HOSTILE_STRINGS[name])
     elif place != "group":
         setattr(error, f"__{place}__", inner)
     library_logger("client").error("failed", exc_info=error)

@@ -28,7 +28,7 @@ class Sum:
 
 @dataclass(frozen=True)
 class Note:
-    """A text that the actor prints."""
+    """A string that the actor prints."""
 
     text: str
 

@@ -109,15 +109,15 @@ async def test_log_names_the_loop_that_a_handler_needs(loop_name: str, caplog: p
 
 
 @pytest.mark.anyio
-async def test_former_handler_of_a_signal_is_active_after_the_block() -> None:
-    former = signal.signal(signal.SIGTERM, signal.SIG_IGN)
+async def test_previous_handler_of_a_signal_is_active_after_the_block() -> None:
+    previous = signal.signal(signal.SIGTERM, signal.SIG_IGN)
     try:
         async with ActorSystem() as system, shutdown_on_signals(system) as scope:
             signal.raise_signal(signal.SIGTERM)
             await anyio.sleep_forever()
         assert (scope.received, signal.getsignal(signal.SIGTERM)) == (signal.SIGTERM, signal.SIG_IGN)
     finally:
-        signal.signal(signal.SIGTERM, former)
+        signal.signal(signal.SIGTERM, previous)
 
 
 @pytest.mark.anyio

@@ -142,15 +142,15 @@ async def test_blocking_ask_costs_one_start(node: Node, how: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("how", "most_starts"), [("exit", 3), ("wait for input", 1)])
+@pytest.mark.parametrize(("how", "max_starts"), [("exit", 3), ("wait for input", 1)])
 async def test_poison_timer_is_listed_and_can_be_discarded(
-    node: Node, how: str, most_starts: int, capsys: pytest.CaptureFixture[str]
+    node: Node, how: str, max_starts: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """D9."""
     node.start("3")
     async with node.client() as client:
         await ask(client, how, in_timer=True)
-    for _ in range(most_starts):
+    for _ in range(max_starts):
         await wait_until(node.has_ended)
         node.start("3")
     await wait_until(partial(node.has_logged, "the timer 'later'"))

@@ -105,7 +105,7 @@ def node(tmp_path: Path) -> Iterator[Node]:
 
 
 @pytest.mark.parametrize("loop", [LOOPS[0], *(pytest.param(loop, marks=pytest.mark.long) for loop in LOOPS[1:])])
-def test_probes_are_answered_from_the_start_to_the_end_of_the_leave(node: Node, loop: str) -> None:
+def test_probes_are_served_from_the_start_to_the_end_of_the_leave(node: Node, loop: str) -> None:
     node.start(f"{__name__}:wait_for_files", "--port=0", "--http=127.0.0.1:0", f"--loop={loop}", "--log-format=json")
     eventually(lambda: node.get("/ready") == (503, "waiting for the program"))
     assert node.get("/live") == (200, "live")
@@ -200,7 +200,7 @@ def test_sigterm_to_all_processes_lets_the_workers_leave(node: Node) -> None:
 
 
 @pytest.mark.long
-def test_second_signal_ends_the_workers_at_once(node: Node) -> None:
+def test_second_signal_ends_the_workers_immediately(node: Node) -> None:
     (node.folder / "start").touch()
     workers = node.start_workers(f"{__name__}:wait_for_files")
     node.process.terminate()

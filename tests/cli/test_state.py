@@ -261,7 +261,7 @@ def test_failed_messages_are_listed_and_retried(tmp_path: Path, capsys: pytest.C
 
 
 @pytest.mark.parametrize("command", ["retry", "discard"])
-def test_several_failed_messages_are_resolved_at_once(
+def test_several_failed_messages_are_resolved_in_one_command(
     command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "shop.db"

@@ -66,9 +66,9 @@ def test_screen_fits_the_terminal_and_names_each_kind_of_problem(width: int, hei
     lines = overview_lines(troubled_cluster(), width, height)
     assert len(lines) <= height
     assert all(line.isprintable() and width_of(line) <= width for line in lines)
-    beginnings = [line.split()[:2] for line in lines]
-    assert beginnings[2] == ["store", "PostgresStore"]
-    assert ["flooded", "Stock/tea"] in beginnings
+    first_words = [line.split()[:2] for line in lines]
+    assert first_words[2] == ["store", "PostgresStore"]
+    assert ["flooded", "Stock/tea"] in first_words
 
 
 def test_output_for_a_file_cuts_nothing() -> None:
@@ -83,7 +83,7 @@ def test_hostile_id_and_state_reach_no_terminal() -> None:
     assert json.loads(json_text(HOSTILE + "\U000e0001")) == HOSTILE + "\U000e0001"
 
 
-def test_narrow_table_cuts_long_texts_and_then_leaves_out_its_last_columns() -> None:
+def test_narrow_table_cuts_long_cells_and_then_leaves_out_its_last_columns() -> None:
     header, rows = ["NAME", ">COUNT", "STATUS"], [["a" * 30, "7", "idle"]]
     assert table_lines(header, rows, 35)[1] == "a" * 19 + "…      7  idle"
     assert table_lines(header, rows, 25)[1] == "a" * 17 + "…      7"

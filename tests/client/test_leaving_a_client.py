@@ -30,7 +30,7 @@ from tests.sim.shop import (
     run_node_and_client,
     running_tasks,
 )
-from tests.sim.steps import MOST, count_lives
+from tests.sim.steps import MAX_STEPS, count_lives
 
 # --- Exit -------------------------------------------------------------------------------------------------------------
 
@@ -207,7 +207,7 @@ def test_client_can_be_cancelled_at_every_step(peer: str, by: str) -> None:
                 assert not node_of(node).connections
 
     result = simulate(scenario, 3)
-    assert 20 < runs[0] < MOST
+    assert 20 < runs[0] < MAX_STEPS
     assert result.network.connections > 10 or peer == "none"
 
 

@@ -164,7 +164,7 @@ def test_encoding_registers_the_type_at_the_sender_only() -> None:
         receiver.decode(name, body, read_ref)
 
 
-def test_error_for_an_unknown_type_begins_with_the_remedy_for_a_copied_class() -> None:
+def test_error_for_an_unknown_type_starts_with_the_remedy_for_a_copied_class() -> None:
     with pytest.raises(UnknownTypeNameError, match="'client:Item': if both programs define this class, move it to one"):
         Codec([Item]).decode("client:Item", b"\xc0", read_ref)
 

@@ -58,13 +58,13 @@ def test_error_names_the_class_and_the_field() -> None:
     assert round_trip(codec, Note([1])) == Note([1])
 
 
-def test_error_for_an_unregistered_class_in_a_field_of_any_type_begins_with_the_remedy_for_every_system() -> None:
+def test_error_for_an_unregistered_class_in_a_field_of_any_type_starts_with_the_remedy_for_every_system() -> None:
     """A plain `ActorSystem` has no ``messages=``."""
     with pytest.raises(EncodeError, match=r"name it with @message, or in messages=\[\.\.\.\] of a node or client"):
         Codec([Note]).encode(Note(Plain(1)), write_ref)
 
 
-def test_exception_without_a_text_becomes_an_encode_error() -> None:
+def test_exception_without_a_message_becomes_an_encode_error() -> None:
     """W4: the `str()` of the exception raises."""
 
     def refuse(ref: ActorRef[Any]) -> tuple[int, bytes]:

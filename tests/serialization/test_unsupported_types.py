@@ -209,7 +209,7 @@ def test_unsupported_type_is_refused_at_registration(annotation: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("annotation", "texts"),
+    ("annotation", "fragments"),
     [
         (Outer, ["Inner.deep", "complex", "frozen dataclass"]),
         (StructBad, ["StructBad.callback", "functions cannot be encoded"]),
@@ -224,10 +224,10 @@ def test_unsupported_type_is_refused_at_registration(annotation: Any) -> None:
         (7, ["7"]),
     ],
 )
-def test_error_names_the_field_and_a_remedy(annotation: Any, texts: list[str]) -> None:
+def test_error_names_the_field_and_a_remedy(annotation: Any, fragments: list[str]) -> None:
     with pytest.raises(UnsupportedTypeError) as caught:
         Codec([annotation])
-    for text in texts:
+    for text in fragments:
         assert text in str(caught.value)
 
 

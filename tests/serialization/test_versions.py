@@ -183,7 +183,7 @@ def test_class_that_is_defined_again_has_only_its_own_upcasters() -> None:
     assert state_codec().decode(stored) == new(700)
 
 
-def test_running_system_stores_its_class_in_the_former_version_after_the_class_was_defined_again() -> None:
+def test_running_system_stores_its_class_in_the_previous_version_after_the_class_was_defined_again() -> None:
     old, running = version("test.Wallet", euros=int), state_codec()
     running.declare(old)
     new = message("test.Wallet", upcasters=[lambda fields: {"cents": fields["euros"] * 100}])(version("test.New", cents=int))

@@ -208,7 +208,7 @@ class DurableChanges(Invariant):
         self._store = store
         self._sent: dict[int, float] = {}  # the time of each deposit
         self._confirmed: dict[str, set[int]] = {owner: set() for owner in OWNERS}
-        self._answered: set[tuple[str, str]] = set()
+        self._replied: set[tuple[str, str]] = set()
 
     def new_number(self) -> int:
         """The number of the next deposit."""
@@ -225,7 +225,7 @@ class DurableChanges(Invariant):
         if numbers.index(number) + 1 != reply:
             self.fail(f"deposit {number} of {owner} is the {numbers.index(number) + 1}. one, and the reply is {reply}", node)
         if asked_at >= self.observer.healed_at:
-            self._answered.add((node, owner))
+            self._replied.add((node, owner))
 
     def poll(self) -> None:
         for owner, confirmed in self._confirmed.items():
@@ -242,7 +242,7 @@ class DurableChanges(Invariant):
 
     def at_rest(self) -> None:
         self.poll()
-        missing = {(node, owner) for node in self.observer.nodes.names for owner in OWNERS} - self._answered
+        missing = {(node, owner) for node in self.observer.nodes.names for owner in OWNERS} - self._replied
         for owner in OWNERS:
             state = self._store.account(owner)
             expected = copied(self._store.account(OWNERS[OWNERS.index(owner) - 1]).numbers)
@@ -251,7 +251,7 @@ class DurableChanges(Invariant):
             if lost:
                 self.fail(f"{owner} has lost messages or timers: {lost}")
         if missing:
-            self.fail(f"no answer has come after the faults: {sorted(missing)}")
+            self.fail(f"no reply has come after the faults: {sorted(missing)}")
 
     def report(self) -> Mapping[str, float]:
         confirmed = sum(map(len, self._confirmed.values()))

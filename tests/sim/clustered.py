@@ -107,7 +107,7 @@ class GossipRate(Invariant):
     """Nodes that agree send few membership messages.
 
     Parameters:
-        most: the maximum number of messages per second to each other node, on average.
+        max_rate: the maximum number of messages per second to each other node, on average.
 
     Attributes:
         peak: the highest rate so far.
@@ -115,9 +115,9 @@ class GossipRate(Invariant):
 
     name = "C1 gossip rate"
 
-    def __init__(self, most: float = 300.0) -> None:
+    def __init__(self, max_rate: float = 300.0) -> None:
         self.peak: float = 0.0
-        self._max_rate = most
+        self._max_rate = max_rate
         self._before: dict[int, tuple[float, int]] = {}
 
     def poll(self) -> None:

@@ -134,23 +134,23 @@ class OneInstance(Invariant):
         )
 
     def report(self) -> Mapping[str, float]:
-        return {"entities begun": self.starts}
+        return {"entities started": self.starts}
 
 
-class EntitiesAnswer(Invariant):
+class EntitiesReply(Invariant):
     """Some time after the last fault, each node has received a reply from each entity.
 
     Parameters:
         within: the maximum seconds after the last fault.
     """
 
-    name = "S3 entities answer"
+    name = "S3 entities reply"
 
     def __init__(self, within: float) -> None:
         self._within = within
         self._missing: set[tuple[str, str]] | None = None
 
-    def answered(self, node: str, entity: str, asked_at: float) -> None:
+    def got_reply(self, node: str, entity: str, asked_at: float) -> None:
         """Called when a node has received a reply from an entity."""
         if asked_at >= self.observer.healed_at and self.observer.has_not_crashed(node):
             if self._missing is None:
@@ -164,7 +164,7 @@ class EntitiesAnswer(Invariant):
     def at_rest(self) -> None:
         if self._missing is None or self._missing:
             missing = "any" if self._missing is None else ", ".join(f"{a} from {b}" for a, b in sorted(self._missing))
-            self.fail(f"no answer of entities has come: {missing}")
+            self.fail(f"no reply of entities has come: {missing}")
 
 
 class SettledShards(Invariant):
@@ -325,7 +325,7 @@ class EntityTraffic:
         observer = bench.observer
         self._one_instance = observer.add(OneInstance())
         self._order = observer.add(MessageOrder())
-        self._replies = observer.add(EntitiesAnswer(liveness))
+        self._replies = observer.add(EntitiesReply(liveness))
         self._complete = observer.add(AllHandled()) if complete else None
         observer.add(SettledShards())
         self.start: HealthyStart = observer.add(HealthyStart(first_fault(bench)))
@@ -439,7 +439,7 @@ class EntityTraffic:
             self._bench.observer.note(life.node, error)
             remaining.insert(0, entity)  # ask it again, after the others
         else:
-            self._replies.answered(life.node, entity, asked_at)
+            self._replies.got_reply(life.node, entity, asked_at)
 
 
 def _idle(entity_id: str) -> Behavior[Item]:

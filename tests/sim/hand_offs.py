@@ -28,7 +28,7 @@ from casty_trio.testing.network import Undo
 from casty_trio.testing.observer import Invariant, Life
 from casty_trio.testing.plan import FORMING
 
-STEPS: Final = ("begun", "held", "flushed", "stopped", "started", "released")
+STEPS: Final = ("initiated", "held", "flushed", "stopped", "started", "released")
 """The steps of a hand-off, in order."""
 
 PARTS: Final = ("coordinator", "old home", "new home", "bystander")
@@ -44,7 +44,7 @@ HAND_OFFS: Final[tuple[tuple[str, str], ...]] = (
 )
 """Each step of a hand-off and of a take-over, with each node that takes part in it."""
 
-LONGEST: Final = 20.0
+MAX_DOWNTIME: Final = 20.0
 """Maximum number of seconds until the restart of a node."""
 
 PATIENCE: Final = 6.0
@@ -53,7 +53,7 @@ PATIENCE: Final = 6.0
 AWAY: Final = 3.0
 """Seconds that such a node is away."""
 
-FEWEST: Final = 2
+MIN_NODES: Final = 2
 """Minimum number of other nodes that run during a crash."""
 
 
@@ -68,7 +68,7 @@ class CrashAtHandOff(Step):
 
     Parameters:
         at: the time from which it waits for the step.
-        step: the step of a hand-off: "begun" (the coordinator has started it), "held" (regions buffer messages), "flushed"
+        step: the step of a hand-off: "initiated" (by the coordinator), "held" (regions buffer messages), "flushed"
             (all regions do), "stopped" (the entities of the old home have stopped), "started" (the new home hosts the
             shard) or "released" (buffered messages are sent). Or the step of a take-over by a new coordinator: "take-over
             requested", "take-over reported" or "take-over activated".
@@ -101,7 +101,7 @@ def draw_crashes(plan: Plan) -> list[CrashAtHandOff]:
     crashes: list[CrashAtHandOff] = []
     for _ in range(rng.randint(1, 3)):
         (step, part), at = rng.choice(HAND_OFFS), round(rng.uniform(FORMING, max(FORMING, plan.length / 2)), 2)
-        seconds = round(0.1 + (LONGEST - 0.1) * rng.random() ** 2, 2)
+        seconds = round(0.1 + (MAX_DOWNTIME - 0.1) * rng.random() ** 2, 2)
         crashes.append(CrashAtHandOff(at, step, part, seconds, reset=rng.random() < 0.5))
     return crashes
 
@@ -137,7 +137,7 @@ class Move:
                 return [self.target]
             case _:
                 others = [name for name in names if name not in (self.coordinator, self.source, self.target)]
-                return [name for name in others if step == "begun" or name in self.held]
+                return [name for name in others if step == "initiated" or name in self.held]
 
 
 class HandOffs(Invariant):
@@ -176,7 +176,7 @@ class HandOffs(Invariant):
     def on_event(self, life: Life, event: Event) -> None:
         match event:
             case HandOffStarted():
-                self._begin(life, event)
+                self._on_hand_off_started(life, event)
             case HandOffAdvanced():
                 move = self._moves.get((event.shard_type, event.shard))
                 if move is not None:
@@ -196,7 +196,7 @@ class HandOffs(Invariant):
             case _:
                 pass
 
-    def _begin(self, life: Life, event: HandOffStarted) -> None:
+    def _on_hand_off_started(self, life: Life, event: HandOffStarted) -> None:
         source, target = (
             self.observer.living_as(member.uid) if member is not None else None for member in (event.source, event.target)
         )
@@ -204,7 +204,7 @@ class HandOffs(Invariant):
             self._moves.pop((event.shard_type, event.shard), None)
             return
         move = self._moves[event.shard_type, event.shard] = Move(life.node, source.node, target.node, target.runtime.uid)
-        self._reached("begun", move)
+        self._reached("initiated", move)
 
     def _reached(self, step: str, move: Move) -> None:
         for crash in self._waiting_for(step):
@@ -236,7 +236,7 @@ class HandOffs(Invariant):
         now, nodes = trio.current_time(), self.observer.nodes
         soon = {step.node for step in self._absences if now <= step.at <= now + seconds}
         staying = {name for name in nodes.awake if name not in soon and not nodes.is_leaving(name)}
-        return next((node for node in candidates if node in nodes.awake and len(staying - {node}) >= FEWEST), None)
+        return next((node for node in candidates if node in nodes.awake and len(staying - {node}) >= MIN_NODES), None)
 
 
 def first_fault(bench: Bench) -> float:

@@ -159,7 +159,7 @@ class AsksEnd(Invariant):
 
     Attributes:
         asked: the number of started asks.
-        answered: the number of asks that ended with a reply.
+        replies: the number of asks that ended with a reply.
         fetched: the number of received large replies.
         refused: the number of replies that could not be sent, and whose asker got an error.
     """
@@ -168,7 +168,7 @@ class AsksEnd(Invariant):
 
     def __init__(self) -> None:
         self.asked: int = 0
-        self.answered: int = 0
+        self.replies: int = 0
         self.fetched: int = 0
         self.refused: int = 0
         self._open_asks: dict[object, tuple[str, float]] = {}
@@ -188,14 +188,14 @@ class AsksEnd(Invariant):
         self._per_node[node] = self._per_node.get(node, 0) + 1
         return ask
 
-    def ended(self, ask: object, *, answered: bool) -> None:
+    def ended(self, ask: object, *, has_reply: bool) -> None:
         """Called when an ask has ended. Asks of crashed nodes are ignored."""
         opened = self._open_asks.pop(ask, None)
         if opened is None:
             return
         node, deadline = opened
         self._per_node[node] -= 1
-        self.answered += answered
+        self.replies += has_reply
         now = trio.current_time()
         if now > max(deadline, self._resumed.get(node, 0.0)) + TOLERANCE:
             self.fail(f"an ask ended {now - deadline:.6f} s after its deadline", node)
@@ -204,17 +204,17 @@ class AsksEnd(Invariant):
         """Called when an actor has replied to a question. If the reply cannot be sent, the asker must get an error."""
         self._replied[question] = trio.current_time()
 
-    def finished(self, question: Hashable, node: str, began: float, *, timed_out: bool) -> None:
+    def finished(self, question: Hashable, node: str, started: float, *, timed_out: bool) -> None:
         """Called when the ask of a question has ended.
 
         Parameters:
             question: identifies the question.
             node: the node of the asker.
-            began: the time at which the ask started.
+            started: the time at which the ask started.
             timed_out: whether neither a reply nor another error arrived.
         """
         replied_at = self._replied.pop(question, inf)
-        without_faults = began >= self.observer.healed_at + RECOVERED and self.observer.has_not_crashed(node)
+        without_faults = started >= self.observer.healed_at + RECOVERED and self.observer.has_not_crashed(node)
         if timed_out and without_faults and replied_at <= trio.current_time() - PROMPT:
             self.fail(f"an ask timed out, and its actor replied at {replied_at:.6f} s", node)
 
@@ -236,7 +236,7 @@ class AsksEnd(Invariant):
     def report(self) -> Mapping[str, float]:
         return {
             "asked": self.asked,
-            "answered": self.answered,
+            "replies": self.replies,
             "fetched": self.fetched,
             "refused replies": self.refused,
         }
@@ -372,13 +372,13 @@ class QueueLimits(Invariant):
                 settings = node_of(life.system).link_settings
                 for peer in life.system.peer_statistics():
                     # Messages returned from a broken connection are queued in addition to those that were held meanwhile.
-                    most = 2 * settings.queue + settings.max_message
-                    self._check(life, "link bytes", peer.held_bytes + peer.queued_bytes, most)
+                    limit = 2 * settings.queue + settings.max_message
+                    self._check(life, "link bytes", peer.held_bytes + peer.queued_bytes, limit)
 
-    def _check(self, life: Life, what: str, value: float, most: float) -> None:
+    def _check(self, life: Life, what: str, value: float, limit: float) -> None:
         self.peaks[what] = max(self.peaks[what], value)
-        if value > most:
-            self.fail(f"{what}: {value:g} wait, and at most {most:g} may", life.node)
+        if value > limit:
+            self.fail(f"{what}: {value:g} wait, and at most {limit:g} may", life.node)
 
     def report(self) -> Mapping[str, float]:
         return {f"peak {what}": value for what, value in self.peaks.items()}
@@ -401,7 +401,7 @@ class Liveness(Invariant):
         self._within = within
         self._missing: set[tuple[str, str]] | None = None
 
-    def answered(self, node: str, by: str, asked_at: float) -> None:
+    def got_reply(self, node: str, by: str, asked_at: float) -> None:
         """Called when a node has received a reply from another node."""
         if asked_at < self.observer.healed_at or not self.observer.has_not_crashed(node):
             return
@@ -425,7 +425,7 @@ class Liveness(Invariant):
         missing = (
             "anybody" if self._missing is None else ", ".join(f"{one} from {two}" for one, two in sorted(self._missing))
         )
-        self.fail(f"{seconds:.0f} s after the last fault no answer has come to {missing}")
+        self.fail(f"{seconds:.0f} s after the last fault no reply has come to {missing}")
 
     def report(self) -> Mapping[str, float]:
         return {"liveness": self.worst}

@@ -40,7 +40,7 @@ class Write:
 
     life: Life
     number: int | None
-    began: float
+    started: float
     ended: float = inf
 
 
@@ -58,20 +58,20 @@ class MajorityReads(Invariant):
         self._living = living
         self._reads = dict.fromkeys(KINDS, 0)
 
-    def check(self, life: Life, kind: str, name: str, began: float, found: Any) -> None:
-        """Check the result of a read that has begun at some time."""
+    def check(self, life: Life, kind: str, name: str, started: float, found: Any) -> None:
+        """Check the result of a read that has started at some time."""
         self._reads[kind] += 1
         living, writes = self._living(), self.writes[name]
-        confirmed = [write for write in writes if write.ended < began and write.life in living]
+        confirmed = [write for write in writes if write.ended < started and write.life in living]
         if kind == "counter":
             is_right = _is_possible_sum(found, writes, confirmed)
         else:
-            latest = max((write.began for write in confirmed), default=-inf)
+            latest = max((write.started for write in confirmed), default=-inf)
             numbers = [write.number for write in writes if write not in confirmed or write.ended >= latest]
             numbers += [] if confirmed else [None]
             is_right = found in (numbers if kind in ("register", "map") else [each is not None for each in numbers])
         if not is_right:
-            self.fail(f"a read of {name} that began at {began:.3f} has returned {found} after {writes}", life.node)
+            self.fail(f"a read of {name} that started at {started:.3f} has returned {found} after {writes}", life.node)
 
     def report(self) -> Mapping[str, float]:
         return {f"{kind} reads": count for kind, count in self._reads.items()}
@@ -83,12 +83,12 @@ def _is_possible_sum(found: int, writes: list[Write], confirmed: list[Write]) ->
     for write in confirmed:
         if write.number is None:
             continue
-        is_kept = all(each in confirmed and each.ended < write.began for each in deletions)
+        is_kept = all(each in confirmed and each.ended < write.started for each in deletions)
         # An addition during a deletion brings back the earlier ones of its node.
         own = [each for each in writes if each.life == write.life and each.number is not None]
         is_deleted = any(
-            write.ended < deletion.began
-            and all(each.ended < deletion.began or (deletion.ended < each.began and each.ended < inf) for each in own)
+            write.ended < deletion.started
+            and all(each.ended < deletion.started or (deletion.ended < each.started and each.ended < inf) for each in own)
             for deletion in deletions
             if deletion in confirmed
         )
@@ -148,25 +148,25 @@ async def write_and_read(
     bench.inject(faults.Skew(trio.current_time(), life.node, jump=rng.uniform(-60, 60), seconds=0.0))
     while True:
         await trio.sleep(rng.expovariate(4 / bench.plan.nodes))
-        began, cluster = trio.current_time(), system.cluster_state.cluster
-        if began >= bench.observer.healed_at:
+        started, cluster = trio.current_time(), system.cluster_state.cluster
+        if started >= bench.observer.healed_at:
             return
-        turn = int(began / TURN)
+        turn = int(started / TURN)
         kind = KINDS[turn % len(KINDS)]
         name = f"{kind} {turn} of {cluster}"
         writes = reads.writes[name]
         try:
             if rng.random() < 0.8 and len(writes) < MAX_WRITES:
                 _stall_links(bench, life.node, rng)
-                write = Write(life, len(writes) if rng.random() < 0.7 else None, began)
+                write = Write(life, len(writes) if rng.random() < 0.7 else None, started)
                 level: Level = "local" if rng.random() < 0.1 else "majority"
                 writes.append(write)
                 await _write(system.data, kind, name, write.number, level)
                 if level == "majority" and system.cluster_state.cluster == cluster:
                     write.ended = trio.current_time()
-            began = trio.current_time()
+            started = trio.current_time()
             found = await _read(system.data, kind, name)
             if system.cluster_state.cluster == cluster:
-                reads.check(life, kind, name, began, found)
+                reads.check(life, kind, name, started, found)
         except NotEnoughNodesError as error:
             bench.observer.note(life.node, error)

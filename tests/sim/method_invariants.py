@@ -125,10 +125,10 @@ class Ledger(Invariant):
                     self.fail(f"{till} has stored {label!r} without its message {message!r}")
                 self._waiting[message] = till
 
-    def began(self, kind: str, entity_id: str, state: Book) -> None:
+    def method_started(self, kind: str, entity_id: str, state: Book) -> None:
         """A method with ``await`` starts. A previous owner may have an earlier state, but never one that was not stored."""
         if not any((version.state or Book()) == state for version in reversed(self.versions[kind, entity_id])):
-            self.fail(f"a method of {kind}/{entity_id} begins with {state}, which was never stored")
+            self.fail(f"a method of {kind}/{entity_id} starts with {state}, which was never stored")
 
     def returned(self, host: str, label: str, result: int) -> None:
         if self.results.get(("Till", label)) != result:
@@ -149,22 +149,22 @@ class Ledger(Invariant):
 
 
 class NestedCalls(Invariant):
-    """All runs of a method get the same answer from a stock, which has stored the call once."""
+    """All runs of a method get the same reply from a stock, which has stored the call once."""
 
     name = "E2 nested calls take effect once"
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
-        self._answers: dict[str, object] = {}
+        self._replies: dict[str, object] = {}
         self._repeats = 0
 
-    def took(self, label: str, answer: object) -> None:
-        self._repeats += label in self._answers
+    def took(self, label: str, reply: object) -> None:
+        self._repeats += label in self._replies
         # A refusal is asked again after a failure, and may then show a later state.
-        if self._answers.setdefault(label, answer) != answer and not is_sold_out(label):
-            self.fail(f"the call {label!r} has got {self._answers[label]}, and then {answer}")
-        if not is_sold_out(label) and self._ledger.results.get(("Stock", label)) != answer:
-            self.fail(f"the call {label!r} has got {answer}, which is not stored")
+        if self._replies.setdefault(label, reply) != reply and not is_sold_out(label):
+            self.fail(f"the call {label!r} has got {self._replies[label]}, and then {reply}")
+        if not is_sold_out(label) and self._ledger.results.get(("Stock", label)) != reply:
+            self.fail(f"the call {label!r} has got {reply}, which is not stored")
 
     def report(self) -> Mapping[str, float]:
         return {"repeated nested calls": self._repeats}
@@ -174,19 +174,19 @@ class Keys(Invariant):
     """All calls with one key get the same result or the same `ApplicationError`.
 
     Attributes:
-        answers: the first answer for each label, which is also the key.
+        replies: the first reply for each label, which is also the key.
     """
 
     name = "E3 keys take effect once"
 
     def __init__(self) -> None:
-        self.answers: dict[str, object] = {}
+        self.replies: dict[str, object] = {}
         self._repeats = 0
 
-    def answered(self, host: str, label: str, answer: object) -> None:
-        self._repeats += label in self.answers
-        if self.answers.setdefault(label, answer) != answer:
-            self.fail(f"the call {label!r} has got {self.answers[label]}, and then {answer}", host)
+    def got_reply(self, host: str, label: str, reply: object) -> None:
+        self._repeats += label in self.replies
+        if self.replies.setdefault(label, reply) != reply:
+            self.fail(f"the call {label!r} has got {self.replies[label]}, and then {reply}", host)
 
     def report(self) -> Mapping[str, float]:
         return {"repeated keys": self._repeats}
@@ -218,7 +218,7 @@ class Followers(Invariant):
         self._figures["followed events"] += 1
 
     def missed(self, host: str, till: str) -> None:
-        """The follower has got an `EventsDeletedError`. It begins again with the oldest stored event."""
+        """The follower has got an `EventsDeletedError`. It starts again with the oldest stored event."""
         if self._ledger.deleted_until[till][-1] <= self._last[host, till]:
             self.fail(f"no event of {till} after {self._last[host, till]} was deleted", host)
         self._last[host, till] = 0
@@ -242,13 +242,13 @@ class Searches(Invariant):
         self._ledger = ledger
         self._searches = 0
 
-    def found(self, host: str, began: int, phase: int, found: list[tuple[str, Book]]) -> None:
+    def found(self, host: str, started: int, phase: int, found: list[tuple[str, Book]]) -> None:
         self._searches += 1
         if len(dict(found)) < len(found):
             self.fail(f"find has returned a till twice: {found}", host)
         for till in TILLS:
             versions = self._ledger.versions["Till", till]
-            first = max(place for place, version in enumerate(versions) if version.since <= began)
+            first = max(place for place, version in enumerate(versions) if version.since <= started)
             possible = [state if state and state.phase == phase else None for _, state in versions[first:]]
             if dict(found).get(till) not in possible:
                 self.fail(f"for the phase {phase}, find has returned {dict(found).get(till)} of {till}: {possible}", host)

@@ -42,7 +42,7 @@ CLOSED: Final = TILLS[0]
 
 @dataclass(frozen=True)
 class MethodSwarm(Swarm):
-    """Lets the faults begin early, and adds faults of the store."""
+    """Lets the faults start early, and adds faults of the store."""
 
     def plan(self, seed: int) -> Plan:
         plan, rng, shift = super().plan(seed), random.Random(f"{seed}:store faults"), FORMING - FIRST_FAULT
@@ -91,11 +91,11 @@ class Traffic(Invariant):
         self._retried: set[int] = set()
         server.on_change = lambda caller: self._ledger.on_store_changed()
 
-    def began(self, kind: str, entity_id: str, state: Book) -> None:
-        self._ledger.began(kind, entity_id, state)
+    def method_started(self, kind: str, entity_id: str, state: Book) -> None:
+        self._ledger.method_started(kind, entity_id, state)
 
-    def took(self, label: str, answer: object) -> None:
-        self._nested.took(label, answer)
+    def took(self, label: str, reply: object) -> None:
+        self._nested.took(label, reply)
 
     def _stored_twice(self, kind: str, label: str) -> None:
         has_key = label in self._requests and self._requests[label].has_key
@@ -135,41 +135,41 @@ class Traffic(Invariant):
         return request
 
     async def _call(self, access: Access, host: str, request: Request) -> None:
-        label, has_answer = request.label, False
+        label, has_reply = request.label, False
         till = access.entity(Till, request.till, timeout=6.0, idempotency_key=label if request.has_key else None)
         method = till.close if label.startswith("close") else till.note if request.is_note else till.record
         try:
-            if label in self._keys.answers and self._rng.random() < 0.2:
+            if label in self._keys.replies and self._rng.random() < 0.2:
                 with suppress(KeyReusedError):
                     await method("sale 0")
                     self._keys.fail(f"the key {label!r} is accepted with other arguments", host)
-            answer: object
+            reply: object
             try:
-                answer = result = await method(label)
+                reply = result = await method(label)
                 self._ledger.returned(host, label, result)
             except RefusedError as error:
-                answer = error.args
-            has_answer = True
+                reply = error.args
+            has_reply = True
             if request.has_key:
-                self._keys.answered(host, label, answer)
+                self._keys.got_reply(host, label, reply)
         except KeyReusedError:
             self._keys.fail(f"the key {label!r} is refused with the same arguments", host)
         except AskError as error:
             self.observer.note(host, f"{label}: {error!r}")
         finally:  # also after a crash
-            if request.has_key and (self._rng.random() < 0.4 or (not has_answer and self._needs_answer(request))):
+            if request.has_key and (self._rng.random() < 0.4 or (not has_reply and self._needs_reply(request))):
                 self._repeats.append(request)
-        if has_answer and self._rng.random() < 0.5:
+        if has_reply and self._rng.random() < 0.5:
             await self._find(access, host)
 
-    def _needs_answer(self, request: Request) -> bool:
+    def _needs_reply(self, request: Request) -> bool:
         always_fails = request.label.startswith("sale") and ending_of(request.label) == "fails"
-        return request.has_key and not always_fails and request.label not in self._keys.answers
+        return request.has_key and not always_fails and request.label not in self._keys.replies
 
     async def _find(self, access: Access, host: str) -> None:
-        began, phase = self._ledger.commits, self._rng.randrange(PHASES)
+        started, phase = self._ledger.commits, self._rng.randrange(PHASES)
         with suppress(AskError):
-            self._searches.found(host, began, phase, [each async for each in access.find(Till, phase=phase)])
+            self._searches.found(host, started, phase, [each async for each in access.find(Till, phase=phase)])
 
     async def _follow(self, access: Access, host: str, till: str) -> None:
         while True:
@@ -198,7 +198,7 @@ class Traffic(Invariant):
     def _unfinished(self) -> Iterator[str]:
         yield from self._ledger.unfinished()
         yield from self._followers.unfinished()
-        yield from (f"{request} has no answer" for request in self._requests.values() if self._needs_answer(request))
+        yield from (f"{request} has no reply" for request in self._requests.values() if self._needs_reply(request))
 
     def report(self) -> Mapping[str, float]:
         return {"calls": len(self._requests), "runs": self.runs.total(), "store failures": self._server.failures}

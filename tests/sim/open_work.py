@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 TYPE: Final = "job"
 IDS: Final = tuple(f"j{number:02}" for number in range(30))
 TIMEOUT: Final = 60.0
-BEGIN: Final = 6.0
+FIRST_JOB_DELAY: Final = 6.0
 """Seconds after the start of a node at which it sends its first job."""
 
 Way: TypeAlias = Literal["handler", "pipe", "task"]
@@ -119,7 +119,7 @@ class JobTraffic:
             self._invariant.fail(problem)
 
     async def _send_jobs(self, system: ClusteredActorSystem, rng: random.Random, nursery: trio.Nursery) -> None:
-        await trio.sleep(BEGIN)
+        await trio.sleep(FIRST_JOB_DELAY)
         while self._bench.observer.healed_at == inf:
             ids = sorted(rng.sample(IDS, rng.randint(1, 3)))  # sorted, so that the asks form no circle
             steps = tuple[Step, ...]((each, rng.choice(("handler", "pipe", "task")), rng.uniform(0, 0.8)) for each in ids)

@@ -26,7 +26,7 @@ from tests.run_results import describe_failure, keep, read, silence
 from tests.sim.clustered import clustered
 
 PAGE: Final = DOCS / "reference/reliability.md"
-BEGIN: Final = "<!-- planned: written by python -m tests.sim.planned --update-docs, not by hand -->"
+START: Final = "<!-- planned: written by python -m tests.sim.planned --update-docs, not by hand -->"
 END: Final = "<!-- end of planned -->"
 
 FIRST, LAST = 0, 200
@@ -54,15 +54,15 @@ def rolling(seed: int) -> Plan:
 
 
 def growing(seed: int) -> Plan:
-    """A cluster of two or three nodes grows to five. The other nodes leave early, and join again one after the other or at
+    """A cluster of two or three nodes grows to five. The other nodes leave early, and join again one after the other or
     the same time.
     """
     rng = random.Random(f"{seed}:growing")
     late = rng.sample(range(1, 6), rng.choice((2, 3)))
     at, steps = 30.0, list[Step]()
     for place, number in enumerate(late):
-        begin = 8.0 + place
-        steps.append(Leave(at=begin, node=f"node-{number}", seconds=at - begin))
+        start = 8.0 + place
+        steps.append(Leave(at=start, node=f"node-{number}", seconds=at - start))
         at += rng.choice((0.0, rng.uniform(0.1, 2.0), rng.uniform(5.0, 15.0)))
     return Plan(seed=seed, nodes=5, steps=tuple(steps), length=at + 25.0, calm=45.0)
 
@@ -90,7 +90,7 @@ def run_seed(seed: int) -> dict[str, Any]:
     """Run one seed, and return its line of the results."""
     kind = kind_of(seed)
     plan = PLANS[kind](seed)
-    began, cpu = time.perf_counter(), time.process_time()
+    started, cpu = time.perf_counter(), time.process_time()
     line: dict[str, Any] = {"seed": seed, "kind": kind, "nodes": plan.nodes, "failure": None, "virtual": 0.0}
     try:
         report = run_plan(planned, plan)
@@ -98,7 +98,7 @@ def run_seed(seed: int) -> dict[str, Any]:
         line["failure"] = describe_failure(error)
     else:
         line |= {"virtual": report.seconds, "figures": report.figures, "leaves": report.faults["Leave"]}
-    return line | {"seconds": time.perf_counter() - began, "cpu": time.process_time() - cpu}
+    return line | {"seconds": time.perf_counter() - started, "cpu": time.process_time() - cpu}
 
 
 class Totals:
@@ -174,7 +174,7 @@ def _run(options: argparse.Namespace) -> int:
                 print(f"seed {seed}: {line['failure']}", flush=True)
     print("\n".join(f"{name}: {value}" for name, value in total.lines()))
     if options.update_docs:
-        write_between(PAGE, BEGIN, END, "\n".join(total.table()))
+        write_between(PAGE, START, END, "\n".join(total.table()))
     bad = [f"seed {seed} failed" for seed in total.failed]
     bad += [f"no {kind} took place" for kind in total.missing] if total.seeds.total() >= len(PLANS) + 1 else []
     print("\n".join(bad), end="\n" if bad else "")

@@ -38,7 +38,7 @@ from tests.sim.clustered import clustered_with_crashes
 MAX_SEEDS: Final = 1_000
 """Maximum number of seeds that are tried for each bug."""
 
-BEGIN: Final = "<!-- planted bugs: written by `nox -s planted` -->"
+START: Final = "<!-- planted bugs: written by `nox -s planted` -->"
 END: Final = "<!-- end of planted bugs -->"
 
 R = TypeVar("R", Member, Observation, SeenView)
@@ -165,11 +165,11 @@ def table(found: Iterable[Finding]) -> Iterator[str]:
 
 def write(page: Path, lines: Iterable[str]) -> None:
     """Replace the text between the markers of a page."""
-    before, begin, rest = page.read_text(encoding="utf-8").partition(BEGIN)
+    before, start, rest = page.read_text(encoding="utf-8").partition(START)
     _, end, after = rest.partition(END)
-    if not begin or not end:
-        raise ValueError(f"{page} has no place for the table: {BEGIN} ... {END}")
-    page.write_text("\n\n".join([before + begin, "\n".join(lines), end + after]), encoding="utf-8")
+    if not start or not end:
+        raise ValueError(f"{page} has no place for the table: {START} ... {END}")
+    page.write_text("\n\n".join([before + start, "\n".join(lines), end + after]), encoding="utf-8")
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -182,9 +182,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _search_all(options: argparse.Namespace) -> int:
     found: list[Finding] = []
     for bug in PLANTED:
-        first = search(bug, range(options.first, options.first + options.most))
+        first = search(bug, range(options.first, options.first + options.max_seeds))
         if first is None:
-            print(f"{bug.name}: {options.most} seeds do not find it", flush=True)
+            print(f"{bug.name}: {options.max_seeds} seeds do not find it", flush=True)
         else:
             found.append(first)
             print(f"{bug.name}: seed {first.seed}: {first.error}", flush=True)
@@ -198,7 +198,7 @@ def _search_all(options: argparse.Namespace) -> int:
 def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser("python -m tests.sim.planted", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--first", type=int, default=0, help="the first seed")
-    parser.add_argument("--most", type=int, default=MAX_SEEDS, help="maximum number of seeds for each bug")
+    parser.add_argument("--max-seeds", type=int, default=MAX_SEEDS, help="maximum number of seeds for each bug")
     parser.add_argument(
         "--write", type=Path, metavar="PAGE", help="page into which the table is written, between its markers"
     )

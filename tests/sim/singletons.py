@@ -23,7 +23,7 @@ from tests.sim.invariants import MessageOrder
 if TYPE_CHECKING:
     from casty_trio.testing.bench import Bench
 
-__all__ = ["OneSingleton", "SingletonAnswers", "SingletonComplete", "SingletonOnce", "SingletonTraffic"]
+__all__ = ["OneSingleton", "SingletonComplete", "SingletonOnce", "SingletonReplies", "SingletonTraffic"]
 
 
 NAME: Final = "singleton"
@@ -45,35 +45,35 @@ class OneSingleton(OneInstance):
                 self.fail(f"it runs the singleton, and so does {other.node}", one.node)
 
     def report(self) -> Mapping[str, float]:
-        return {"singletons begun": self.starts}
+        return {"singletons started": self.starts}
 
 
-class SingletonAnswers(Invariant):
+class SingletonReplies(Invariant):
     """Some time after the last fault, each node has received a reply from the singleton.
 
     Parameters:
         within: the maximum seconds after the last fault.
     """
 
-    name = "S8 singleton answers"
+    name = "S8 singleton replies"
 
     def __init__(self, within: float) -> None:
         self._within = within
-        self._answered: dict[str, None] = {}
+        self._replied: dict[str, None] = {}
 
-    def answered(self, node: str, asked_at: float) -> None:
+    def got_reply(self, node: str, asked_at: float) -> None:
         """Called when a node has received a reply."""
         if asked_at >= self.observer.healed_at and self.observer.has_not_crashed(node):
-            self._answered[node] = None
+            self._replied[node] = None
 
     def poll(self) -> None:
         if trio.current_time() - self.observer.healed_at > self._within:
             self.at_rest()
 
     def at_rest(self) -> None:
-        missing = [name for name in self.observer.nodes.names if name not in self._answered]
+        missing = [name for name in self.observer.nodes.names if name not in self._replied]
         if missing:
-            self.fail(f"no answer of the singleton has come to {', '.join(missing)}")
+            self.fail(f"no reply of the singleton has come to {', '.join(missing)}")
 
 
 class SingletonComplete(AllHandled):
@@ -131,7 +131,7 @@ class SingletonTraffic:
         self._one_instance = observer.add(OneSingleton())
         self._once = observer.add(SingletonOnce())
         self._order = observer.add(MessageOrder()) if complete else None
-        self._replies = observer.add(SingletonAnswers(liveness))
+        self._replies = observer.add(SingletonReplies(liveness))
         self._complete = observer.add(SingletonComplete()) if complete else None
 
     @asynccontextmanager
@@ -189,4 +189,4 @@ class SingletonTraffic:
             except AskError as error:
                 self._bench.observer.note(life.node, error)
             else:
-                self._replies.answered(life.node, asked_at)
+                self._replies.got_reply(life.node, asked_at)

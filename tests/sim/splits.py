@@ -3,7 +3,7 @@
     python -m tests.sim.swarm --program tests.sim.splits:splits --swarm tests.sim.splits:SWARM --seeds 0..200
 
 Without a store, both sides of a partition continue with some strategies. Half of the runs have a store and durable accounts.
-Some time after the last fault, there has to be one cluster, in which every entity answers and no confirmed deposit is lost.
+Some time after the last fault, there has to be one cluster, in which every entity replies and no confirmed deposit is lost.
 """
 
 from __future__ import annotations
@@ -124,27 +124,27 @@ def echo(entity_id: str) -> Behavior[Ping]:
 
 
 async def ping(system: ClusteredActorSystem, entity_id: str) -> bool:
-    """Whether an entity answers."""
+    """Whether an entity replies."""
     with suppress(AskError):
         return await system.ask(system.entity_ref("echo", entity_id), Ping, timeout=3.0)
     return False
 
 
-class EntitiesAnswer(Invariant):
-    """Some time after the last fault, each entity answers each node."""
+class EntitiesReply(Invariant):
+    """Some time after the last fault, each entity replies to each node."""
 
-    name = "C9 entities answer again"
+    name = "C9 entities reply again"
 
     async def at_rest(self) -> None:
         for life in self.observer.living():
             for owner in OWNERS:
                 if not await ping(system_of(life), owner):
-                    self.fail(f"{owner} does not answer", life.node)
+                    self.fail(f"{owner} does not reply", life.node)
 
 
 def echoes(bench: Bench, **more: Any) -> NodeProgram:
     """Setup of nodes without a store, with further arguments of their systems. Each node asks an entity once a second."""
-    bench.observer.add(EntitiesAnswer())
+    bench.observer.add(EntitiesReply())
     bench.expected = (NodeDownedError,)
     link = bench.plan.knobs.link(keep_alive=1.0, dead_after=6.0)
     options = {"seed_nodes": [(name, PORT) for name in bench.names], **more}

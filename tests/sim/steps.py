@@ -14,7 +14,7 @@ Scenario = Callable[[Simulation], Awaitable[None]]
 INTERVAL = 0.000_2
 """Seconds between two cancellations ``by`` time."""
 
-MOST = 400
+MAX_STEPS = 400
 
 
 def assert_nothing_is_left(by: str, scenario: Scenario) -> None:
@@ -24,7 +24,7 @@ def assert_nothing_is_left(by: str, scenario: Scenario) -> None:
         by: the unit of the delay: ``"steps"`` of the scheduler, or ``"time"``.
         scenario: an async function with one run of the scenario.
     """
-    assert 20 < simulate(lambda sim: count_lives(sim, by, scenario), 5).value < MOST
+    assert 20 < simulate(lambda sim: count_lives(sim, by, scenario), 5).value < MAX_STEPS
 
 
 async def count_lives(sim: Simulation, by: str, scenario: Scenario, *, rest: float = 0.0) -> int:
@@ -36,7 +36,7 @@ async def count_lives(sim: Simulation, by: str, scenario: Scenario, *, rest: flo
     if by == "steps":
         sim.network.set_conditions(Conditions(delay=(0, 0)))  # everything happens at one time, step by step
     before, listeners = running_tasks(), _count_listeners(sim)
-    for steps in range(MOST):
+    for steps in range(MAX_STEPS):
         async with trio.open_nursery() as nursery:
             with trio.CancelScope() as scope:
                 nursery.start_soon(_cancel_after, steps, by, scope)

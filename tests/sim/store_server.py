@@ -120,7 +120,7 @@ class StoreServer(AccountStore):
             while self._fault_of(caller.node) is not None and not self._has_crashed(caller):  # noqa: ASYNC110
                 await trio.sleep(0.5)
             return
-        raise self._failure("the database has not answered")
+        raise self._failure("the database has not replied")
 
     def _failure(self, reason: str) -> ConnectionError:
         self.failures += 1

@@ -143,7 +143,7 @@ class HealthyCalls(Invariant):
 
 
 class MajorityWrites(Invariant):
-    """A read contains all items that were confirmed before it began, on whichever side and in whichever cluster."""
+    """A read contains all items that were confirmed before it started, on whichever side and in whichever cluster."""
 
     name = "V3 majorities with a store"
 

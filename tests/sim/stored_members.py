@@ -2,7 +2,7 @@
 
     python -m tests.sim.swarm --program tests.sim.stored_members:stored_members --swarm tests.sim.stored_members:SWARM
 
-The plans have the usual faults. In addition, some or all nodes lose the store, most or all nodes crash at once, and a node
+The plans have the usual faults. In addition, some or all nodes lose the store, most or all nodes crash together, and a node
 is paused for more than a minute. The invariants read the tables after each change, so they depend on no check of a node.
 """
 
@@ -34,7 +34,7 @@ STILL_FOR: Final = 6
 WAITS_FOR: Final = 8
 """The number of a node's increments for which it has to leave the decision to a majority."""
 
-LONGEST_GAP: Final = 3.0
+MAX_GAP: Final = 3.0
 """Seconds between two increments after which the second one is certainly late."""
 
 
@@ -67,7 +67,7 @@ class StoreSwarm(Swarm):
 
 
 def _time(rng: random.Random, plan: Plan) -> float:
-    """The start of a fault. Some begin while the cluster forms."""
+    """The start of a fault. Some start while the cluster forms."""
     return round(rng.uniform(0.0 if rng.random() < 0.15 else FORMING, plan.length - 10.0), 2)
 
 
@@ -186,8 +186,8 @@ class JustifiedMarks(Invariant):
 
     def _has_waited(self, watcher: int) -> bool:
         """Whether the watcher has made enough increments in a row while it has missed a member."""
-        began = self._misses_since.get(watcher, inf)
-        return _count_in_a_row([at for at in self._increments.get(watcher, ()) if at >= began]) >= WAITS_FOR
+        started = self._misses_since.get(watcher, inf)
+        return _count_in_a_row([at for at in self._increments.get(watcher, ()) if at >= started]) >= WAITS_FOR
 
     def _has_stood_still(self, victim: int, watcher: int) -> bool:
         """Whether the watcher has made enough increments in a row since the last one of the victim."""
@@ -200,7 +200,7 @@ class JustifiedMarks(Invariant):
 
 def _count_in_a_row(increments: list[float]) -> int:
     """The largest number of increments without a late one between them."""
-    in_time = "".join("+" if later - at <= LONGEST_GAP else "-" for at, later in pairwise(increments))
+    in_time = "".join("+" if later - at <= MAX_GAP else "-" for at, later in pairwise(increments))
     return min(len(increments), 1 + max(map(len, in_time.split("-"))))
 
 

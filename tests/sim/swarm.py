@@ -25,7 +25,7 @@ from tests.run_results import describe_failure, keep, read, silence
 from tests.sim.hand_offs import HAND_OFFS, kind_of
 
 PAGE = DOCS / "reference/reliability.md"
-BEGIN = "<!-- simulation: written by python -m tests.sim.swarm --update-docs, not by hand -->"
+START = "<!-- simulation: written by python -m tests.sim.swarm --update-docs, not by hand -->"
 END = "<!-- end of simulation -->"
 
 DEFAULT_PROGRAM = "tests.sim.clustered:clustered_with_crashes"
@@ -50,12 +50,12 @@ MAXIMA = ("convergence", "liveness")
 def run_seed(setup: Setup, swarm: Swarm, seed: int) -> dict[str, Any]:
     """Run one seed, and return its line of the results."""
     plan = swarm.plan(seed)
-    began, cpu = time.perf_counter(), time.process_time()
+    started, cpu = time.perf_counter(), time.process_time()
     line: dict[str, Any] = {"seed": seed, "nodes": plan.nodes, "failure": None, "replayed": False}
     try:
         report = run_plan(setup, plan)
         line |= {"virtual": report.seconds, "bytes": report.bytes, "faults": report.faults, "figures": report.figures}
-        line |= {"ends": count_endings(report), "seconds": time.perf_counter() - began, "cpu": time.process_time() - cpu}
+        line |= {"ends": count_endings(report), "seconds": time.perf_counter() - started, "cpu": time.process_time() - cpu}
         if seed % REPLAY_EVERY == 0:
             line["replayed"] = True
             again = run_plan(setup, plan).digest
@@ -63,7 +63,7 @@ def run_seed(setup: Setup, swarm: Swarm, seed: int) -> dict[str, Any]:
                 line["failure"] = f"I19 replayability: the digests are {report.digest} and {again}"
     except Exception as error:  # noqa: BLE001 - every error is a result
         line["failure"] = describe_failure(error)
-        line |= {"virtual": 0.0, "seconds": time.perf_counter() - began, "cpu": time.process_time() - cpu}
+        line |= {"virtual": 0.0, "seconds": time.perf_counter() - started, "cpu": time.process_time() - cpu}
     return line
 
 
@@ -101,9 +101,9 @@ class Totals:
         self.faults.update(line.get("faults", {}))
         self.ends.update(line.get("ends", {}))
         for name, value in line.get("figures", {}).items():
-            most = name in MAXIMA or name.startswith("peak")
+            is_maximum = name in MAXIMA or name.startswith("peak")
             before = self.figures.get(name, 0.0)
-            self.figures[name] = max(before, value) if most else before + value
+            self.figures[name] = max(before, value) if is_maximum else before + value
 
     def missing_faults(self, swarm: Swarm) -> list[str]:
         """Kinds of faults that never took place."""
@@ -184,7 +184,7 @@ def run_slice(options: argparse.Namespace) -> int:
                 print(f"seed {seed}: {line['failure']}", flush=True)
     print("\n".join(total.lines()))
     if options.update_docs:
-        write_between(PAGE, BEGIN, END, "\n".join(total.table()))
+        write_between(PAGE, START, END, "\n".join(total.table()))
     return exit_status(total, swarm, options.enough)
 
 

@@ -30,7 +30,7 @@ def test_confirmed_deposits_survive_faults() -> None:
 
 
 async def _commit_of_any_owner(self: MemoryStore, commits: Sequence[StateCommit]) -> list[bool]:
-    """Check neither the claim nor the last commit: each of them alone prevents that a former owner overwrites changes."""
+    """Check neither the claim nor the last commit: each of them alone prevents that a previous owner overwrites changes."""
     claims = [(commit.claim.number, commit.claim.kind, commit.claim.entity_id) for commit in commits]
     self._database.connection.executemany("UPDATE casty_entity SET claim = ? WHERE kind = ? AND id = ?", claims)
     return await _commit(self, [replace(commit, last_commit=-1) for commit in commits])
@@ -59,7 +59,7 @@ _messages = MemoryStore.messages
 _next_commit = ChangeQueue.next_commit
 _succeeded = ActorInbox.succeeded
 BUGS: dict[str, tuple[int, Callable[[], Any]]] = {
-    "a commit of a former owner is accepted": (0, lambda: patch.object(MemoryStore, "commit", _commit_of_any_owner)),
+    "a commit of a previous owner is accepted": (0, lambda: patch.object(MemoryStore, "commit", _commit_of_any_owner)),
     "replies do not wait for the commit": (
         3,
         lambda: patch.multiple(behavior_runner, start_holding=lambda calls: None, stop_holding=lambda: None),

@@ -25,7 +25,7 @@ def test_rolling_restarts_lose_no_items(seed: int) -> None:
 def test_entities_run_once_and_reply_after_faults(seed: int) -> None:
     """S1, S3, S4: each entity has at most one instance."""
     figures = run_plan(clustered_with_crashes, Swarm(nodes=(3, 4)).plan(seed)).figures
-    assert figures["entities begun"] > 10
+    assert figures["entities started"] > 10
 
 
 def test_planned_command_prints_its_totals(capsys: pytest.CaptureFixture[str]) -> None:

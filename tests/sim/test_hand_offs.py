@@ -86,9 +86,9 @@ def test_crash_at_hand_off_is_dropped_after_its_time_window() -> None:
     """It is not counted then. It also does not crash a node that the cluster cannot spare."""
     bench, recorder = run(CrashAtHandOff(12.0, "started", "new home", 5.0, window=2.0))
     assert bench.faults == {"Heal": 1}
-    bench, recorder = run(CrashAtHandOff(12.0, "begun", "coordinator", 5.0), nodes=2)
+    bench, recorder = run(CrashAtHandOff(12.0, "initiated", "coordinator", 5.0), nodes=2)
     assert (bench.faults, recorder.crashed) == ({"Heal": 1}, [])
-    bench, recorder = run(CrashAtHandOff(12.0, "begun", "coordinator", 5.0), length=12.0)
+    bench, recorder = run(CrashAtHandOff(12.0, "initiated", "coordinator", 5.0), length=12.0)
     assert recorder.crashed == []
 
 
@@ -100,7 +100,7 @@ def test_crash_at_hand_off_does_nothing_without_sharded_types() -> None:
 
     async def scenario(sim: Simulation) -> Bench:
         bench = Bench(sim, Plan(1, nodes=3, length=60.0, calm=1.0))
-        bench.observer.add(HandOffs(bench, [CrashAtHandOff(5.0, "begun", "old home", 5.0)]))
+        bench.observer.add(HandOffs(bench, [CrashAtHandOff(5.0, "initiated", "old home", 5.0)]))
         async with bench.nodes(idle):
             await bench.play()
             await bench.calm()
@@ -110,10 +110,10 @@ def test_crash_at_hand_off_does_nothing_without_sharded_types() -> None:
 
 
 def test_bystanders_hold_messages_for_the_moving_shard() -> None:
-    """When a move has just begun, no node holds messages yet, so every node without another part is a bystander."""
+    """When a move has just started, no node holds messages yet, so every node without another part is a bystander."""
     move = Move("node-1", "node-2", "node-3", 3)
     names = ["node-1", "node-2", "node-3", "node-4", "node-5"]
-    assert [move.nodes("begun", part, names) for part in PARTS[:3]] == [["node-1"], ["node-2"], ["node-3"]]
-    assert move.nodes("begun", "bystander", names) == ["node-4", "node-5"]
+    assert [move.nodes("initiated", part, names) for part in PARTS[:3]] == [["node-1"], ["node-2"], ["node-3"]]
+    assert move.nodes("initiated", "bystander", names) == ["node-4", "node-5"]
     move.held["node-5"] = None
     assert [move.nodes(step, "bystander", names) for step in STEPS[1:]] == [["node-5"]] * 5

@@ -128,7 +128,7 @@ def test_c5_member_that_was_isolated_may_be_downed() -> None:
 
 def test_c1_too_many_membership_messages_are_a_violation() -> None:
     async def limit_messages(bench: Bench) -> None:
-        bench.observer.add(GossipRate(most=0.1))
+        bench.observer.add(GossipRate(max_rate=0.1))
         await trio.sleep_forever()
 
     with pytest.raises(InvariantError, match=r"C1 gossip rate: .* it has sent .* membership messages"):

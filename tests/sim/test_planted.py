@@ -9,7 +9,7 @@ import pytest
 from casty_trio.cluster import membership_view
 from casty_trio.testing.failures import InvariantError
 from tests.sim import planted
-from tests.sim.planted import BEGIN, END, PLANTED, Bug, Finding
+from tests.sim.planted import END, PLANTED, START, Bug, Finding
 
 ROOT = Path(__file__).parents[2]
 
@@ -41,11 +41,11 @@ def test_planted_bug_is_removed_after_the_block() -> None:
 def test_table_replaces_the_text_between_its_markers(tmp_path: Path) -> None:
     """Writing twice gives the same page. A page without markers is not changed."""
     page = tmp_path / "page.md"
-    page.write_text(f"# Page\n\n{BEGIN}\n\nold\n\n{END}\n\nThe end.\n")
+    page.write_text(f"# Page\n\n{START}\n\nold\n\n{END}\n\nThe end.\n")
     lines = list(planted.table([Finding(PLANTED[0], 7, InvariantError("C5 no wrong downing", "node-1", 12.3456, "that"))]))
     planted.write(page, lines)
     planted.write(page, lines)
-    assert page.read_text() == f"# Page\n\n{BEGIN}\n\n{lines[0]}\n{lines[1]}\n{lines[2]}\n\n{END}\n\nThe end.\n"
+    assert page.read_text() == f"# Page\n\n{START}\n\n{lines[0]}\n{lines[1]}\n{lines[2]}\n\n{END}\n\nThe end.\n"
     assert lines[2] == "| no refutation | a node does not notice that others suspect it | 7 | C5 no wrong downing | 12.3 s |"
     page.write_text("# Page\n")
     with pytest.raises(ValueError, match="has no place"):
@@ -54,7 +54,7 @@ def test_table_replaces_the_text_between_its_markers(tmp_path: Path) -> None:
 
 def test_documentation_lists_all_planted_bugs() -> None:
     text = (ROOT / "docs" / "reference/reliability.md").read_text(encoding="utf-8")
-    found = text.partition(BEGIN)[2].partition(END)[0]
+    found = text.partition(START)[2].partition(END)[0]
     assert [line.split("|")[1].strip() for line in found.splitlines() if line.startswith("| ")][2:] == [
         bug.name for bug in PLANTED
     ]
@@ -62,5 +62,5 @@ def test_documentation_lists_all_planted_bugs() -> None:
 
 def test_command_fails_if_a_bug_is_not_found(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(Bug, "run", lambda self, seed: None)
-    assert planted.main(["--most", "3"]) == 1
+    assert planted.main(["--max-seeds", "3"]) == 1
     assert "no downing: 3 seeds do not find it" in capsys.readouterr().out

@@ -55,7 +55,7 @@ class Workload:
         self.notes = dict[tuple[str, int], list[int]]()
         self.questions = list[tuple[int, int]]()
         self.asked = 0
-        self.answered = 0
+        self.replies = 0
 
     def entity(self, entity_id: str) -> Behavior[Note | Echo]:
         async def receive(ctx: Ctx, message: Note | Echo) -> None:
@@ -112,7 +112,7 @@ class Workload:
         self.asked += 1
         try:
             assert await client.ask(ref, factory, timeout=timeout) == expected
-            self.answered += 1
+            self.replies += 1
         except ASK_ERRORS:
             pass
         assert trio.current_time() - before <= timeout + 1e-9
@@ -138,5 +138,5 @@ def test_message_order_and_ask_timeouts_hold_across_restarts(seed: int) -> None:
     for numbers in workload.notes.values():
         assert numbers == sorted(set(numbers))
     assert sum(map(len, workload.notes.values())) > 400
-    assert len(set(workload.questions)) == len(workload.questions) >= workload.answered
-    assert workload.answered > workload.asked / 4
+    assert len(set(workload.questions)) == len(workload.questions) >= workload.replies
+    assert workload.replies > workload.asked / 4

@@ -30,7 +30,7 @@ QUIET = Plan(seed=3, nodes=3, length=10.0, calm=20.0)
 def test_singleton_runs_once_and_handles_all_items_without_faults() -> None:
     """S8: nodes start at the same time, and leave one after the other."""
     figures = run_plan(planned, PLANNED).figures
-    assert figures["singletons begun"] >= 2
+    assert figures["singletons started"] >= 2
     assert figures["singleton told"] > 50
 
 
@@ -38,7 +38,7 @@ def test_singleton_runs_once_and_handles_all_items_without_faults() -> None:
 @pytest.mark.parametrize("seed", [7, 8])
 def test_singleton_runs_once_under_faults(seed: int) -> None:
     """S8: with pauses, partitions and crashes, it moves often."""
-    assert run_plan(clustered_with_crashes, Swarm().plan(seed)).figures["singletons begun"] >= 2
+    assert run_plan(clustered_with_crashes, Swarm().plan(seed)).figures["singletons started"] >= 2
 
 
 def see_nobody(self: SingletonState) -> list[int]:
@@ -61,7 +61,7 @@ def do_nothing(self: Any, *_: Any) -> None:
             SingletonManager,
             "_start",
             do_nothing,
-            "S8 singleton answers.*no answer of the singleton has come to node-1, node-2",
+            "S8 singleton replies.*no reply of the singleton has come to node-1, node-2",
         ),
     ],
 )

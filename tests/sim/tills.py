@@ -76,16 +76,16 @@ class Witness(Protocol):
 
     runs: Counter[tuple[str, str]]
 
-    def began(self, kind: str, entity_id: str, state: Book) -> None: ...
-    def took(self, label: str, answer: object) -> None: ...
+    def method_started(self, kind: str, entity_id: str, state: Book) -> None: ...
+    def took(self, label: str, reply: object) -> None: ...
 
 
 class Recorder(Entity[Book], num_shards=6, timeout=8, passivation=Passivation(idle=3.0)):
     def __init__(self, witness: Witness) -> None:
         self._witness = witness
 
-    def _begin(self, label: str) -> int:
-        """Add a label to the state. Returns how often a method has begun for it."""
+    def _start_method(self, label: str) -> int:
+        """Add a label to the state. Returns how often a method has started for it."""
         kind = type(self).__name__
         self._witness.runs[kind, label] += 1
         self.state.labels.append(label)
@@ -95,7 +95,7 @@ class Recorder(Entity[Book], num_shards=6, timeout=8, passivation=Passivation(id
 
 class Stock(Recorder):
     async def take(self, label: str) -> int:
-        run = self._begin(label)
+        run = self._start_method(label)
         if is_sold_out(label):
             raise RefusedError(run)
         return len(self.state.labels)
@@ -104,7 +104,7 @@ class Stock(Recorder):
 class Till(Recorder, index=["phase"]):
     async def record(self, label: str) -> int:
         """The method of calls, tells and timers. Returns the number of labels."""
-        self._witness.began(type(self).__name__, self.ctx.id, self.state)
+        self._witness.method_started(type(self).__name__, self.ctx.id, self.state)
         run = self._write(label)
         await self._take(label)
         if number_of(label) % 4 == 0:
@@ -117,7 +117,7 @@ class Till(Recorder, index=["phase"]):
         return self._end(label, self._write(label))
 
     def _write(self, label: str) -> int:
-        run = self._begin(label)
+        run = self._start_method(label)
         self._send(label)
         for line in events_of(label):
             self.ctx.emit(line)
@@ -132,7 +132,7 @@ class Till(Recorder, index=["phase"]):
         return len(self.state.labels)
 
     async def close(self, label: str) -> int:
-        self._begin(label)
+        self._start_method(label)
         self._send(label)
         self.ctx.delete()
         return len(self.state.labels)

@@ -37,7 +37,7 @@ from tests.sim.invariants import (
 if TYPE_CHECKING:
     from casty_trio.testing.bench import Bench
 
-__all__ = ["MESSAGES", "Traffic", "TrafficAnswer", "TrafficNote", "TrafficQuestion"]
+__all__ = ["MESSAGES", "Traffic", "TrafficNote", "TrafficQuestion", "TrafficResult"]
 
 
 FETCH_AFTER = 15.0
@@ -73,7 +73,7 @@ class TrafficNote:
 
 
 @dataclass(frozen=True)
-class TrafficAnswer:
+class TrafficResult:
     """The reply to a question.
 
     Parameters:
@@ -97,7 +97,7 @@ class TrafficQuestion:
 
     number: int
     delay: float
-    reply_to: ActorRef[TrafficAnswer]
+    reply_to: ActorRef[TrafficResult]
 
 
 @dataclass(frozen=True)
@@ -122,7 +122,7 @@ class _Due:
     question: TrafficQuestion
 
 
-MESSAGES: tuple[type[Any], ...] = (TrafficNote, TrafficQuestion, TrafficAnswer, Fetch)
+MESSAGES: tuple[type[Any], ...] = (TrafficNote, TrafficQuestion, TrafficResult, Fetch)
 """The message types of the load. Pass them to each system as ``messages=``."""
 
 
@@ -215,7 +215,7 @@ class Traffic(Invariant):
                 if question.number % TEMPORARY_EVERY == 0:
                     by = ctx.spawn(self._temporary_actor(2 + 5 * question.delay))
                 self._asks.replied(_question(question))
-                question.reply_to.tell(TrafficAnswer(question.number, by))
+                question.reply_to.tell(TrafficResult(question.number, by))
 
         return Behaviors.receive(receive)
 
@@ -258,20 +258,20 @@ class Traffic(Invariant):
         other, number = node.rng.choice(node.others), node.next_number()
         delay, asked_at = node.rng.uniform(0.5, 3.5), trio.current_time()
         ask = self._asks.started(node.life.node, TIMEOUT)
-        answer: TrafficAnswer | None = None
+        reply: TrafficResult | None = None
         timed_out = False
         try:
-            answer = await node.system.ask(
+            reply = await node.system.ask(
                 node.ref(other, "echo"), lambda r: TrafficQuestion(number, delay, r), timeout=TIMEOUT
             )
         except AskError as error:
             timed_out = isinstance(error, AskTimeoutError)
             self._bench.observer.note(node.life.node, error)
         finally:
-            self._asks.ended(ask, answered=answer is not None)
+            self._asks.ended(ask, has_reply=reply is not None)
             self._asks.finished((node.life.uid, number), node.life.node, asked_at, timed_out=timed_out)
-        if answer is not None:
-            self._answered(node, other, number, asked_at, answer)
+        if reply is not None:
+            self._check_reply(node, other, number, asked_at, reply)
 
     async def _fetch_large_replies(self, node: _Node) -> None:
         """After the last fault, ask another node for more bytes than one connection can queue, and for a reply that is too
@@ -303,12 +303,12 @@ class Traffic(Invariant):
             self._asks.fetched += 1
         self._asks.finished((node.life.uid, number), node.life.node, asked_at, timed_out=timed_out)
 
-    def _answered(self, node: _Node, other: str, number: int, asked_at: float, answer: TrafficAnswer) -> None:
-        if answer.number != number:
-            self._asks.fail(f"ask {number} got the answer to {answer.number}", node.life.node)
-        self._liveness.answered(node.life.node, other, asked_at)
+    def _check_reply(self, node: _Node, other: str, number: int, asked_at: float, reply: TrafficResult) -> None:
+        if reply.number != number:
+            self._asks.fail(f"ask {number} got the reply to {reply.number}", node.life.node)
+        self._liveness.got_reply(node.life.node, other, asked_at)
         if node.rng.random() < WATCH_PROBABILITY:
-            node.system.spawn(self._watcher(node.life, answer.by))
+            node.system.spawn(self._watcher(node.life, reply.by))
 
     async def _send_messages(self, node: _Node) -> None:
         while not self._ended:

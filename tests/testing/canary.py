@@ -1,7 +1,7 @@
 """Simulation whose digest must be the same in every process. `test_canary` runs it in several.
 
 It contains what makes other programs behave differently in each run: thousands of tasks that wait for one event (a set
-ordered by memory addresses), equal deadlines, many cancellations at once, random memory allocations, garbage with
+ordered by memory addresses), equal deadlines, many concurrent cancellations, random memory allocations, garbage with
 finalizers that use the scheduler, sets of strings, and hosts that exchange bytes. `--without-flag` disables Trio's
 deterministic scheduling, to show that it is needed.
 """

@@ -360,7 +360,7 @@ def test_i7_ask_that_exceeds_its_deadline_is_a_violation() -> None:
         ask = asks.started(A, 2.0)
         assert (asks.in_flight_of(A), asks.in_flight_of(B)) == (1, 0)
         await trio.sleep(2.1)
-        asks.ended(ask, answered=True)
+        asks.ended(ask, has_reply=True)
 
     assert_violation("an ask ended 0.100000 s after its deadline", story=late)
     run_story(Crash(2, A), story=late)
@@ -369,7 +369,7 @@ def test_i7_ask_that_exceeds_its_deadline_is_a_violation() -> None:
         asks = bench.observer.add(AsksEnd())
         ask = asks.started(A, 2.0)
         await trio.sleep_until(5.000_000_5)
-        asks.ended(ask, answered=False)
+        asks.ended(ask, has_reply=False)
 
     run_story(Pause(2, A, 3.0), story=paused)
     assert_violation("an ask is open 2.000000 s after its deadline", Pause(2, A, 2.9), story=paused)
@@ -528,19 +528,19 @@ def test_i18_missing_reply_after_the_last_fault_is_a_violation() -> None:
     """Each node must get a reply from each other node."""
 
     def story(*pairs: tuple[str, str]) -> Story:
-        async def answer(bench: Bench) -> None:
+        async def reply(bench: Bench) -> None:
             liveness = bench.observer.add(Liveness(within=5.0))
-            liveness.answered(B, C, trio.current_time())
+            liveness.got_reply(B, C, trio.current_time())
             await trio.sleep_until(33)
             for one, other in pairs:
-                liveness.answered(one, other, 31.0)
+                liveness.got_reply(one, other, 31.0)
 
-        return answer
+        return reply
 
     pairs = [(one, other) for one in (A, B, C) for other in (A, B, C) if one != other]
     assert run_story(story=story(*pairs)).report().figures == {"liveness": 3.0}
-    assert_violation("6 s after the last fault no answer has come to node-3 from node-2", story=story(*pairs[:-1]))
-    assert_violation("no answer has come to anybody", story=story())
+    assert_violation("6 s after the last fault no reply has come to node-3 from node-2", story=story(*pairs[:-1]))
+    assert_violation("no reply has come to anybody", story=story())
 
 
 def setup_without_a_program(bench: Bench) -> Any:
@@ -621,7 +621,7 @@ def test_invariants_hold_under_faults(seed: int) -> None:
     report = run_plan(links, Swarm().plan(seed))
     figures = report.figures
     assert figures["handled"] > 1_000
-    assert figures["answered"] > 1_000
+    assert figures["replies"] > 1_000
     assert figures["watches notified"] > 5
     assert figures["liveness"] < 25
     assert report.faults["Heal"] == 1

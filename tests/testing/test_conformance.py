@@ -90,9 +90,9 @@ def test_send_eof_leaves_the_other_direction_open(run: Runner) -> None:
             with pytest.raises(anyio.BrokenResourceError):
                 await one.send(b"more")
             assert await receive_all(other) == b"question"
-            await other.send(b"answer")
+            await other.send(b"reply")
             await other.aclose()
-            assert await receive_all(one) == b"answer"
+            assert await receive_all(one) == b"reply"
             with pytest.raises(anyio.EndOfStream):
                 await one.receive()
 

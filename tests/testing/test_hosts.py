@@ -41,7 +41,7 @@ def echo(streams: list[ByteStream] | None = None) -> Program:
     """Listens under the name of its host, and sends back all received bytes."""
 
     async def serve(env: SimulatedEnv, name: str) -> None:
-        async def answer(stream: ByteStream) -> None:
+        async def reply(stream: ByteStream) -> None:
             if streams is not None:
                 streams.append(stream)
             try:
@@ -54,7 +54,7 @@ def echo(streams: list[ByteStream] | None = None) -> Program:
                     await stream.aclose()
 
         listener = await env.listen(name, 1)
-        await listener.serve(answer)
+        await listener.serve(reply)
 
     return serve
 
