@@ -74,7 +74,7 @@ from casty_trio.model.restart_strategies import (
     RestForOneStrategy,
     SupervisionStrategy,
 )
-from casty_trio.model.schedule import ScheduleInfo
+from casty_trio.model.schedule_info import ScheduleInfo
 from casty_trio.model.services import (
     Deregister,
     Find,
@@ -88,7 +88,7 @@ from casty_trio.model.services import (
     Unsubscribe,
 )
 from casty_trio.model.shared_data import SharedCounter, SharedData, SharedFlag, SharedMap, SharedRegister, SharedSet
-from casty_trio.model.workflow import WorkflowHandle, WorkflowInfo
+from casty_trio.model.workflow_handle import WorkflowHandle, WorkflowInfo
 from casty_trio.queues.queue_options import Queue, QueueInfo
 from casty_trio.receive_channel import MailboxReceiveChannel
 from casty_trio.schedules.access import Schedules

@@ -28,8 +28,8 @@ from casty_trio.held_calls import (
     HeldCall,
 )
 from casty_trio.model.address import ActorAddress
+from casty_trio.model.ask_retries import after_repetition
 from casty_trio.model.deadlines import ScheduledCall
-from casty_trio.model.failures import after_repetition
 from casty_trio.model.keyed_message import AskKey
 from casty_trio.model.ref import describe_recipient
 from casty_trio.model.timeout_reason import timeout_error

@@ -389,7 +389,7 @@ class ActorCell(Generic[R]):
             self.meter.end()
         return pending
 
-    def _apply_untimed(self, message: object, result: object) -> Pending:
+    def _apply_untimed(self, message: object, result: Any) -> Pending:
         """Apply a handler's result for a tell that the batch has not timed. The timing starts now if it is a coroutine."""
         if self.mailbox.meter is None:
             return self._apply(result)

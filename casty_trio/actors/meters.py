@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from casty_trio import errors
 from casty_trio.model.histogram_buckets import BUCKETS
-from casty_trio.model.outcomes import ASK_OUTCOMES
+from casty_trio.model.metric_outcomes import ASK_OUTCOMES
 
 if TYPE_CHECKING:
     from casty_trio.model.statistics import ActorKind

@@ -68,7 +68,7 @@ class ReplySlot(ActorRef[Any]):
     """The ref in whose mailbox or stash the message waits, or the `CurrentMessage` of the actor that has taken it out;
     unset before that."""
     kept_for: Callable[[], tuple[WaitedFor, str]] | None
-    """Returns the reason why the message waits in a buffer; None or unset if it is in none. See `actors.timeout_reasons`."""
+    """Returns why the message waits in a buffer; None or unset if it is in none. See `actors.timeout_explainer`."""
     reported: Delay
     """The reason for the missing reply that the node with the message has reported; unset before that."""
     carrier: Carrier | None

@@ -16,24 +16,25 @@ from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.ask import AskSlot, AskTurn
 from casty_trio.actors.base_runtime import BaseRuntime
-from casty_trio.actors.busy_actors import log_busy_actors
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.children import Children
 from casty_trio.actors.context import new_cell
 from casty_trio.actors.deadline_task import Deadlines
 from casty_trio.actors.deadlock_detection import refuse_self_wait
+from casty_trio.actors.event_stream import SystemEventStream
 from casty_trio.actors.hosted_actor import HostedActor
 from casty_trio.actors.idempotency_keys import with_key
+from casty_trio.actors.local_receptionist import LocalReceptionist
 from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.persistence_interface import PersistenceView
 from casty_trio.actors.policy import ORDINARY, ActorPolicy
 from casty_trio.actors.refs import AskableRef, ReplySlot
 from casty_trio.actors.service_nursery import ServiceNursery
-from casty_trio.actors.subscriptions import LocalReceptionist, SystemEventStream
+from casty_trio.actors.slow_shutdown_log import log_busy_actors
 from casty_trio.actors.system_shutdown import Shutdown
-from casty_trio.actors.timeout_reasons import TimeoutExplainer
+from casty_trio.actors.timeout_explainer import TimeoutExplainer
 from casty_trio.actors.tracing_switch import open_tracer
-from casty_trio.actors.tree import draw
+from casty_trio.actors.tree_view import draw
 from casty_trio.actors.watchdog import Watchdog
 from casty_trio.env import Env, entered, running_thread
 from casty_trio.errors import ActorStoppedError, SystemClosedError, UsageError

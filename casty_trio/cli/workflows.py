@@ -12,7 +12,7 @@ from casty_trio.cli.entity_details import time_text
 from casty_trio.cli.output import printable, write_json, write_lines, write_rows
 from casty_trio.env import Env
 from casty_trio.errors import SettingsError, StoreUnavailableError
-from casty_trio.model.workflow import WorkflowStatus
+from casty_trio.model.workflow_handle import WorkflowStatus
 from casty_trio.monitoring.formatting import count
 from casty_trio.monitoring.inspector_results import WorkflowRow
 from casty_trio.validation import check_count

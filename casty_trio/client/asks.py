@@ -26,8 +26,7 @@ from casty_trio.errors import (
     OutcomeUnknownError,
     SystemClosedError,
 )
-from casty_trio.model.failures import TOO_OLD, after_repetition, may_be_repeated
-from casty_trio.model.restart_strategies import REPEAT_FOR, REPEATED_ASKS
+from casty_trio.model.ask_retries import REPEAT_FOR, REPEATED_ASKS, TOO_OLD, after_repetition, may_be_repeated
 from casty_trio.model.timeout_reason import Delay, silent_node
 from casty_trio.transport.connection import Link
 from casty_trio.transport.messages import DelayFrame
@@ -86,7 +85,7 @@ class ClientAsk(msgspec.Struct, eq=False):
             self.slot.carrier = None
 
     def explain_delay(self, slot: ReplySlot) -> Delay:
-        """See `actors.timeout_reasons`."""
+        """See `actors.timeout_explainer`."""
         stream = self.stream
         if stream is None or stream.link is None or stream.is_waiting(self.number):
             again = " again" if self.repeated else ""

@@ -19,7 +19,7 @@ import cattrs
 import msgspec
 from msgspec.structs import replace
 
-from casty_trio.actors.subscriptions import RemoteListings
+from casty_trio.actors.local_receptionist import RemoteListings
 from casty_trio.client.contact_points import SERVING, Contact, ContactFinder, accepting_members
 from casty_trio.client.incoming import IncomingMessages
 from casty_trio.client.refs import ClientData, ClientRef, ClientRefs, PathRef
@@ -53,7 +53,7 @@ from casty_trio.model.pubsub import Topic, actor_path, topic_name
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.services import Listing, ServiceEntry, ServiceKey
 from casty_trio.model.shared_data import SharedData
-from casty_trio.model.workflow import WorkflowHandle
+from casty_trio.model.workflow_handle import WorkflowHandle
 from casty_trio.monitoring import requests
 from casty_trio.monitoring.inspector import Inspector
 from casty_trio.schedules.access import ScheduleAccess

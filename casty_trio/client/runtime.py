@@ -13,11 +13,11 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcon
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from casty_trio.actors.event_stream import SystemEventStream
 from casty_trio.actors.local_refs import LocalRef, find_adapter
 from casty_trio.actors.refs import WatchableRef
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.service_nursery import ServiceNursery
-from casty_trio.actors.subscriptions import SystemEventStream
 from casty_trio.client.asks import ClientAsk, ClientAsks, ask_error
 from casty_trio.env import Env
 from casty_trio.errors import HandshakeError, SystemClosedError, UsageError

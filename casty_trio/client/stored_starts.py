@@ -21,7 +21,7 @@ from casty_trio.errors import CastyError, OutcomeUnknownError, StoreUnavailableE
 from casty_trio.logs import ThrottledLogger
 from casty_trio.model.events import Disconnected
 from casty_trio.model.failures import describe_error
-from casty_trio.model.workflow import StartKeywords
+from casty_trio.model.workflow_handle import StartKeywords
 from casty_trio.stores.member_directory import StoreDirectory
 from casty_trio.stores.state_store import StoredMessage
 from casty_trio.workflows.handle import ProxyHandle

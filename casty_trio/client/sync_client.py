@@ -28,8 +28,8 @@ from casty_trio.errors import CastyError, SettingsError, WaitTimeoutError
 from casty_trio.model.address import AddressMap
 from casty_trio.model.context import EntityShape
 from casty_trio.model.cron_and_intervals import Cron, Every
-from casty_trio.model.schedule import ScheduleInfo
-from casty_trio.model.workflow import StartKeywords, WorkflowHandle, WorkflowInfo, WorkflowShape, WorkflowStatus
+from casty_trio.model.schedule_info import ScheduleInfo
+from casty_trio.model.workflow_handle import StartKeywords, WorkflowHandle, WorkflowInfo, WorkflowShape, WorkflowStatus
 from casty_trio.queues.queue_options import QueueInfo
 from casty_trio.schedules.access import NO_ARGUMENT
 from casty_trio.serialization.custom_serializers import Serializer

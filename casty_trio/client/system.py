@@ -19,7 +19,7 @@ from casty_trio.model.pubsub import PubSub
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.services import Listing, ReceptionistMessage, ServiceKey
 from casty_trio.model.shared_data import SharedData
-from casty_trio.model.workflow import WorkflowHandle
+from casty_trio.model.workflow_handle import WorkflowHandle
 from casty_trio.schedules.access import ScheduleAccess
 from casty_trio.settings import ASK_TIMEOUT
 

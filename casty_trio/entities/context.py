@@ -25,7 +25,7 @@ from casty_trio.errors import InvalidCallError, UsageError
 from casty_trio.held_calls import HeldCall, HeldTimer, start_holding, stop_holding
 from casty_trio.model.context import ActorContext, System
 from casty_trio.model.cron_and_intervals import Cron, Every
-from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
+from casty_trio.model.workflow_handle import WorkflowHandle, WorkflowShape
 from casty_trio.validation import check_seconds, check_text, refuse
 
 E = TypeVar("E", bound=EntityBase[Any])

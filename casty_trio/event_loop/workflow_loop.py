@@ -822,9 +822,7 @@ class WorkflowLoop(EventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
-    def create_task(
-        self, coro: Any, *, name: str | None = None, context: Context | None = None, **_: object
-    ) -> WorkflowTask[Any]:  # type: ignore[override, unused-ignore] # differs between versions
+    def create_task(self, coro: Any, *, name: Any = None, context: Any = None, **_: object) -> WorkflowTask[Any]:  # type: ignore[override, unused-ignore] # differs between versions
         if not self._listed and (awaitables := _argument_of_as_completed()) is not None:
             self._start_in_order(awaitables)
         return self._listed.pop(coro, None) or self._new_task(coro, name, context)
@@ -846,7 +844,7 @@ class WorkflowLoop(EventLoop):
         self.tasks[task] = None
         return task
 
-    def call_soon(self, callback: Callable[..., object], *args: object, context: Context | None = None) -> Any:  # type: ignore[override] # own handles
+    def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:  # type: ignore[override] # own handles
         handle = self._new_handle(callback, args, context)
         owner = handle.owner
         if self.thread != threading.get_ident():
@@ -859,16 +857,14 @@ class WorkflowLoop(EventLoop):
         self._ready.append(handle)
         return handle
 
-    def call_soon_threadsafe(self, callback: Callable[..., object], *args: object, context: Context | None = None) -> Any:  # type: ignore[override] # own handles
+    def call_soon_threadsafe(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:  # type: ignore[override] # own handles
         """Schedule a callback, as `call_soon` does. A call from outside the loop is recorded as a `LoopMistake`."""
         return self.call_soon(callback, *args, context=context)
 
-    def call_later(
-        self, delay: float, callback: Callable[..., object], *args: object, context: Context | None = None
-    ) -> Any:  # type: ignore[override] # own handles
+    def call_later(self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:  # type: ignore[override] # own handles
         return self.call_at(self.now + delay, callback, *args, context=context)
 
-    def call_at(self, when: float, callback: Callable[..., object], *args: object, context: Context | None = None) -> Any:  # type: ignore[override] # own handles
+    def call_at(self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:  # type: ignore[override] # own handles
         if math.isnan(when):
             raise ValueError("the time of a timer must not be NaN")
         handle = self._new_handle(callback, args, context)

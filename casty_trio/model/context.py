@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from casty_trio.model.ref import ActorRef, BroadcastRef
     from casty_trio.model.services import Listing, ReceptionistMessage, ServiceKey
     from casty_trio.model.shared_data import SharedData
-    from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
+    from casty_trio.model.workflow_handle import WorkflowHandle, WorkflowShape
 
 
 E = TypeVar("E", bound="EntityShape")

@@ -19,11 +19,6 @@ from casty_trio.errors import (
     ActorStoppedError,
     AskError,
     CircularAskError,
-    MailboxFullError,
-    NotConnectedError,
-    NotJoinedError,
-    OutcomeUnknownError,
-    OverloadedError,
     RequestRefusedError,
     SelfAskError,
     SettingsError,
@@ -88,38 +83,6 @@ def add_note(error: BaseException, note: str) -> None:
     """Add a note to an exception if its class allows it: a frozen dataclass does not."""
     with suppress(Exception):
         error.add_note(note)
-
-
-TOO_OLD: Final = "its first attempt is too old: the entity may not recognize another one"
-"""The reason for which an ask of a durable entity is not repeated any more."""
-
-
-def may_be_repeated(error: Exception, repeated: int, *, watched: bool) -> bool:
-    """Whether to retry a failed ask of a durable entity, which recognizes a message that it has handled before.
-
-    After the first attempt, an error about missing room does not end the ask: it says nothing about earlier attempts.
-
-    Parameters:
-        error: the error of the last attempt.
-        repeated: how often the message was sent again.
-        watched: whether the ask also fails with `ActorStoppedError` if the entity has handled the message (``watch=True``).
-    """
-    if isinstance(error, ActorStoppedError):  # the entity continues elsewhere, for example because its node is down
-        return not watched
-    return isinstance(error, OutcomeUnknownError) or (repeated > 0 and isinstance(error, MailboxFullError | OverloadedError))
-
-
-def was_not_handled(error: Exception) -> bool:
-    """Whether the error of an ask proves that no handler has seen its message."""
-    unsent = NotConnectedError | NotJoinedError
-    unhandled = unsent | MailboxFullError | OverloadedError | RequestRefusedError | UnknownActorError
-    is_closed = isinstance(error, SystemClosedError) and not isinstance(error, ClosedDuringAskError)
-    return type(error) is AskError or isinstance(error, unhandled) or is_closed
-
-
-def after_repetition(error: AskError) -> AskError:
-    """The final error of a retried ask. "Not handled" becomes `OutcomeUnknownError`: an earlier attempt may have been."""
-    return OutcomeUnknownError(f"an earlier attempt may have been handled: {error}") if was_not_handled(error) else error
 
 
 def circular_ask_error(paths: list[str]) -> CircularAskError:

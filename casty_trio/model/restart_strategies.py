@@ -12,7 +12,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Iterable, MutableMapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple
 
 from casty_trio.errors import UsageError
 from casty_trio.validation import MAX_DURATION, check_count, check_instance, check_number, check_seconds, refuse
@@ -84,14 +84,6 @@ class Backoff:
         except OverflowError:  # after very many restarts
             wait = self.maximum
         return min(wait * rng.uniform(1 - self.jitter, 1 + self.jitter), max(left / 2, self.initial))
-
-
-REPEATED_ASKS: Final = Backoff(0.1, 2.0)
-"""The delays before an ask of a durable entity is sent again, by `SentEntityAsk.repeat` on a node or `ClientAsks.repeat`."""
-
-REPEAT_FOR: Final = 480.0
-"""Seconds after its first attempt in which an ask of a durable entity may be repeated. The entity recognizes a repetition by
-the stored reply, which is deleted after ten minutes."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -209,38 +201,6 @@ class RestartWindow:
         delay = strategy.backoff.delay(self._in_a_row, rng)
         self._last_start = now + delay
         return delay
-
-
-K = TypeVar("K", int, str)
-
-
-class RecentCounter(Generic[K]):
-    """Counts repeated events by key, and starts again from one when an event has not happened for some time.
-
-    Parameters:
-        forgiven_after: seconds without an event after which its count starts again.
-    """
-
-    def __init__(self, forgiven_after: float) -> None:
-        self._forgiven_after = forgiven_after
-        self._found: dict[K, tuple[int, float]] = {}
-
-    def happened(self, now: float, key: K) -> int:
-        """Count an event, and return its new count."""
-        times, last = self.of(key)
-        times = times + 1 if now - last < self._forgiven_after else 1
-        self._found[key] = times, now
-        return times
-
-    def of(self, key: K) -> tuple[int, float]:
-        """Return the count of an event and the time of the last one; 0 and minus infinity if there was none."""
-        return self._found.get(key, (0, -math.inf))
-
-    def forget(self, key: K) -> None:
-        self._found.pop(key, None)
-
-    def clear(self) -> None:
-        self._found.clear()
 
 
 class FailureDecision(NamedTuple):

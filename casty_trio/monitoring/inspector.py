@@ -9,7 +9,7 @@ from msgspec import UNSET, UnsetType
 
 from casty_trio.errors import SettingsError
 from casty_trio.model.entity import is_entity_id
-from casty_trio.model.workflow import WorkflowStatus
+from casty_trio.model.workflow_handle import WorkflowStatus
 from casty_trio.monitoring import requests
 from casty_trio.monitoring.inspector_results import (
     ClusterDetail,

@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from casty_trio.model.workflow import WorkflowStatus
+from casty_trio.model.workflow_handle import WorkflowStatus
 from casty_trio.monitoring.reports import NodeReport, QueueReport
 
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from casty_trio.actors.meters import Durations, Meters, MethodMeter, TypeMeter, WorkflowMeter
 from casty_trio.durable.service import PersistenceService
-from casty_trio.model.outcomes import CALL_OUTCOMES, STEP_OUTCOMES, WORKFLOW_ENDS
+from casty_trio.model.metric_outcomes import CALL_OUTCOMES, STEP_OUTCOMES, WORKFLOW_ENDS
 from casty_trio.monitoring.reports import (
     Histogram,
     MemberReport,

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from casty_trio.model.histogram_buckets import BUCKETS
-from casty_trio.model.outcomes import ASK_OUTCOMES as ASK_OUTCOMES, CALL_OUTCOMES as CALL_OUTCOMES
+from casty_trio.model.metric_outcomes import ASK_OUTCOMES as ASK_OUTCOMES, CALL_OUTCOMES as CALL_OUTCOMES
 from casty_trio.model.statistics import ActorKind
 
 FAILED_ASKS: Final = ASK_OUTCOMES[3:]

@@ -11,7 +11,7 @@ from casty_trio.entities.find import FoundEntities
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.proxy import new_proxy
 from casty_trio.errors import UsageError
-from casty_trio.model.workflow import WorkflowShape
+from casty_trio.model.workflow_handle import WorkflowShape
 from casty_trio.queues.queue_entity import QueueHost
 from casty_trio.queues.queue_options import Queue, QueueInfo, check_limit, check_stored_text
 from casty_trio.queues.records import Limits, QueueState

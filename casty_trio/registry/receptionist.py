@@ -3,7 +3,7 @@
 `RegistryService` runs a `Registry`. The services have one, and the topics have another (`TopicService`).
 
 `ReceptionistService` connects the registry of the services with the local receptionist and with clients. `LocalReceptionist`
-(in `casty_trio.actors.subscriptions`) handles the messages of programs and their subscriptions. It calls this service for
+(in `actors.local_receptionist`) handles the messages of programs and their subscriptions. It calls this service for
 everything that concerns other nodes.
 """
 
@@ -14,9 +14,9 @@ from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Iter
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
+from casty_trio.actors.local_receptionist import RemoteListings, next_report
 from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.service_nursery import ServiceNursery
-from casty_trio.actors.subscriptions import RemoteListings, next_report
 from casty_trio.cluster.client_topology import ClientFeed
 from casty_trio.cluster.service import ClusterService
 from casty_trio.cluster.state_machines import WakeupTimer

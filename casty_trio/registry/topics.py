@@ -22,10 +22,10 @@ import anyio
 import msgspec
 from anyio.lowlevel import cancel_shielded_checkpoint, checkpoint_if_cancelled
 
+from casty_trio.actors.actor_entries import ActorEntries
 from casty_trio.actors.local_refs import AdapterRef, LocalRef
 from casty_trio.actors.refs import LastingRef, bound_to, registered_actor
 from casty_trio.actors.service_nursery import ServiceNursery
-from casty_trio.actors.subscriptions import ActorEntries
 from casty_trio.cluster.service import ClusterService
 from casty_trio.errors import (
     DecodeError,

@@ -43,9 +43,9 @@ from casty_trio.errors import (
     UnknownActorError,
 )
 from casty_trio.model.address import ActorAddress, certificate_uri
+from casty_trio.model.ask_retries import after_repetition
 from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.events import LinkLost
-from casty_trio.model.failures import after_repetition
 from casty_trio.model.keyed_message import AskKey
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.timeout_reason import Delay
@@ -635,7 +635,7 @@ class PeerConnection:
         self.asks_to_client.pop(slot.wire_number, None)
 
     def explain_delay(self, slot: ReplySlot) -> Delay:
-        """See `actors.timeout_reasons`. Clients report no reasons."""
+        """See `actors.timeout_explainer`. Clients report no reasons."""
         return Delay(self.runtime.node_id, "reply", f"the message was sent on to the client {self.link.peer_name}")
 
     def end_asks(self) -> None:

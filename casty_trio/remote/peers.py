@@ -396,7 +396,7 @@ class Peer:
         return slot if slot is not None else self._peers.ref_without_actor(f"/$asks/{number}")
 
     def explain_delay(self, slot: ReplySlot) -> Delay:
-        """See `actors.timeout_reasons`."""
+        """See `actors.timeout_explainer`."""
         if self.held.has_ask(slot.wire_number):
             return Delay(self.node_id, "connection", "the message waited for a connection to this node")
         return getattr(slot, "reported", None) or silent_node(self.node_id)

@@ -12,8 +12,8 @@ from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.proxy import new_proxy
 from casty_trio.errors import UnknownActorError
 from casty_trio.model.cron_and_intervals import Cron, Every, check_recurrence
-from casty_trio.model.schedule import ScheduleInfo
-from casty_trio.model.workflow import WorkflowShape
+from casty_trio.model.schedule_info import ScheduleInfo
+from casty_trio.model.workflow_handle import WorkflowShape
 from casty_trio.schedules.records import Definition, ScheduleState
 from casty_trio.schedules.schedule_entity import Schedule
 from casty_trio.stores.state_store import is_storable

@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from casty_trio.model.cron_and_intervals import Cron, Every
-from casty_trio.model.schedule import ScheduleInfo
+from casty_trio.model.schedule_info import ScheduleInfo
 from casty_trio.schedules.declarations import Declarations
 from casty_trio.serialization.secret_values import WithEncodedValues
 from casty_trio.serialization.type_names import message

@@ -59,7 +59,7 @@ from casty_trio.model.allocation import (
     is_deterministic,
 )
 from casty_trio.model.member import Member, MemberStatus
-from casty_trio.model.restart_strategies import RecentCounter
+from casty_trio.model.recent_counter import RecentCounter
 from casty_trio.settings import ShardingSettings
 from casty_trio.sharding.messages import (
     Assignment,

@@ -23,7 +23,7 @@ from casty_trio.actors.actor_task import ActorTask, running_task
 from casty_trio.actors.mailbox_channel import CLEAN_INTERVAL
 from casty_trio.actors.message_size import MessageLoad
 from casty_trio.actors.refs import AskedMessage, ReplySlot
-from casty_trio.actors.timeout_reasons import MOVE
+from casty_trio.actors.timeout_explainer import MOVE
 from casty_trio.cluster.service import ClusterService
 from casty_trio.errors import AskError, EncodeError, LinkClosedError, LinkFullError, NotJoinedError, WaitedFor
 from casty_trio.model.failures import ShardMovedError

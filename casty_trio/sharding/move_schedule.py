@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from casty_trio.model.restart_strategies import RecentCounter
+from casty_trio.model.recent_counter import RecentCounter
 from casty_trio.settings import ShardingSettings
 
 CHECK_INTERVAL: Final = 0.02

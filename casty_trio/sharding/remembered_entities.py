@@ -31,7 +31,8 @@ from casty_trio.event_loop import current_time
 from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.entity import EntityStore, ShardClaim, daemon_id
 from casty_trio.model.failures import describe_error
-from casty_trio.model.restart_strategies import Backoff, RecentCounter
+from casty_trio.model.recent_counter import RecentCounter
+from casty_trio.model.restart_strategies import Backoff
 from casty_trio.sharding.routing import NodeContext, ShardRouter
 
 FORGET_FACTOR: Final = 2.0

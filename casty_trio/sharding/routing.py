@@ -25,7 +25,7 @@ import msgspec
 from casty_trio.actors.actor_task import ActorTask
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.service_nursery import ServiceNursery
-from casty_trio.actors.timeout_reasons import MOVE
+from casty_trio.actors.timeout_explainer import MOVE
 from casty_trio.cluster.service import ClusterService
 from casty_trio.cluster.state_machines import EffectQueue, WakeupTimer
 from casty_trio.errors import (
@@ -45,11 +45,11 @@ from casty_trio.errors import (
 )
 from casty_trio.event_loop import current_time
 from casty_trio.logs import PrefixedLog, ThrottledLogger
+from casty_trio.model.ask_retries import REPEAT_FOR, REPEATED_ASKS, TOO_OLD, may_be_repeated
 from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.entity import shard_of
-from casty_trio.model.failures import TOO_OLD, ShardMovedError, may_be_repeated
+from casty_trio.model.failures import ShardMovedError
 from casty_trio.model.member import Member
-from casty_trio.model.restart_strategies import REPEAT_FOR, REPEATED_ASKS
 from casty_trio.remote.node import Node
 from casty_trio.serialization.refs import EncodedMessage
 from casty_trio.settings import ShardingSettings

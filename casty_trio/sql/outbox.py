@@ -22,7 +22,7 @@ from casty_trio.entities.proxy import ProxyWrapper, RemoteMethod, new_proxy
 from casty_trio.env import RealEnv
 from casty_trio.errors import SettingsError, UsageError
 from casty_trio.model.context import EntityShape
-from casty_trio.model.workflow import StartKeywords, WorkflowHandle, WorkflowShape
+from casty_trio.model.workflow_handle import StartKeywords, WorkflowHandle, WorkflowShape
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.settings import Settings, SettingsSection, merge_settings

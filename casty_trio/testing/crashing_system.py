@@ -18,7 +18,7 @@ from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.options import EntityBase, options_of as entity_options_of
 from casty_trio.errors import SystemClosedError, UsageError, WaitTimeoutError
 from casty_trio.model.ref import ActorRef
-from casty_trio.model.workflow import UNDER_WAY, WorkflowInfo
+from casty_trio.model.workflow_handle import UNDER_WAY, WorkflowInfo
 from casty_trio.testing.crashing_node import CrashingNode, CrashingStore, RunRecord
 from casty_trio.testing.system import EndCheck, TestSystem
 from casty_trio.transport.messages import ShardQuery

@@ -32,7 +32,7 @@ from casty_trio.durable.store_calls import BATCH
 from casty_trio.entities.entity import Entity
 from casty_trio.env import LOOPBACK, Env, RealEnv
 from casty_trio.errors import UnknownActorError, WaitTimeoutError
-from casty_trio.model.workflow import UNDER_WAY, WorkflowHandle, WorkflowInfo, WorkflowShape
+from casty_trio.model.workflow_handle import UNDER_WAY, WorkflowHandle, WorkflowInfo, WorkflowShape
 from casty_trio.serialization.state_codec import stored_name
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.settings import Settings, SettingsSection

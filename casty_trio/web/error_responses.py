@@ -34,7 +34,8 @@ from casty_trio.errors import (
     WorkflowInboxFullError,
     WorkflowPausedError,
 )
-from casty_trio.model.failures import ClosedDuringAskError, UnstorableIdError, was_not_handled
+from casty_trio.model.ask_retries import was_not_handled
+from casty_trio.model.failures import ClosedDuringAskError, UnstorableIdError
 from casty_trio.web.json_values import to_json
 
 STATUSES: Final[dict[type[Exception], int]] = {

@@ -9,7 +9,7 @@ from casty_trio.entities.access import EntityAccess
 from casty_trio.entities.entity import Entity
 from casty_trio.entities.find import FoundEntities
 from casty_trio.errors import UsageError
-from casty_trio.model.workflow import WorkflowHandle, WorkflowInfo, WorkflowShape
+from casty_trio.model.workflow_handle import WorkflowHandle, WorkflowInfo, WorkflowShape
 from casty_trio.queues.access import Queues
 from casty_trio.workflows.handle import ProxyHandle, hosted_type
 from casty_trio.workflows.records import WorkflowState

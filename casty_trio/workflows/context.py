@@ -28,7 +28,7 @@ from casty_trio.event_loop.workflow_loop import CancelledError, LoopMistake, run
 from casty_trio.model.context import System
 from casty_trio.model.cron_and_intervals import local_time
 from casty_trio.model.message_types import resolved_annotation, union_members
-from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
+from casty_trio.model.workflow_handle import WorkflowHandle, WorkflowShape
 from casty_trio.serialization.state_codec import encode, stored_name
 from casty_trio.serialization.type_inspection import subclasses
 from casty_trio.validation import check_awaitable, check_callable, check_text

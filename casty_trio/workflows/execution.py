@@ -31,7 +31,7 @@ from casty_trio.errors import ApplicationError, CastyError, EncodeError, StepFai
 from casty_trio.event_loop.workflow_blocking_detection import refuse_blocking_io
 from casty_trio.event_loop.workflow_loop import CancelledError, LoopMistake, OperationWait, WorkflowLoop, WorkflowTask
 from casty_trio.model.failures import describe_error, leaf_errors
-from casty_trio.model.workflow import WorkflowStatus
+from casty_trio.model.workflow_handle import WorkflowStatus
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.workflows.journal import Journal
 from casty_trio.workflows.records import CANCELLED, JournalEntry, Operation, OperationKind, cancelled, decode_error

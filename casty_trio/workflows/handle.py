@@ -23,7 +23,7 @@ from casty_trio.errors import (
     WorkflowEndedError,
     WorkflowPausedError,
 )
-from casty_trio.model.workflow import StartKeywords, WorkflowHandle, WorkflowInfo
+from casty_trio.model.workflow_handle import StartKeywords, WorkflowHandle, WorkflowInfo
 from casty_trio.queues.queue_entity import QueueHost
 from casty_trio.validation import check_flag
 from casty_trio.workflows.child_and_entity_calls import ChildType

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.errors import CastyError
 from casty_trio.model.context import System
-from casty_trio.model.workflow import WorkflowHandle
+from casty_trio.model.workflow_handle import WorkflowHandle
 from casty_trio.workflows.context import Surroundings, WorkflowContext
 from casty_trio.workflows.execution import Execution
 from casty_trio.workflows.journal import Journal

@@ -16,7 +16,7 @@ from casty_trio.entities.application_errors import ErrorCodec
 from casty_trio.entities.messages import Raised, Returned
 from casty_trio.errors import AwaitedWorkflowCancelledError
 from casty_trio.model.traced_message import TraceContext
-from casty_trio.model.workflow import WorkflowInfo, WorkflowStatus
+from casty_trio.model.workflow_handle import WorkflowInfo, WorkflowStatus
 from casty_trio.queues.records import Ticket
 from casty_trio.serialization.secret_values import WithEncodedValues
 from casty_trio.serialization.type_names import message

@@ -16,7 +16,7 @@ import msgspec
 from casty_trio.durable.store_calls import StoreCalls
 from casty_trio.entities.messages import Raised, Returned
 from casty_trio.errors import RequestRefusedError, UnknownWorkflowError
-from casty_trio.model.workflow import UNDER_WAY, WorkflowInfo
+from casty_trio.model.workflow_handle import UNDER_WAY, WorkflowInfo
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_names import message
 from casty_trio.stores.state_store import is_storable

@@ -33,7 +33,7 @@ from casty_trio.held_calls import hold
 from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.failures import notify_failure_observers
 from casty_trio.model.ref import ActorRef
-from casty_trio.model.workflow import UNDER_WAY, WorkflowInfo, WorkflowStatus
+from casty_trio.model.workflow_handle import UNDER_WAY, WorkflowInfo, WorkflowStatus
 from casty_trio.queues.records import LAST_TIME, Ticket, end_of_delay
 from casty_trio.serialization.state_codec import encode
 from casty_trio.workflows.child_and_entity_calls import CallWork

@@ -9,7 +9,7 @@ import anyio
 from starlette.exceptions import HTTPException
 
 from casty_trio.errors import CastyError
-from casty_trio.model.workflow import WorkflowStatus
+from casty_trio.model.workflow_handle import WorkflowStatus
 from casty_trio.monitoring.formatting import count
 from casty_trio.monitoring.inspector import Inspector
 from casty_trio.monitoring.inspector_results import Top

@@ -1,29 +1,27 @@
-"""Subscriptions of actors to events and to services, and the services of one system. Each ends when its actor ends.
+"""The receptionist of one system: the services that its actors offer, and the subscriptions to them.
 
-The event stream and the receptionist have no tasks. They handle each call immediately, in the task of the caller, so an actor is
-found as soon as it is registered. Only the reports to subscribers of services are sent later, by the task for deadlines,
-because they combine several changes. A cluster node adds the services of other nodes by its own `RemoteListings`.
+The receptionist has no task. It handles each call in the task of the caller, so an actor is found as soon as it is
+registered. Only the reports to subscribers are sent later, by the task for deadlines, because they combine several changes.
+A cluster node adds the services of other nodes by its own `RemoteListings`.
 """
 
 from __future__ import annotations
 
 import math
-from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from casty_trio.actors.buffered_iterators import BufferedEvents, BufferedListings
+from casty_trio.actors.actor_entries import ActorEntries
+from casty_trio.actors.buffered_iterators import BufferedListings
 from casty_trio.actors.local_refs import LocalRef
-from casty_trio.actors.refs import AskableRef, ReplySlot, WatchableRef, owner_of, registered_actor, subscriber_of
+from casty_trio.actors.refs import AskableRef, ReplySlot, registered_actor, subscriber_of
 from casty_trio.errors import ActorStoppedError, CastyError, SystemClosedError, UsageError
-from casty_trio.held_calls import leaving_methods_immediately
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.context import Behavior
 from casty_trio.model.deadlines import ScheduledCall
-from casty_trio.model.events import Event, EventStream, EventTypes, Lagged, check_event_types
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.services import (
     Deregister,
@@ -42,213 +40,7 @@ from casty_trio.validation import check_given
 if TYPE_CHECKING:
     from casty_trio.actors.base_runtime import BaseRuntime
 
-E = TypeVar("E", bound=Event)
-K = TypeVar("K")
 M = TypeVar("M")
-T = TypeVar("T")
-V = TypeVar("V")
-
-Listener = Callable[[Any], None]
-
-
-class ActorEntries(Generic[K, T, V]):
-    """Entries of actors under keys, such as services, topics or classes of events. They are removed when their actor ends.
-
-    Parameters:
-        runtime: the actors of this system.
-        on_removed: called with the key and the entry after each removal.
-    """
-
-    def __init__(self, runtime: BaseRuntime, on_removed: Callable[[K, T], None]) -> None:
-        self._runtime = runtime
-        self._on_removed = on_removed
-        self._by_key: dict[K, dict[T, V]] = {}
-        self._by_actor: dict[ActorRef[Any], dict[tuple[K, T], None]] = {}
-
-    def __contains__(self, actor: ActorRef[Any]) -> bool:
-        """Whether an actor has entries."""
-        return actor in self._by_actor
-
-    def items(self) -> Iterator[tuple[K, T]]:
-        for key, entries in self._by_key.items():
-            for entry in entries:
-                yield key, entry
-
-    def keys(self) -> Iterable[K]:
-        return self._by_key
-
-    def under(self, key: K) -> Mapping[T, V]:
-        """The entries under a key, each with its value."""
-        return self._by_key.get(key, {})
-
-    def add(self, key: K, entry: T, value: V, ref: ActorRef[Any]) -> bool:
-        """Add an entry of the actor behind a ref, or replace its value. Returns False if the actor has already ended."""
-        actor = owner_of(ref)
-        self._by_key.setdefault(key, {})[entry] = value
-        is_new = actor not in self._by_actor
-        self._by_actor.setdefault(actor, {})[key, entry] = None
-        if is_new and isinstance(actor, WatchableRef) and actor.belongs_to(self._runtime):
-            actor.add_watcher(self)  # which calls `on_actor_ended` immediately if it has ended
-        return actor in self._by_actor
-
-    def remove(self, key: K, entry: T, ref: ActorRef[Any]) -> None:
-        """Remove an entry of the actor behind a ref, if there is one."""
-        actor = owner_of(ref)
-        entries = self._by_actor.get(actor, {})
-        if (key, entry) not in entries:
-            return
-        del entries[key, entry]
-        if not entries:
-            del self._by_actor[actor]
-            if isinstance(actor, WatchableRef):
-                actor.remove_watcher(self)
-        self._drop(key, entry)
-        self._on_removed(key, entry)
-
-    def on_actor_ended(self, ref: ActorRef[Any], failure: Exception | None = None) -> None:
-        entries = self._by_actor.pop(ref, {})
-        for key, entry in entries:
-            self._drop(key, entry)
-        for key, entry in entries:
-            self._on_removed(key, entry)
-
-    def _drop(self, key: K, entry: T) -> None:
-        entries = self._by_key[key]
-        del entries[entry]
-        if not entries:
-            del self._by_key[key]
-
-
-class SystemEventStream(EventStream):
-    """The subscriptions of actors and iterators to classes of events.
-
-    Publishing never waits. An event is created only if its class has subscribers.
-
-    Attributes:
-        published: the base classes of all events that are published here.
-        is_publishing: whether a subscriber gets an event now.
-        initial_events: returns the events that a new subscriber to these classes gets first. They describe the current
-            state, for example the members of the cluster.
-    """
-
-    def __init__(self, runtime: BaseRuntime) -> None:
-        self._runtime = runtime
-        self._subscribers = ActorEntries[type[Event], ActorRef[Any], None](runtime, self._on_removed)
-        self._listeners: dict[type[Event], dict[object, Listener]] = {}
-        self._by_event_type: dict[object, tuple[Listener, ...]] = {}
-        self._iterators: dict[BufferedEvents, None] = {}
-        self._queue: deque[tuple[Event, tuple[Listener, ...]]] = deque()
-        self.published: EventTypes = (Event,)
-        self.is_publishing: bool = False
-        self._closed = False
-        self.initial_events: Callable[[EventTypes], Iterable[Event]] = lambda event_types: ()
-
-    def subscribe(self, ref: ActorRef[Any], event_type: type[Event] | EventTypes) -> None:
-        check_given("ref", ref, ActorRef)
-        event_types = check_event_types(event_type, self.published)
-        self._check_open()  # an actor that has ended would otherwise be ignored
-        subscriber = subscriber_of(ref)
-        if all(self._subscribers.add(each, subscriber, None, subscriber) for each in event_types):
-            self._add(event_types, subscriber, subscriber.tell)
-
-    def unsubscribe(self, ref: ActorRef[Any], event_type: type[Event] | EventTypes | None = None) -> None:
-        subscriber = subscriber_of(ref)
-        for each in list(self._subscribers.keys()) if event_type is None else check_event_types(event_type):
-            self._subscribers.remove(each, subscriber, subscriber)
-
-    def _on_removed(self, event_type: type[Event], subscriber: ActorRef[Any]) -> None:
-        self._drop(subscriber, (event_type,))
-
-    @asynccontextmanager
-    async def events(
-        self, event_type: type[E] | tuple[type[E], ...], *, capacity: int = 1024
-    ) -> AsyncGenerator[AsyncIterator[E | Lagged]]:
-        """Iterate over the events of a class and its subclasses, from now on.
-
-        Parameters:
-            event_type: the class of events, or a tuple or union of classes.
-            capacity: the number of events that are buffered. Further ones are dropped, and a `Lagged` contains their number.
-        """
-        event_types = check_event_types(event_type, self.published)
-        iterator = BufferedEvents(capacity)
-        self._add(event_types, iterator, iterator.put)
-        self._iterators[iterator] = None
-        try:
-            yield iterator
-        finally:
-            self._iterators.pop(iterator, None)
-            self._drop(iterator)
-            iterator.close()
-
-    def add_listener(self, event_type: type[E], listener: Callable[[E], None]) -> None:
-        """Call a function with each event of a class, until the end of the stream."""
-        self._add((event_type,), listener, listener)
-
-    def publish(self, event_type: Callable[..., Event], *fields: object) -> None:
-        """Create an event and send it to the subscribers, if there are any."""
-        listeners = self._by_event_type.get(event_type)
-        if listeners is None:
-            listeners = self._look_up(event_type)
-        if listeners:
-            self._queue.append((event_type(*fields), listeners))
-            if not self.is_publishing:
-                self._deliver()
-
-    def close(self) -> None:
-        """End all subscriptions. Iterators first return their buffered events."""
-        self._closed = True
-        for iterator in list(self._iterators):
-            iterator.close()
-        self._listeners.clear()
-        self._by_event_type.clear()
-
-    def _deliver(self) -> None:
-        """Deliver the published events in order. Events that a subscriber publishes meanwhile are delivered afterwards."""
-        self.is_publishing = True
-        try:
-            while self._queue:
-                event, listeners = self._queue.popleft()
-                for listener in listeners:
-                    # After an error such as `MailboxFullError`, the event is already counted as lost.
-                    with suppress(CastyError), leaving_methods_immediately():
-                        listener(event)
-        finally:
-            self.is_publishing = False
-
-    def _check_open(self) -> None:
-        """Refuse a subscriber after the end, or from another thread, which could not be woken."""
-        if self._closed:
-            raise SystemClosedError("the system or client has stopped: there will be no more events")
-        if self._runtime.thread:  # an iteration may start before the block
-            self._runtime.check_thread()
-
-    def _add(self, event_types: EventTypes, key: object, listener: Listener) -> None:
-        """Register a listener for classes of events, and first send it the events that describe the current state."""
-        self._check_open()
-        for each in event_types:
-            self._listeners.setdefault(each, {})[key] = listener
-        self._by_event_type.clear()
-        for event in self.initial_events(event_types):
-            with suppress(CastyError):  # as in `_deliver`
-                listener(event)
-
-    def _drop(self, key: object, event_types: EventTypes = ()) -> None:
-        """End the subscriptions of a subscriber to these classes of events, or all its subscriptions."""
-        for cls in event_types or self._listeners:
-            if self._listeners.get(cls, {}).pop(key, None) is not None:
-                self._by_event_type.clear()
-
-    def _look_up(self, event_type: Any) -> tuple[Listener, ...]:
-        found: dict[object, Listener] = {}
-        for cls, listeners in self._listeners.items():
-            if issubclass(event_type, cls):
-                found.update(listeners)
-        self._by_event_type[event_type] = matching = tuple(found.values())
-        return matching
-
-
-# --- Services ----------------------------------------------------------------------------------------------------------
-
 
 REPORT_INTERVAL: Final = 0.05
 """The minimum time between two reports of changed services, in seconds. A report may be expensive."""

@@ -1,0 +1,37 @@
+"""Counts repeated failures or moves by key, for delays that grow with each repetition."""
+
+from __future__ import annotations
+
+import math
+from typing import Generic, TypeVar
+
+K = TypeVar("K", int, str)
+
+
+class RecentCounter(Generic[K]):
+    """Counts repeated events by key, and starts again from one when an event has not happened for some time.
+
+    Parameters:
+        forgiven_after: seconds without an event after which its count starts again.
+    """
+
+    def __init__(self, forgiven_after: float) -> None:
+        self._forgiven_after = forgiven_after
+        self._found: dict[K, tuple[int, float]] = {}
+
+    def happened(self, now: float, key: K) -> int:
+        """Count an event, and return its new count."""
+        times, last = self.of(key)
+        times = times + 1 if now - last < self._forgiven_after else 1
+        self._found[key] = times, now
+        return times
+
+    def of(self, key: K) -> tuple[int, float]:
+        """Return the count of an event and the time of the last one; 0 and minus infinity if there was none."""
+        return self._found.get(key, (0, -math.inf))
+
+    def forget(self, key: K) -> None:
+        self._found.pop(key, None)
+
+    def clear(self) -> None:
+        self._found.clear()
