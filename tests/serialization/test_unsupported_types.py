@@ -220,7 +220,7 @@ def test_unsupported_type_is_refused_at_registration(annotation: Any) -> None:
         (OwnInit, ["OwnInit", "__init__"]),
         (NoFields, ["NoFields", "pass converter= to the system"]),
         (Holding, ["Holding.value", "write it as `type Json = ...`", "Any"]),
-        ("Data", ["text"]),
+        ("Data", ["is a string"]),
         (7, ["7"]),
     ],
 )

@@ -55,7 +55,7 @@ def rolling(seed: int) -> Plan:
 
 def growing(seed: int) -> Plan:
     """A cluster of two or three nodes grows to five. The other nodes leave early, and join again one after the other or
-    the same time.
+    at the same time.
     """
     rng = random.Random(f"{seed}:growing")
     late = rng.sample(range(1, 6), rng.choice((2, 3)))
