@@ -23,9 +23,9 @@ PYTHONS = ["3.11", "3.12", "3.13", "3.14"]
 PURE = [  # state machines and values; pyproject.toml lists them, too
     "casty_trio/model/*",
     "casty_trio/serialization/*",
-    *(f"casty_trio/transport/{name}.py" for name in ("frames", "messages", "session")),
+    *(f"casty_trio/transport/{name}.py" for name in ("authentication", "crossing_dials", "frames", "messages", "session")),
     *(f"casty_trio/cluster/{name}.py" for name in ("bootstrap", "downing", "failure_detector")),
-    *(f"casty_trio/cluster/{name}.py" for name in ("gossip", "membership_view", "messages")),
+    *(f"casty_trio/cluster/{name}.py" for name in ("gossip", "membership_check", "membership_view", "messages")),
     *(f"casty_trio/data/{name}.py" for name in ("journal", "kinds", "replica")),
     "casty_trio/registry/registry.py",
     *(f"casty_trio/sharding/{name}.py" for name in ("coordinator", "messages", "region_assignments")),

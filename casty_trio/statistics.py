@@ -24,7 +24,7 @@ from casty_trio.monitoring.reports import (
     WorkflowReport,
 )
 from casty_trio.receive_channel import MailboxStatistics
-from casty_trio.transport.connection import LinkStatistics
+from casty_trio.transport.link import LinkStatistics
 
 __all__ = [
     "AccessStatistics",

@@ -62,8 +62,8 @@ from casty_trio.settings import ASK_TIMEOUT, AccessSettings, LinkSettings, Setti
 from casty_trio.stores.state_store import StateStore
 from casty_trio.stores.store_urls import parse_store
 from casty_trio.tls import Config
-from casty_trio.transport.connection import Connector
-from casty_trio.transport.session import Secrets, StoredSecret
+from casty_trio.transport.authentication import Secrets, StoredSecret
+from casty_trio.transport.connector import Connector
 from casty_trio.validation import (
     check_count,
     check_event_classes,
@@ -717,7 +717,7 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
         Examples:
             >>> greeter: ActorRef[Greet] = system.resolve("casty://shop@10.0.0.2:25520/greeter")
         """
-        return self._cluster.node.resolve(uri)
+        return self._cluster.node.refs.resolve(uri)
 
     async def wait_for(self, n: int, *, timeout: float = 60.0) -> None:
         """Wait until ``n`` members are up, and all members have the same view of the cluster.

@@ -46,7 +46,7 @@ from casty_trio.discovery.lookups import ask_once
 from casty_trio.env import Env, RealEnv
 from casty_trio.errors import CastyError, SettingsError
 from casty_trio.model.address import format_address
-from casty_trio.transport.session import MIN_BYTES, secret_text
+from casty_trio.transport.authentication import MIN_BYTES, secret_text
 from casty_trio.validation import import_extra
 
 AUTHORITY_DAYS = 3_650

@@ -41,7 +41,7 @@ from casty_trio.stores.sqlite_store import SqliteStore
 from casty_trio.stores.state_store import MAX_ATTEMPTS, StateStore, StateSummary, StoredEvent, StoredMessage
 from casty_trio.stores.store_urls import parse_store
 from casty_trio.stores.system_name import rename_system
-from casty_trio.transport.session import MIN_BYTES, secret_text
+from casty_trio.transport.authentication import MIN_BYTES, secret_text
 from casty_trio.validation import check_given
 
 T = TypeVar("T")

@@ -28,7 +28,7 @@ from casty_trio.errors import (
 )
 from casty_trio.model.ask_retries import REPEAT_FOR, REPEATED_ASKS, TOO_OLD, after_repetition, may_be_repeated
 from casty_trio.model.timeout_reason import Delay, silent_node
-from casty_trio.transport.connection import Link
+from casty_trio.transport.link import Link
 from casty_trio.transport.messages import DelayFrame
 
 

@@ -7,51 +7,36 @@ frames of the cluster. `ClientListings` has the services that the contact has re
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Coroutine, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from os import PathLike
 from types import TracebackType, UnionType
-from typing import Any, NoReturn, Self, TypeVar, cast, overload
+from typing import Any, Self, TypeVar, cast, overload
 
-import anyio
 import cattrs
 import msgspec
 from msgspec.structs import replace
 
-from casty_trio.actors.local_receptionist import RemoteListings
-from casty_trio.client.contact_points import SERVING, Contact, ContactFinder, accepting_members
-from casty_trio.client.incoming import IncomingMessages
-from casty_trio.client.refs import ClientData, ClientRef, ClientRefs, PathRef
+from casty_trio.client.contact_points import Contact, ContactFinder
+from casty_trio.client.parts import ClientParts
+from casty_trio.client.refs import ClientRef, PathRef
 from casty_trio.client.runtime import ClientRuntime
-from casty_trio.client.stored_starts import StoredStarts
-from casty_trio.client.streams import ContactStream, Stream, StreamRouter
-from casty_trio.client.system import ClientSystem
-from casty_trio.client.topics import FollowedTopics
 from casty_trio.discovery.lookups import Addresses, Lookup
 from casty_trio.entities.entity import Entity
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.proxy import EntityProxy
 from casty_trio.env import Env, default_env
-from casty_trio.errors import (
-    ConnectError,
-    DecodeError,
-    NotSupportedOnClientError,
-    ProtocolError,
-    ReplyDecodeError,
-)
-from casty_trio.event_loop import delay_ctrl_c, in_own_task
-from casty_trio.logs import Log, library_logger
+from casty_trio.event_loop import delay_ctrl_c
 from casty_trio.model.address import ActorAddress, AddressMap, check_name
 from casty_trio.model.context import Asker, Behavior, Mailbox, typed_as
 from casty_trio.model.entity import ShardEnvelope
-from casty_trio.model.events import ContactPoints, Event, EventStream, EventTypes, Lagged, TopologySnapshot
-from casty_trio.model.failures import exit_nursery, has_cancellation
-from casty_trio.model.member import Member, MemberStatus
+from casty_trio.model.events import Event, EventStream, Lagged, TopologySnapshot
+from casty_trio.model.member import Member
 from casty_trio.model.message_types import factory_message_types
 from casty_trio.model.pubsub import Topic, actor_path, topic_name
 from casty_trio.model.ref import ActorRef
-from casty_trio.model.services import Listing, ServiceEntry, ServiceKey
+from casty_trio.model.services import Listing, ServiceKey
 from casty_trio.model.shared_data import SharedData
 from casty_trio.model.workflow_handle import WorkflowHandle
 from casty_trio.monitoring import requests
@@ -63,11 +48,10 @@ from casty_trio.settings import ASK_TIMEOUT, LinkSettings, Settings, SettingsSec
 from casty_trio.stores.member_directory import StoreDirectory
 from casty_trio.stores.state_store import StateStore
 from casty_trio.tls import Config
-from casty_trio.transport import messages
-from casty_trio.transport.connection import Connector, Link, LinkStatistics
-from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.messages import MAX_SERVICES, PUBLISH, RECEPTIONIST, SEND, SEND_LOCALLY, SEND_TO_ALL
-from casty_trio.transport.session import Secrets, StoredSecret
+from casty_trio.transport.authentication import Secrets, StoredSecret
+from casty_trio.transport.connector import Connector
+from casty_trio.transport.link import LinkStatistics
+from casty_trio.transport.messages import PUBLISH, RECEPTIONIST, SEND, SEND_LOCALLY, SEND_TO_ALL
 from casty_trio.validation import (
     check_addresses,
     check_flag,
@@ -79,8 +63,6 @@ from casty_trio.validation import (
     check_types,
     refuse,
 )
-
-log: Log = library_logger("client")
 
 M = TypeVar("M")
 R = TypeVar("R")
@@ -669,277 +651,3 @@ async def _find_in_store(directory: StoreDirectory, given: tuple[Contact, ...] |
     """Read the store. The contact points of the program replace its addresses, and then it provides only the secret."""
     stored = await directory.addresses()
     return await given() if callable(given) else given or stored
-
-
-class ClientParts:
-    """Creates the parts of one client, and passes received frames to them. A part gets only parts that exist before it.
-
-    Attributes:
-        contact: the connection to the contact.
-        topology: the state of the cluster, without its services.
-        ready: set when the first state of the cluster has arrived, see `_on_state`.
-        listings: the services of the cluster.
-        topics: the topics that the client follows.
-    """
-
-    def __init__(self, runtime: ClientRuntime, finder: ContactFinder, connect_timeout: float) -> None:
-        self.runtime: ClientRuntime = runtime
-        self.finder: ContactFinder = finder
-        self.contact: ContactStream = ContactStream(runtime, self.finder, self.on_frame)
-        self.router: StreamRouter = StreamRouter(runtime, self.contact)
-        self.refs: ClientRefs = ClientRefs(runtime, self.router)
-        self.data: ClientData = ClientData(self.refs)
-        directory = None if runtime.settings.client.needs_node else runtime.directory
-        self.starts: StoredStarts | None = None if directory is None else StoredStarts(runtime, self.contact, directory)
-        self.system: ClientSystem = ClientSystem(self.refs, self.data, self.starts)
-        self.incoming: IncomingMessages = IncomingMessages(runtime, self.refs.read_ref)
-        self.topology: TopologySnapshot = TopologySnapshot()
-        self.ready: anyio.Event = anyio.Event()
-        self.listings: ClientListings = ClientListings(
-            runtime.system_name, partial(ClientRef, self.refs), runtime.actors.services.changed
-        )
-        self.topics: FollowedTopics = FollowedTopics(runtime, self.refs.read_ref)
-        self._connect_timeout = connect_timeout
-        self.contact.on_connect = self.topics.on_connect
-        self.contact.on_disconnect = self._on_disconnect
-        runtime.actors.system = self.system
-        runtime.actors.services.remote = self.listings
-        runtime.events.initial_events = self._initial_events
-
-    def _on_disconnect(self) -> None:
-        self.listings.on_disconnect()
-        self.topics.on_disconnect()
-
-    def _initial_events(self, event_types: EventTypes) -> Iterable[Event]:
-        state = (ContactPoints(self.finder.points), self.contact.connected)
-        return [event for event in state if isinstance(event, event_types)]
-
-    async def enter(self) -> None:
-        """Connect to a node, and wait until it has sent the state of the cluster; see `ClusterClient.__aenter__`."""
-        deadline = anyio.current_time() + self._connect_timeout
-        self._life = in_own_task(self.runtime.open(), "casty_trio client (host)")
-        await self._life.__aenter__()
-        try:
-            connection = await self.finder.connect(self._connect_timeout, is_first=True)
-            self.runtime.start_soon(partial(self.contact.run, connection), "stream to the contact")
-            if connection is not None:
-                await self._wait_for_state(connection[1], deadline)
-        except BaseException as error:
-            await self.leave(error)
-            raise
-        self.runtime.actors.shutdown.add_step("connections", self._close_connections)
-        if self.starts is not None and not self.ready.is_set():
-            self.starts.expect_late_nodes()
-            log.warning("no node of %s answers: the client starts without one, and connects later", self.runtime.system_name)
-
-    async def _wait_for_state(self, link: Link, deadline: float) -> None:
-        with anyio.CancelScope(deadline=deadline):
-            await self.ready.wait()
-        if not self.ready.is_set() and not self.finder.can_do_without_node:
-            silent = f"{link.peer_name} has not sent the state of the cluster within {self._connect_timeout:g} s"
-            raise ConnectError(f"{silent}: it may be in none yet, because other nodes are missing")
-
-    async def wait_for_first_node(self) -> None:
-        """Wait if the block has started without a node. Raises `ConnectError` after ``connect_timeout``."""
-        with anyio.move_on_after(self._connect_timeout):
-            await self.ready.wait()
-        if not self.ready.is_set():
-            raise self.finder.connect_error(self._connect_timeout)
-
-    async def leave(self, error: BaseException | None) -> bool:
-        """See `ClusterClient.__aexit__`."""
-        cancelled = anyio.get_cancelled_exc_class()
-        if has_cancellation(error, cancelled):  # after ``Task.cancel``, nothing else would cancel the handlers
-            self.runtime.actors.stop_actors(grace=0.0)
-        try:
-            return await exit_nursery(self._life, error, None, cancelled)
-        finally:
-            self.topics.close()
-
-    async def _close_connections(self) -> None:
-        """Write all queued messages, and close the connections. The actors have stopped before."""
-        self.topics.close()  # before the connection ends, which would look like a gap
-        for close in (self.router.close, self.contact.close):  # messages of other connections may go through the contact
-            with anyio.move_on_after(self.runtime.settings.link.close_timeout + 1.0):
-                await close()
-
-    def on_frame(self, stream: Stream, link: Link, kind: int, body: memoryview) -> None:
-        """Handle one frame.
-
-        Raises:
-            ProtocolError: it has no meaning for a client, or is malformed.
-        """
-        if kind == FrameKind.REPLY:
-            self._on_reply(link, body)
-        elif kind == FrameKind.NACK:
-            self._on_nack(messages.unpack(messages.NackFrame, body))
-        elif kind == FrameKind.DELAY:
-            self.runtime.asks.on_delay(messages.unpack(messages.DelayFrame, body))
-        elif kind == FrameKind.ACTOR:
-            self.incoming.on_frame(link, messages.unpack_actor(body))
-        elif kind == FrameKind.PUBLISHED:
-            self.topics.on_published(body)
-        elif kind == FrameKind.FOLLOWING:
-            self.topics.on_report(body)
-        elif kind == FrameKind.STATE:
-            self._on_state(messages.unpack(messages.StateFrame, body))
-        elif kind == FrameKind.LEAVING:
-            stream.on_leaving()
-        elif kind == FrameKind.LISTINGS:
-            self.listings.on_frame(body)
-        else:
-            raise ProtocolError(f"a frame of kind {kind} has no meaning for a client")
-
-    def _on_nack(self, nack: messages.NackFrame) -> None:
-        ask = self.runtime.asks.find(nack.ask)
-        if ask is not None:
-            ask.fail(messages.nack_error(nack))
-
-    def _on_reply(self, link: Link, body: memoryview) -> None:
-        frame = messages.unpack_reply(body)
-        ask = self.runtime.asks.find(frame.ask)
-        if ask is None:
-            self.runtime.drop(frame, f"a late or second reply of {link.peer_name}", late=True)
-            return
-        try:
-            value = self.runtime.codec.decode(frame.name, frame.body, self.refs.read_ref)
-        except DecodeError as error:
-            failed = ReplyDecodeError(f"the reply of {ask.target!r} cannot be decoded: {error}")
-            failed.__cause__ = error
-            ask.fail(failed)
-        else:
-            ask.reply(value)
-
-    # --- The state of the cluster -----------------------------------------------------------------------------------------
-
-    def _on_state(self, state: messages.StateFrame) -> None:
-        topology, link = topology_of(state), self.contact.link
-        contact_uid = link.peer.uid if link is not None else 0
-        status = next((member.status for member in topology.members if member.uid == contact_uid), None)
-        if self.contact.connected is None and status not in SERVING:
-            return  # the node is not up yet: it sends the state again when it is, and another one may be a better contact
-        if status is None:  # it has left, or was down and looks for its cluster again, but may still answer
-            self.contact.on_removed()
-            return
-        self.topology = topology
-        self.runtime.asks.durable_types.update(shards.name for shards in state.shard_types if shards.durable)
-        members = accepting_members(topology, state.contact_role)
-        self.router.update(topology, members, contact_uid)
-        self.runtime.cluster = state.cluster or self.runtime.cluster  # a contact that ends is in no cluster any more
-        self.finder.learn(members)
-        self.ready.set()
-        self.contact.on_state()
-
-
-_STATUSES = {str(status): status for status in MemberStatus}
-
-
-def topology_of(state: messages.StateFrame) -> TopologySnapshot:
-    """Convert the state that a node sends into the value that programs see.
-
-    Raises:
-        ProtocolError: a member has an unknown status.
-    """
-    try:
-        members = tuple(
-            Member(row.uid, row.host, row.port, row.node_id, row.roles, _STATUSES[row.status]) for row in state.members
-        )
-    except KeyError as error:
-        raise ProtocolError(f"{error!s:.50} is no status of a member") from None
-    leader = members[state.leader] if 0 <= state.leader < len(members) else None
-    unreachable = tuple(member for member, row in zip(members, state.members, strict=True) if row.unreachable)
-    homes = tuple(
-        (shards.name, tuple(members[home] if 0 <= home < len(members) else None for home in shards.homes))
-        for shards in state.shard_types
-    )
-    return TopologySnapshot(members, leader, unreachable, homes)
-
-
-NO_SERVICES = "only the actors of nodes offer services: send the ref of this actor to an actor of the cluster instead"
-
-
-class ClientListings(RemoteListings):
-    """The services of the cluster, as the contact has reported them. The receptionist of the client's actors lists them.
-
-    The contact sends the changes since a version. Large changes come in several frames, and are applied with the last one.
-    If a change is missing, the client ends the connection, and the next one begins with all services.
-
-    Parameters:
-        system_name: the name of the cluster.
-        make_ref: creates the ref to an actor of the cluster.
-        on_change: called with the names of the services that have changed.
-
-    Attributes:
-        version: the version of the services; 0 until the contact has sent all of them.
-    """
-
-    def __init__(
-        self,
-        system_name: str,
-        make_ref: Callable[[ActorAddress], ActorRef[Any]],
-        on_change: Callable[[Collection[str]], None],
-    ) -> None:
-        self._on_change = on_change
-        self._system_name = system_name
-        self._make_ref = make_ref
-        self.version: int = 0
-        self._by_key: dict[str, dict[ServiceEntry, None]] = {}
-        self._parts: list[messages.ServicesFrame] = []
-
-    @property
-    def registry(self) -> tuple[ServiceEntry, ...]:
-        """All services, sorted."""
-        return tuple(sorted(entry for entries in self._by_key.values() for entry in entries))
-
-    def refs(self, name: str) -> Iterable[ActorRef[Any]]:
-        return [self._make_ref(entry.address) for entry in self._by_key.get(name, ())]
-
-    def check(self, ref: object, behavior: object, keys: object) -> NoReturn:
-        raise NotSupportedOnClientError(NO_SERVICES)
-
-    def register(self, name: str, ref: object) -> NoReturn:
-        raise NotSupportedOnClientError(NO_SERVICES)
-
-    def on_frame(self, body: memoryview) -> None:
-        """Handle a report of services.
-
-        Raises:
-            ProtocolError: it is malformed, too large, or does not follow the version that this client has.
-        """
-        frame = messages.unpack(messages.ServicesFrame, body)
-        if self._parts and (frame.base, frame.version) != (self._parts[0].base, self._parts[0].version):
-            self._parts.clear()  # the node had no room for the rest of this report, and sends another one
-        self._parts.append(frame)
-        if frame.more:
-            self._check_size(sum(1 + len(part.added) + len(part.removed) for part in self._parts))
-            return
-        parts, self._parts = self._parts, []
-        self._apply(frame, parts)
-
-    def on_disconnect(self) -> None:
-        """Expect all services anew: the connection has ended, maybe between the frames of one report."""
-        self.version = 0
-        self._parts.clear()
-
-    def _apply(self, frame: messages.ServicesFrame, parts: list[messages.ServicesFrame]) -> None:
-        if frame.base not in (0, self.version):
-            raise ProtocolError(f"services are told from version {frame.base} on, and {self.version} is known")
-        by_key = self._by_key if frame.base else {}
-        changed = set[str]() if frame.base else set(self._by_key)
-        for part in parts:
-            for row in part.removed:
-                entry = row.entry(self._system_name)
-                by_key.get(entry.key, {}).pop(entry, None)
-                changed.add(entry.key)
-            for row in part.added:
-                entry = row.entry(self._system_name)
-                by_key.setdefault(entry.key, {})[entry] = None
-                changed.add(entry.key)
-        self._by_key = {key: entries for key, entries in by_key.items() if entries}
-        self._check_size(sum(map(len, self._by_key.values())))
-        self.version = frame.version
-        self._on_change(sorted(changed))
-
-    def _check_size(self, count: int) -> None:
-        if count > MAX_SERVICES:
-            raise ProtocolError(f"more than {MAX_SERVICES} services are told")

@@ -24,7 +24,8 @@ from casty_trio.model.address import format_address
 from casty_trio.model.events import ContactPointAdded, ContactPointRemoved, ContactPoints, TopologySnapshot
 from casty_trio.model.failures import unwrap_group
 from casty_trio.model.member import Member, MemberStatus
-from casty_trio.transport.connection import ABORT_TIMEOUT, RETRY, Link, describe_dial_error
+from casty_trio.transport.connector import RETRY, describe_dial_error
+from casty_trio.transport.link import ABORT_TIMEOUT, Link
 from casty_trio.transport.session import PERMANENT, UNTRUSTED
 
 log: Log = library_logger("client")

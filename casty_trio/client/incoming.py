@@ -1,7 +1,7 @@
 """Messages, asks and watches of nodes for the actors of a client.
 
 Nodes reach these actors through the connections of the client, so a node can use their refs only while the client is
-connected to it. `ClientGateway` in `casty_trio.remote.connection` is the other end.
+connected to it. `ClientGateway` in `casty_trio.remote.client_gateway` is the other end.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from casty_trio.model.keyed_message import AskKey
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.refs import RefReader
 from casty_trio.transport import messages
-from casty_trio.transport.connection import Link
 from casty_trio.transport.frames import FrameKind
+from casty_trio.transport.link import Link
 
 
 class NodeAsk(ReplySlot):

@@ -30,7 +30,8 @@ from casty_trio.model.ref import ActorRef
 from casty_trio.model.traced_message import bare_message
 from casty_trio.serialization.codec import Codec
 from casty_trio.settings import Settings
-from casty_trio.transport.connection import Connector, Link
+from casty_trio.transport.connector import Connector
+from casty_trio.transport.link import Link
 from casty_trio.transport.session import Dial, Identity, Offer, uid_of
 
 if TYPE_CHECKING:

@@ -51,8 +51,9 @@ from casty_trio.model.failures import ClosedDuringAskError
 from casty_trio.model.member import Member
 from casty_trio.model.restart_strategies import Backoff
 from casty_trio.transport import messages
-from casty_trio.transport.connection import BufferedMessage, Link, MessageBuffer
 from casty_trio.transport.frames import FrameKind
+from casty_trio.transport.link import Link
+from casty_trio.transport.message_buffer import BufferedMessage, MessageBuffer
 
 log: Log = library_logger("client")
 

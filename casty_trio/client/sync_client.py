@@ -36,7 +36,7 @@ from casty_trio.serialization.custom_serializers import Serializer
 from casty_trio.settings import Settings, SettingsSection
 from casty_trio.stores.state_store import StateStore
 from casty_trio.tls import Config
-from casty_trio.transport.session import Secrets
+from casty_trio.transport.authentication import Secrets
 from casty_trio.validation import check_addresses, check_given, check_seconds, check_types, refuse
 from casty_trio.workflows.workflow import Workflow
 

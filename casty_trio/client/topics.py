@@ -38,8 +38,8 @@ from casty_trio.logs import ThrottledLogger
 from casty_trio.serialization.refs import RefReader
 from casty_trio.settings import ASK_TIMEOUT
 from casty_trio.transport import messages
-from casty_trio.transport.connection import Link
 from casty_trio.transport.frames import FrameKind
+from casty_trio.transport.link import Link
 from casty_trio.transport.messages import Follow, Following, FollowRefused, PublishedFrame, Unfollow
 
 RETRY_INTERVAL: Final = 1.0

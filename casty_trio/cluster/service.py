@@ -4,42 +4,30 @@
 | --- | --- |
 | `Gossip` | which cluster this node is in, and who its members are |
 | `FailureDetector` | which members this node cannot reach |
-| `Downing` | when unreachable members are declared down, and which |
-| `MembershipCheck` | whether this node is still a member: after it was late or cut off, and before it declares others down |
+| `SplitBrainResolver` | when unreachable members are declared down, and whether this node is still a member |
+| `MemberConnections` | to which nodes this node stays connected |
 
-With a store, `StoreMembership` passes its table of members to `set_table`. If the store decides who is down, the decisions
-of `Downing` are only `suspects`. `StoreContact` has the state for both.
+With a store, `StoreMembership` passes its table of members to `set_table`. `StoreContact` has the state that both share.
 
-After a crash, `FailureDetector` suspects the node, `Downing` decides who goes down, and the leader removes them.
-The parts do not know each other; this service connects them. All input is handled synchronously, in the task that has
+After a crash, `FailureDetector` suspects the node, `SplitBrainResolver` declares it down, and the leader removes it.
+The state machines are independent; this service connects them. All input is handled synchronously, in the task that has
 received it, so no locks are needed. A `WakeupTimer` calls the parts when their next work is due.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Sequence
-from contextlib import asynccontextmanager, suppress
-from functools import partial
-from typing import Any, Final, Protocol, TypeAlias
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
+from contextlib import asynccontextmanager
+from typing import Final, Protocol, TypeAlias
 
 import anyio
 from msgspec.structs import astuple
 
-from casty_trio.actors.refs import WatchableRef
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.service_nursery import ServiceNursery
-from casty_trio.cluster import downing, failure_detector, messages
-from casty_trio.cluster.downing import (
-    SLOWEST_ANSWER,
-    Downing,
-    DowningStrategy,
-    KeepLease,
-    MembershipCheck,
-    Situation,
-    StoreDecides,
-)
-from casty_trio.cluster.downing_lease import probe_lease, request_lease
+from casty_trio.cluster import failure_detector, messages
+from casty_trio.cluster.downing import DowningStrategy
 from casty_trio.cluster.failure_detector import FailureDetector
 from casty_trio.cluster.gossip import (
     Gossip,
@@ -50,8 +38,9 @@ from casty_trio.cluster.gossip import (
     Sender,
     ViewChanged,
 )
+from casty_trio.cluster.member_connections import MemberConnections
 from casty_trio.cluster.member_events import MemberLog, changes, state_of
-from casty_trio.cluster.membership_view import MembershipView, unreachable_pairs, unreachable_uids
+from casty_trio.cluster.membership_view import MembershipView
 from casty_trio.cluster.messages import (
     Address,
     CounterStandsStill,
@@ -62,27 +51,19 @@ from casty_trio.cluster.messages import (
     Survey,
     SurveyAnswer,
 )
+from casty_trio.cluster.split_brain_resolver import SplitBrainResolver
 from casty_trio.cluster.state_machines import EffectQueue, WakeupTimer
 from casty_trio.cluster.store_contact import StoreContact
-from casty_trio.cluster.table_watcher import Suspects
-from casty_trio.errors import LinkClosedError, LinkFullError, MessageTooLargeError, ProtocolError
-from casty_trio.model.address import ActorAddress
+from casty_trio.errors import ProtocolError
 from casty_trio.model.events import ClusterState
-from casty_trio.model.lease import Lease
 from casty_trio.model.member import Member, MemberStatus
 from casty_trio.model.member_table import MemberTable
 from casty_trio.model.statistics import MembershipStatistics
 from casty_trio.remote.connection import PeerConnection
 from casty_trio.remote.node import Node
 from casty_trio.remote.peers import Peer
-from casty_trio.transport.connection import Link
 from casty_trio.transport.frames import FrameKind
-
-SHORT_PAUSE: Final = 2.0
-"""Shorter pauses of the process, in seconds, are not logged: they are common while many nodes start."""
-
-SHORT_CHECK: Final = 1.0
-"""Shorter checks of the membership, in seconds, are not logged."""
+from casty_trio.transport.link import Link
 
 JOIN_TIMEOUT: Final = 15.0
 """Seconds after which a node with a store reports that it cannot join; it keeps trying. A start after a crash of all members
@@ -113,6 +94,8 @@ class ClusterService:
 
     Attributes:
         runtime: the actors of the node.
+        connections: sends frames to the other members.
+        resolver: declares unreachable members down.
         log: logs the changes of the cluster.
         gossip: decides on the members. It is set by `open`, before any connection is accepted.
         state: the cluster as programs see it.
@@ -142,14 +125,13 @@ class ClusterService:
         self.runtime: ActorRuntime = node.runtime
         self._seeds = seeds
         self._roles = roles
-        self._strategy = strategy
         self._required = required
-        self._store_decides = isinstance(strategy, StoreDecides)
         self._settings = node.runtime.all_settings.cluster
         self._detector_settings = node.runtime.all_settings.detector
         self._late_after = self._detector_settings.late_after
         self._now: Callable[[], float] = node.runtime.env.now
-        self.log: MemberLog = MemberLog(node.cluster_log, node.runtime.name, self.dial_error)
+        self.connections: MemberConnections = MemberConnections(node.peers, node.throttled_log)
+        self.log: MemberLog = MemberLog(node.cluster_log, node.runtime.name, self.connections.dial_error)
         self.state: ClusterState = ClusterState()
         self.by_uid: dict[int, Member] = {}
         self.changed: anyio.Event = anyio.Event()
@@ -160,20 +142,25 @@ class ClusterService:
         self.on_merged: list[Callable[[], None]] = []
         self.on_ended: list[Callable[[MembershipEnded], None]] = []
         self.hosts: list[Host] = []
-        self.store: StoreContact = StoreContact(node, self._send, has_store=has_store)
-        self._former_members: tuple[Member, ...] = ()  # of the last cluster, until this node has joined again
-        self._managed: tuple[Address, ...] = ()  # the peers that are wanted or members
+        self.store: StoreContact = StoreContact(node, self.connections.send, has_store=has_store)
         self._effects: EffectQueue[Effect] = EffectQueue(self._perform)
         self._nursery = ServiceNursery(node.runtime.name)
         self._timer = WakeupTimer(self._now, self._next_wakeup, self._tick)
+        self.resolver: SplitBrainResolver = SplitBrainResolver(
+            node,
+            strategy,
+            self.store,
+            self._nursery,
+            state=lambda: self.state,
+            down=self.down,
+            wake=self._timer.wake,
+            on_check_ended=self._notify,
+        )
         self.gossip: Gossip
         self._detector: FailureDetector
-        self._downing: Downing
         self._reported_removed_by: set[int] = set()  # members that refuse connections of this node as removed
         self._merges = 0
-        self._versions = self._messages = self._bytes = 0  # statistics of earlier memberships, and of all messages
-        self._check: MembershipCheck | None = None  # whether this node is still a member
-        self._no_check_before = -math.inf  # silent neighbours start no check before this time
+        self._versions = 0  # the versions of the view in earlier memberships, for the statistics
         node.handlers[FrameKind.MEMBERSHIP] = node.handlers[FrameKind.VIEW] = self._on_frame
 
     # --- Life cycle ---------------------------------------------------------------------------------------------------
@@ -190,21 +177,19 @@ class ClusterService:
         """Look for a cluster. ``moves`` means that the last cluster of this node has yielded to another one."""
         runtime, now = self.runtime, self._now()
         self._reported_removed_by.clear()
-        self._no_check_before = -math.inf
         rng, settings, has_store = runtime.env.rng, self._settings, self.store.has_store
-        former = [member.address for member in self._former_members]
+        former = [member.address for member in self.connections.previous_members]
         self.store.begin()
         self._join_by = now + JOIN_TIMEOUT if has_store else math.inf
         self.gossip = Gossip(
             self.self_node, self._seeds, former, settings, rng, now, self._required, moves=moves, has_store=has_store
         )
         self._detector = FailureDetector(runtime.uid, self._detector_settings, rng)
-        self._downing = Downing(self._strategy, settings)
+        self.resolver.start(self.gossip, self._detector)
         self.log.begin(now)
-        self._update_connections(self.state)
+        self.connections.update(self.state, self.gossip.addresses)
         self._perform_all(self.gossip.tick(now))
-        if isinstance(self._strategy, KeepLease) and isinstance(self._strategy.acquire, Lease):
-            self._nursery.start_soon(partial(probe_lease, self.node, self._strategy.acquire), "lease")
+        self.resolver.start_lease_probe()
 
     @property
     def has_left(self) -> bool:
@@ -233,14 +218,15 @@ class ClusterService:
         return all(host.hosts_nothing for host in self.hosts)
 
     def statistics(self) -> MembershipStatistics:
-        versions = self._versions + self.gossip.version
-        return MembershipStatistics(versions, self._messages, self._bytes, self._detector.statistics)
+        versions, connections = self._versions + self.gossip.version, self.connections
+        return MembershipStatistics(versions, connections.sent_messages, connections.sent_bytes, self._detector.statistics)
 
     def rejoin(self) -> None:
         """Begin again as a new member."""
         former = self.gossip
         self._versions += former.version
-        self._former_members = tuple(m for m in self.members or self._former_members if m.uid != former.me.uid)
+        members = self.members or self.connections.previous_members
+        self.connections.previous_members = tuple(m for m in members if m.uid != former.me.uid)
         self._publish(ClusterState())
         self.node.peers.quarantined.clear()  # the cluster that this node joins may consist of members that it has removed
         self._begin(moves=former.ended is not None and former.ended.moves)
@@ -250,7 +236,7 @@ class ClusterService:
     def set_seeds(self, seeds: Iterable[Address]) -> None:
         """Take the result of a look-up."""
         self._perform_all(self.gossip.set_seeds(self._now(), seeds))
-        self._update_connections(self.state)
+        self.connections.update(self.state, self.gossip.addresses)
 
     def connected(self, peer: Peer) -> None:
         """There is a new connection to a node, so its process has not ended."""
@@ -292,7 +278,7 @@ class ClusterService:
                 self._perform_all(gossip.receive(self._now(), sender, message))
 
         if gossip.view is not None and not (gossip.ended or self.is_unconfirmed()):
-            self._write(link.write, FrameKind.VIEW, messages.pack(GossipView(gossip.view)), "the list of members")
+            self.connections.send_view(link, gossip.view)
         link.close("the view is sent")
         await link.run(on_frame)
 
@@ -304,11 +290,6 @@ class ClusterService:
         """Declare members down."""
         self.log.downing(self.runtime.uid, [member for member in self.state.members if member.uid in uids], why)
         self._perform_all(self.gossip.down(self._now(), uids, why))
-
-    def dial_error(self, address: Address) -> str:
-        """The reason why the last dial to an address has failed; empty if it has not."""
-        peer = self.node.peers.known(*address)
-        return peer.problem if peer is not None else ""
 
     # --- The table of members in the store ----------------------------------------------------------------------------
 
@@ -323,48 +304,33 @@ class ClusterService:
         self.gossip.reaches_store = True
         self._perform_all(self.gossip.set_table(self._now(), table, began, known))
         if not self.members:
-            self._update_connections(self.state)
-        self._finish_check_if_confirmed()
+            self.connections.update(self.state, self.gossip.addresses)
+        self.resolver.finish_check_if_confirmed()
         if self.store.forget_still_counter():
             self._report_change()
-
-    def suspects(self) -> Suspects:
-        """See `StoreContact.suspects`."""
-        return self.store.suspects(self._detector.answered_ping_sent_at, self._answer_valid_for)
-
-    def _drop_outdated_suspects(self, now: float) -> None:
-        if self.store.pending is not None and not self._downing.decided:
-            self.store.pending = None
-            self._detector.monitor_all(now, wanted=self._check is not None)
 
     # --- Time ---------------------------------------------------------------------------------------------------------
 
     def _next_wakeup(self) -> float:
         if self.gossip.ended:
             return math.inf
-        due = min(self.gossip.next_wakeup, self._detector.next_wakeup, self._downing.next_wakeup, self._join_by)
+        due = min(self.gossip.next_wakeup, self._detector.next_wakeup, self.resolver.next_wakeup, self._join_by)
         if self.gossip.reaches_store:
             due = min(due, self.store.recent_until)
-        return due if self._check is None else min(due, self._check.until)
+        return due
 
     def _tick(self) -> None:
         """Do everything that is due. The detector comes first, because a late node must not judge others."""
         now = self._now()
         self._perform_all(self._detector.tick(now))
         self.gossip.reaches_store = self.store.has_recent_table(now)
-        self._check_if_out_of_touch(now)
-        decision = self._downing.tick(now)
-        if decision is not None:
-            self._carry_out(decision)
+        self.resolver.tick(now)
         self._perform_all(self.gossip.tick(now))
         if self.gossip.view is None and not self.gossip.ended and not self.store.has_store:
             self.log.waiting(now, self.gossip.survey_progress(now))
         if now >= self._join_by:
             self._report_join_problem()
-        if self._check is not None:
-            self._log_pause(now, self._check)
-            if now >= self._check.until:
-                self._finish_check(self._check, math.inf)
+        self.resolver.expire_check(now)
 
     def _report_join_problem(self) -> None:
         self._join_by, reason = math.inf, self.store.explain_wait()
@@ -381,194 +347,16 @@ class ClusterService:
 
         This starts a check if the node is late, because actors may run before the timer.
         """
-        if self._check is None and self._now() > self._timer.due_at + self._late_after and not self.gossip.ended:
+        if self.resolver.check is None and self._now() > self._timer.due_at + self._late_after and not self.gossip.ended:
             self._perform_all(self._detector.check_lateness(self._now()))
-        return self._check is not None
+        return self.resolver.check is not None
 
     async def wait_confirmed(self) -> None:
         """Wait until it is clear whether this node is a member."""
-        while self._check is not None:
+        while self.resolver.check is not None:
             await self.changed.wait()
 
-    def _start_check(self, now: float) -> None:
-        """Start a check, or begin it again, unless nobody is ever declared down or no other member is up."""
-        may_be_removed = self.members if self._store_decides else self._strategy is not None and self._others_up()
-        if self._check is None and may_be_removed and not self.gossip.ended:
-            patience = math.inf if self._store_decides else self._stable_after
-            self._check = MembershipCheck(now, patience, self._answer_valid_for)
-        if self._check is not None:  # a check that was already running begins again
-            self._check.restart(now)
-            self._detector.monitor_all(now, wanted=True)
-            self._timer.wake()
-            self.store.request_table()
-
-    def _others_up(self) -> list[int]:
-        members = self.gossip.view.members if self.gossip.view is not None else ()
-        return [m.uid for m in members if m.status == MemberStatus.UP and m.uid != self.runtime.uid]
-
-    @property
-    def _stable_after(self) -> float:
-        return downing.stable_after(self._settings, 1 + len(self._others_up()))
-
-    @property
-    def _answer_valid_for(self) -> float:
-        return max(self._detector_settings.pause, SLOWEST_ANSWER) + self._detector_settings.heartbeat
-
-    def _check_if_out_of_touch(self, now: float) -> None:
-        """Start a check if too many neighbours are silent. If it fails, start no other one before they have answered."""
-        is_out_of_touch = self._detector.out_of_touch(now, self._answer_valid_for + self._detector_settings.heartbeat)
-        if self._store_decides:
-            if self._check is None and (is_out_of_touch or self._misses_members) and not self.store.has_recent_table(now):
-                self._start_check(now)
-            self._finish_check_if_confirmed()
-        elif not is_out_of_touch:
-            self._no_check_before = -math.inf
-        elif self._check is None and now > self._no_check_before:
-            self._start_check(now)
-
-    def _finish_check_if_confirmed(self) -> None:
-        if self._check is not None:
-            now, answers = self._now(), {uid: self._detector.answered_ping_sent_at(uid) for uid in self._others_up()}
-            if self._is_confirmed(now, self._check, answers):
-                self._finish_check(self._check, now + self._answer_valid_for)
-
-    def _is_confirmed(self, now: float, check: MembershipCheck, answers: dict[int, float]) -> bool:
-        if not self._store_decides:
-            return check.confirmed(now, answers)
-        if self.store.read_at >= check.started and self.store.has_recent_table(now):
-            return True
-        since = check.answers_count_since(now)
-        return not (self.gossip.outdated or self._misses_members) and all(at >= since for at in answers.values())
-
-    @property
-    def _misses_members(self) -> bool:
-        return any(member.status < MemberStatus.EXITING for member in self.state.unreachable)
-
-    def _log_pause(self, now: float, check: MembershipCheck) -> None:
-        """Log that entities and singletons pause. Most checks end within milliseconds, and are not logged."""
-        if not check.logged and now >= check.started + SHORT_CHECK:
-            check.logged = True
-            text = "too few members answer, so this node may have been removed: its entities and singletons pause"
-            self.node.cluster_log.warning(text)
-
-    def _finish_check(self, check: MembershipCheck, no_other_before: float) -> None:
-        """Resume what this node hosts, and apply the pending decision."""
-        if check.logged:
-            self.node.cluster_log.info("the entities and singletons of this node continue")
-        self._no_check_before = no_other_before
-        self._stop_check()
-        if check.pending is not None:
-            self._apply(check.pending.down, check.pending.why)
-
-    def _stop_check(self) -> None:
-        self._check = None
-        self.gossip.outdated = False
-        self._detector.monitor_all(self._now(), wanted=self.store.pending is not None)
-        self._notify()
-
-    # --- Downing ------------------------------------------------------------------------------------------------------
-
-    def _carry_out(self, decision: downing.Decision) -> None:
-        """Carry out a decision of the downing strategy."""
-        if self._store_decides:
-            self.store.propose(decision.down)
-            self._detector.monitor_all(self._now(), wanted=True)  # the members of this side have to answer first
-            return
-        if decision.ask_lease is not None:
-            acquire = partial(self._acquire_lease, decision.ask_lease, decision, self.state.unreachable)
-            self._nursery.start_soon(acquire, "lease")
-            return
-        if decision.down and self.runtime.uid not in decision.down:
-            self._start_check(self._now())  # the members on which this node counts may be on the other side by now
-            if self._check is not None:
-                self._check.pending = decision
-                self._finish_check_if_confirmed()
-                return
-        self._apply(decision.down, decision.why)
-
-    def _apply(self, uids: tuple[int, ...], why: str) -> None:
-        if uids:
-            self.down(uids, f"split-brain resolver: {why}")
-
-    async def _acquire_lease(
-        self, ask_lease: Callable[[], Awaitable[bool]], decision: downing.Decision, unreachable: tuple[Member, ...]
-    ) -> None:
-        """Request a lease, and declare the other side down if it is granted, or this side if not.
-
-        Nothing happens if a member of the other side has become reachable, or was declared down, in the meantime.
-        """
-        gossip = self.gossip
-        other_side = {member.uid for member in unreachable}.intersection(decision.down)
-
-        def is_obsolete() -> bool:
-            still_unreachable = {member.uid for member in self.state.unreachable if member.status < MemberStatus.DOWN}
-            return self.gossip is not gossip or not other_side <= still_unreachable
-
-        await anyio.sleep(decision.delay)
-        refusal = await request_lease(self.node, ask_lease, is_obsolete)
-        if refusal is None:
-            # If more members are unreachable by now, the next decision includes them, and requests the lease again.
-            if self.gossip is gossip and self.state.unreachable == unreachable:
-                self._apply(decision.down, decision.why)
-        elif not is_obsolete():
-            self._apply(decision.otherwise, f"{decision.why}, but this side did not get the lease: {refusal}")
-
     # --- Messages -----------------------------------------------------------------------------------------------------
-
-    def peer_of(self, uid: int) -> Peer | None:
-        """The peer that sends to another member; None for this node, and for a uid that is no member."""
-        member = self.by_uid.get(uid)
-        return self.node.peers.at(*member.address) if member is not None and uid != self.runtime.uid else None
-
-    def ref_at(self, uid: int, path: str) -> WatchableRef[Any] | None:
-        """The ref of whichever actor has a path on another member; None if the uid is no member."""
-        member = self.by_uid.get(uid)
-        if member is None:
-            return None
-        ref = self.node.peers.ref(ActorAddress(self.runtime.name, path, *member.address, uid), dial=True)
-        assert isinstance(ref, WatchableRef)  # as refs to other nodes are
-        return ref
-
-    def has_lost_connection(self, uid: int) -> bool:
-        """Whether the connection to another member is broken. False if there was none yet."""
-        peer = self.peer_of(uid)
-        return peer is not None and peer.uid == uid and peer.connection is None
-
-    def connection_to(self, uid: int) -> PeerConnection | None:
-        """The connection to another member, if there is one."""
-        member = self.by_uid.get(uid)
-        return self.node.peers.connection_to(member.address, uid) if member is not None else None
-
-    def write(self, uid: int, kind: int, body: bytes, content: str, *, reserved: bool = False) -> None:
-        """Send a frame to another member, or drop it if there is no connection or no room: the caller repeats it.
-
-        Parameters:
-            content: what the frame contains, for the log if it is too large.
-            reserved: see `WriteQueue.write_reserved`.
-        """
-        connection = self.connection_to(uid)
-        if connection is not None:
-            write = connection.link.write_reserved if reserved else connection.link.write
-            self._write(write, kind, body, content)
-
-    def write_control(self, connection: PeerConnection, kinds: tuple[int, int], body: bytes, content: str) -> None:
-        """Like `write`, for a message that is sent before all others, unless it is too large for a control frame.
-
-        Parameters:
-            kinds: the kind of the control frame, and that of the normal frame for a large message.
-        """
-        control, normal = kinds
-        if len(body) < connection.link.session.max_frame:
-            self._write(connection.link.write_control, control, body, content)
-        else:
-            self._write(connection.link.write, normal, body, content)
-
-    def _write(self, write: Callable[[int, bytes], object], kind: int, body: bytes, content: str) -> None:
-        try:
-            with suppress(LinkClosedError, LinkFullError):
-                write(kind, body)
-        except MessageTooLargeError as error:
-            self.node.throttled_log.warning(("large", kind), "%s cannot be sent to the others: %s", content, error)
 
     def _on_frame(self, connection: PeerConnection, body: memoryview) -> None:
         """Handle a MEMBERSHIP or VIEW frame.
@@ -583,7 +371,7 @@ class ClusterService:
         self._perform_all(self._detector.check_lateness(self._now()))  # frames may be read before the timer runs
         if isinstance(message, DetectorMessage):
             self._perform_all(self._detector.on_message(self._now(), peer.uid, message))
-            self._finish_check_if_confirmed()
+            self.resolver.finish_check_if_confirmed()
             self.store.heartbeat_received()
         elif isinstance(message, CounterStandsStill):
             if self.store.note_still_counter(peer.uid):
@@ -603,16 +391,6 @@ class ClusterService:
         if self.gossip.needs_table and isinstance(message, messages.Join):
             self.store.request_table()
 
-    def _send(self, address: Address, uid: int, message: Any) -> None:
-        """Send a message, or drop it if there is no connection: all messages are repeated or become superfluous."""
-        connection = self.node.peers.connection_to(address, uid)
-        if connection is None:
-            return
-        body = messages.pack(message)
-        self.write_control(connection, (FrameKind.MEMBERSHIP, FrameKind.VIEW), body, "the list of members")
-        self._messages += 1
-        self._bytes += len(body)
-
     # --- Effects ------------------------------------------------------------------------------------------------------
 
     def _perform_all(self, new: Iterable[Effect]) -> None:
@@ -623,10 +401,10 @@ class ClusterService:
         now = self._now()
         match effect:
             case SendToAddress(address, uid, message):
-                self._send(address, uid, message)
+                self.connections.send(address, uid, message)
             case failure_detector.SendHeartbeat(uid, message):
                 if uid in self.by_uid:
-                    self._send(self.by_uid[uid].address, uid, message)
+                    self.connections.send(self.by_uid[uid].address, uid, message)
             case ViewChanged(view):
                 self._view_changed(now, view)
             case MemberRefuted(uid):
@@ -642,27 +420,15 @@ class ClusterService:
             case failure_detector.TrustMember(uid):
                 self._effects.run(self.gossip.trust(now, uid))
             case failure_detector.NodeLate(seconds):
-                self._on_late(now, seconds)
-
-    def _on_late(self, now: float, seconds: float) -> None:
-        if seconds >= SHORT_PAUSE:
-            text = "this process was blocked or had no CPU time for %.1f s, so it does not judge other nodes for now"
-            self.node.throttled_log.warning(("late",), text, seconds)
-        self._downing.restart_wait(now)
-        self._drop_outdated_suspects(now)
-        self._start_check(now)  # this node may have been removed
-        if self._check is not None:
-            self.gossip.outdated = self.gossip.outdated or seconds > self._stable_after
+                self.resolver.on_late(now, seconds)
 
     def _end(self, ended: MembershipEnded) -> None:
         self._effects.clear()
         if ended.left:
-            for address in self._managed:
-                self.node.peers.at(*address).keep_connected(wanted=False, member=False)
-            self._managed = ()
+            self.connections.release_all()
         for callback in self.on_ended:
             callback(ended)
-        self._stop_check()  # after `on_ended`, which has stopped what this node hosts
+        self.resolver.stop_check()  # after `on_ended`, which has stopped what this node hosts
         if ended.left:
             self._publish(ClusterState())
 
@@ -672,32 +438,19 @@ class ClusterService:
         monitored = [m.uid for m in members if m.uid != self.runtime.uid and m.status < MemberStatus.EXITING]
         self._detector.set_members(now, monitored)
         if view is not None:
-            situation = Situation(self.runtime.uid, view.members, unreachable_uids(view), unreachable_pairs(view))
-            self._downing.observe(now, situation)
-            self._drop_outdated_suspects(now)
-            if self._check is not None and self._check.pending is not None and not self._downing.decided:
-                self._check.pending = None  # the decision was for another situation
-                self._start_check(now)
-            self._finish_check_if_confirmed()
+            self.resolver.view_changed(now, view)
         state = state_of(view, self.runtime.uid)
         if view is not None:
-            self._forget_former_members(view)
-        self._update_connections(state)  # before subscribers send messages to new members
+            self.connections.forget_previous_members(view)
+        self.connections.update(state, self.gossip.addresses)  # before subscribers send messages to new members
         self._publish(state)
         if view is not None and view.merges != self._merges:
             self._merges = view.merges
             self.report_merge()
 
-    def _forget_former_members(self, view: MembershipView) -> None:
-        """Drop the messages and watches for members of the last cluster that are not in the new one."""
-        former, self._former_members = self._former_members, ()
-        for member in former:
-            if view.member(member.uid) is None:
-                self.node.peers.at(*member.address).process_removed(member.uid, "it is no longer a member")
-
     def _publish(self, state: ClusterState) -> None:
         old, self.state = self.state, state
-        self.by_uid = {member.uid: member for member in state.members}
+        self.by_uid = self.connections.by_uid = {member.uid: member for member in state.members}
         self._detector.refusing &= self.by_uid.keys()
         if state.members:
             self.join_problem, self._join_by = "", math.inf
@@ -706,21 +459,12 @@ class ClusterService:
             return
         self.store.members_changed(old, state)
         if state.members:  # without members, this node itself was removed
-            for member in old.members:
-                if member.uid not in self.by_uid:
-                    left = member.status in (MemberStatus.LEAVING, MemberStatus.EXITING)
-                    why = "it has left the cluster" if left else "it was removed from the cluster"
-                    self.node.peers.remove(member, why, left=left)
+            self.connections.quarantine_removed(old)
         self.log.changed(self.runtime.uid, old, state)
         for event, fields in changes(old, state):
             self.runtime.publish(event, *fields)
         self._report_change()
-        # The connections of a leaving member end soon. `LinkLost` must not report messages that have arrived.
-        exiting = {member.uid for member in state.members if member.status == MemberStatus.EXITING}
-        for uid in self.by_uid if self.runtime.uid in exiting else exiting:
-            connection = self.connection_to(uid)
-            if connection is not None:
-                connection.link.request_confirmation()
+        self.connections.confirm_before_exit(state)
 
     def _report_change(self) -> None:
         self.runtime.publish(ClusterState, *astuple(self.state))
@@ -735,15 +479,3 @@ class ClusterService:
     def _notify(self) -> None:
         self.changed.set()
         self.changed = anyio.Event()
-
-    def _update_connections(self, state: ClusterState) -> None:
-        """Keep a connection to every member and every seed."""
-        wanted = dict.fromkeys(self.gossip.addresses)
-        # A node in no cluster cannot decide that another one is gone, so it treats seeds and former members as members.
-        members = dict.fromkeys(member.address for member in state.members or self._former_members)
-        if not state.members:
-            members |= wanted
-        managed = tuple(address for address in wanted | members if not self.node.peers.lives_at(*address))
-        for address in (*self._managed, *managed):
-            self.node.peers.at(*address).keep_connected(wanted=address in wanted, member=address in members)
-        self._managed = managed

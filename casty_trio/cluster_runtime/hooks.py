@@ -20,7 +20,8 @@ from casty_trio.remote.connection import PeerConnection
 from casty_trio.remote.peers import Peer
 from casty_trio.sharding.service import ShardingService
 from casty_trio.sharding.singleton import SingletonService
-from casty_trio.transport.connection import BufferedMessage, Link
+from casty_trio.transport.link import Link
+from casty_trio.transport.message_buffer import BufferedMessage
 
 
 @dataclass(frozen=True, eq=False, repr=False)

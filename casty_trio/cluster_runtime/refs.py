@@ -51,7 +51,9 @@ class ClusterRefs:
             case refs.SINGLETON:
                 address = refs.unpack_address(payload)
                 # The node that has encoded the ref may end, so a singleton of this node comes first.
-                return self._singletons.resolve_singleton(address.path) or self._node.resolve_address(address, dial=True)
+                return self._singletons.resolve_singleton(address.path) or self._node.refs.resolve_address(
+                    address, dial=True
+                )
             case _:
                 raise DecodeError(f"extension type {code} is no ref")
 
@@ -66,5 +68,5 @@ class ClusterRefs:
         if code == refs.ADDRESS:
             address = refs.unpack_address(payload)
             # The message may be older than the cluster, and then the address of its sender may belong to a stranger.
-            return self._node.resolve_address(address, dial=not address.uid or address.uid in self._cluster.by_uid)
+            return self._node.refs.resolve_address(address, dial=not address.uid or address.uid in self._cluster.by_uid)
         return self._read_stored_ref(code, payload)

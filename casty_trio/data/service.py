@@ -595,7 +595,7 @@ class DataService(DataAccess):
         reserved = isinstance(message, Versions | protocol.Missing | protocol.ReadRequest)  # these are small and rare
         body = protocol.pack(message)
         for uid in uids:
-            self._cluster.write(uid, FrameKind.DATA, body, "a change of shared values", reserved=reserved)
+            self._cluster.connections.write(uid, FrameKind.DATA, body, "a change of shared values", reserved=reserved)
 
     def _on_frame(self, connection: PeerConnection, body: memoryview) -> None:
         """Handle a message of another node, or a request of a client.

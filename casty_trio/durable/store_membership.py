@@ -29,7 +29,7 @@ from casty_trio.model.member import MemberStatus
 from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
 from casty_trio.remote.admission import is_loopback
 from casty_trio.stores.sqlite_store import SqliteStore
-from casty_trio.transport.session import MIN_BYTES, secret_text
+from casty_trio.transport.authentication import MIN_BYTES, secret_text
 
 T = TypeVar("T")
 
@@ -192,7 +192,7 @@ class StoreMembership:
     def _why_marked(self, change: MemberChange) -> str:
         if change.counters:
             return "their counters stand still"
-        suspects = self._cluster.suspects()
+        suspects = self._cluster.resolver.suspects()
         if suspects.uids and not self._watcher.is_majority(suspects):
             return "this side cannot reach them, and no majority has decided"
         return "a majority cannot reach them"
@@ -246,7 +246,7 @@ class StoreMembership:
 
     def _change_as_member(self, view: MembershipView) -> MemberChange | None:
         removal = self._watcher.removal(self._cluster.store.downed | self._former_uids)
-        return removal or self._watcher.change_as_member(view, self._cluster.suspects())
+        return removal or self._watcher.change_as_member(view, self._cluster.resolver.suspects())
 
     # --- Nodes of other clusters --------------------------------------------------------------------------------------
 
@@ -307,4 +307,4 @@ class StoreMembership:
         return self._cluster.node.peers.connection_to(row.address, row.uid) is not None
 
     def _contact_with(self, row: MemberRow) -> str:
-        return "connected" if self._is_connected(row) else self._cluster.dial_error(row.address) or "no answer"
+        return "connected" if self._is_connected(row) else self._cluster.connections.dial_error(row.address) or "no answer"

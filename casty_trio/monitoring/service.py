@@ -53,7 +53,7 @@ class InspectionService:
         self._may_have_queues = True  # a deploy may have removed the class of a queue that is not empty
         self._open = {True: 0, False: 0}  # by `Inspect.is_part`
         node.codec.register(Inspect)
-        node.endpoints[requests.PATH] = self._receive
+        node.incoming.endpoints[requests.PATH] = self._receive
 
     def start(self) -> None:
         """Begin the history. The task ends with the connections of the node, so a leaving node still has one."""

@@ -175,7 +175,7 @@ class Feeds:
                 self._call_after_timeout(partial(self._check_connected, uid))
         for uid, source in list(self._sources.items()):
             # A member that has left remains a source while it is connected, because its actors publish while they stop.
-            current = cluster.connection_to(uid) if uid in cluster.by_uid else source.connection
+            current = cluster.connections.connection_to(uid) if uid in cluster.by_uid else source.connection
             connection = current if current in cluster.node.connections else None
             if connection is None and uid not in cluster.by_uid:
                 self._lose(self._sources.pop(uid))

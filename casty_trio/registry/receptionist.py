@@ -128,7 +128,9 @@ class RegistryService:
 
     def _send(self, uid: int, message: Message) -> None:
         """Send a message. If it is lost, the next comparison repairs that."""
-        self._cluster.write(uid, self._kind, protocol.pack(message), "the list of the services and topics on this node")
+        self._cluster.connections.write(
+            uid, self._kind, protocol.pack(message), "the list of the services and topics on this node"
+        )
 
     def _tick(self) -> None:
         """Send the changes of this node, and compare with another member, if it is time."""

@@ -50,7 +50,7 @@ from casty_trio.registry.followed_topics import FollowService, confirm_delivery
 from casty_trio.registry.receptionist import RegistryService
 from casty_trio.registry.registry import RegistryEntry, path_key
 from casty_trio.remote.connection import PeerConnection, RemoteReplyRef
-from casty_trio.remote.node import REFUSED
+from casty_trio.remote.incoming import REFUSED
 from casty_trio.settings import ASK_TIMEOUT
 from casty_trio.transport import messages
 from casty_trio.transport.frames import FrameKind
@@ -298,7 +298,7 @@ class TopicService(PubSub):
             each
             for each in subscribers
             if not isinstance(each, ActorAddress)
-            or not (each.uid in unreachable or self.cluster.has_lost_connection(each.uid))
+            or not (each.uid in unreachable or self.cluster.connections.has_lost_connection(each.uid))
         ]
         return self.cluster.runtime.env.rng.choice(reachable or subscribers)
 
@@ -426,7 +426,7 @@ class TopicService(PubSub):
         try:
             message = node.codec.decode(frame.name, frame.body, connection.read_ref)
         except DecodeError as error:
-            node.refuse_message(connection, frame, None, error)
+            node.incoming.refuse_message(connection, frame, None, error)
             return 0
         for path, incarnation in frame.targets:
             target = node.peers.find_actor(path, incarnation)
@@ -573,14 +573,14 @@ class ClientReceptionistService:
             what = "nobody has subscribed for clients to the topic" if frame.how == PUBLISH else "nothing is exposed at"
             method = "register_subscriber" if frame.how == PUBLISH else "register_service"
             reason = f"{what} {escaped(frame.target)}; a node has to call client_receptionist().{method}"
-            cluster.node.reject_message(frame, slot, UnknownActorError(reason))
+            cluster.node.incoming.reject_message(frame, slot, UnknownActorError(reason))
             return
         # A message is decoded only for actors of this node, because its type may be registered on other nodes only.
         for is_remote in (True, False):
             part = [each for each in recipients if isinstance(each, ActorAddress) is is_remote]
             if not part:
                 continue
-            message = cluster.node.decode(connection, frame, slot, forward=is_remote)
+            message = cluster.node.incoming.decode(connection, frame, slot, forward=is_remote)
             if message is REFUSED:
                 continue
             try:
@@ -589,7 +589,7 @@ class ClientReceptionistService:
                 else:
                     self._topics.deliver(message, part, frame.target, "")
             except (EncodeError, DecodeError, UsageError) as error:  # it may be too large for another node
-                cluster.node.reject_message(frame, slot, RequestRefusedError(str(error)))
+                cluster.node.incoming.reject_message(frame, slot, RequestRefusedError(str(error)))
 
     def _recipients(self, frame: SendFrame) -> list[Recipient]:
         key = _client_key(frame.receptionist, frame.target, topic=frame.how == PUBLISH)

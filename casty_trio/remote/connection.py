@@ -1,20 +1,15 @@
 """One connection of a node to another node or a client, and the refs that depend on it.
 
 `PeerConnection` passes received frames to their handlers, and keeps the asks that the other end has sent.
-`RemoteReplyRef` is the reply ref of such an ask. `ClientActorRef` is a ref to an actor of a client.
-
-Clients accept no connections. Other nodes therefore reach their actors and reply refs through the node to which the
-client is connected, its gateway.
+`RemoteReplyRef` is the reply ref of such an ask.
 """
 
 from __future__ import annotations
 
 import math
-import re
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
 
 import anyio
@@ -22,9 +17,9 @@ from anyio.lowlevel import checkpoint
 from msgspec.structs import replace
 
 from casty_trio.actors.actor_task import late_reply_reason
-from casty_trio.actors.ask import budget_of, fail_unsent
+from casty_trio.actors.ask import fail_unsent
 from casty_trio.actors.meters import outcome_of
-from casty_trio.actors.refs import AskId, Callee, Carrier, ReplySlot, SentAsk, WatchableRef, Watcher
+from casty_trio.actors.refs import AskId, Callee, Carrier, ReplySlot, SentAsk
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.env import running_thread
 from casty_trio.errors import (
@@ -34,7 +29,6 @@ from casty_trio.errors import (
     LinkFullError,
     MailboxFullError,
     MessageTooLargeError,
-    NodeGoneError,
     OutcomeUnknownError,
     OverloadedError,
     ProtocolError,
@@ -44,25 +38,16 @@ from casty_trio.errors import (
 )
 from casty_trio.model.address import ActorAddress, certificate_uri
 from casty_trio.model.ask_retries import after_repetition
-from casty_trio.model.deadlines import ScheduledCall
-from casty_trio.model.events import LinkLost
 from casty_trio.model.keyed_message import AskKey
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.timeout_reason import Delay
 from casty_trio.remote.admission import AdmissionControl
-from casty_trio.remote.watches import RemoteWatches, Target
 from casty_trio.serialization.codec import KEYED, TRACED, Codec
 from casty_trio.serialization.refs import REPLY, EncodedMessage, unpack_reply
 from casty_trio.transport import messages
-from casty_trio.transport.connection import Link
 from casty_trio.transport.frames import RUNNING_KINDS, FrameKind
+from casty_trio.transport.link import Link
 from casty_trio.transport.session import PeerLimitError
-
-ABSENT_FOR: Final = 5.0
-"""Seconds that a client may be disconnected before the watches of its actors end."""
-
-CLIENT_ACTOR_PATH: Final = re.compile(r"/\$guests/([0-9]{1,19})(/[^/]{1,255})")
-"""The path of a client's actor on its gateway: the uid of the client, and the path in the client."""
 
 CLIENT_KINDS: Final = frozenset(
     {
@@ -83,7 +68,6 @@ REPORT_EARLY: Final = 0.5
 """Seconds before the deadline of an ask at which its asker is told the reason; at most half of its time. The report has to
 arrive before the timeout, and the deadline here is already late by the way of the message."""
 
-NIL: Final = b"\xc0"
 
 TIMEOUT_MARGIN: Final = 0.05
 """Seconds before its deadline from which the cancellation of an ask counts as a timeout. Frames take different times."""
@@ -251,201 +235,6 @@ def read_undelivered(runtime: ActorRuntime, codec: Codec, frame: Any) -> Any:
         return EncodedMessage(frame.name.removeprefix(KEYED).removeprefix(TRACED), b"", read_ref, codec.decode)
 
 
-# --- Actors of clients ------------------------------------------------------------------------------------------------
-
-
-class ClientActorRef(WatchableRef[Any]):
-    """A ref to an actor of a client, on its gateway. It is valid while the client is connected there, and again afterwards.
-
-    Parameters:
-        clients: the clients of this node, the gateway.
-        uid: the uid of the client.
-        path: the path of the actor in the client.
-        incarnation: the incarnation of the actor.
-    """
-
-    __slots__ = ("_clients", "_incarnation", "client_path", "uid")
-
-    def __init__(self, clients: ClientGateway, uid: int, path: str, incarnation: int) -> None:
-        self._clients = clients
-        self.client_path: str = path
-        self._incarnation = incarnation
-        self.uid: int = uid
-
-    @property
-    def address(self) -> ActorAddress:
-        return self._clients.runtime.address_of(f"/$guests/{self.uid}{self.client_path}", self._incarnation)
-
-    @property
-    def key(self) -> tuple[str, int]:
-        """Path and incarnation in the client."""
-        return self.client_path, self._incarnation
-
-    def belongs_to(self, runtime: object) -> bool:
-        return self._clients.runtime is runtime
-
-    def add_watcher(self, watcher: Watcher) -> None:
-        client = self._clients.clients.get(self.uid)
-        if client is not None:
-            client.watch((*self.key, self.uid), self, watcher)
-        else:
-            gone = f"{self.path}: its client is not connected to {self._clients.runtime.node_id}"
-            watcher.on_actor_ended(self, NodeGoneError(gone))
-
-    def remove_watcher(self, watcher: Watcher) -> None:
-        client = self._clients.clients.get(self.uid)
-        if client is not None:
-            client.unwatch((*self.key, self.uid), watcher)
-
-    @property
-    def _tracer(self) -> object:
-        return self._clients.runtime.tracer
-
-    def deliver(self, message: Any, slot: ReplySlot | None) -> None:
-        self._clients.runtime.check_thread()
-        try:
-            connection = self._connection()
-            ask = connection.add_ask_to_client(slot) if slot is not None else 0
-            budget = budget_of(slot, connection.runtime.clock()) if slot is not None else None
-            connection.link.write(FrameKind.ACTOR, self._body(connection, message, ask, budget))
-        except (LinkClosedError, LinkFullError, PeerLimitError) as error:
-            self._clients.runtime.dead_letter(message, self, str(error))
-            if slot is not None:
-                slot.fail(unsent_ask_error(self, error))
-        if slot is not None and slot.watched and not slot.closed:
-            self.add_watcher(slot)
-
-    async def send(self, message: Any) -> None:
-        self._clients.runtime.check_thread()
-        try:
-            connection = self._connection()
-            await connection.link.send(FrameKind.ACTOR, self._body(connection, self._traced(message)))
-        except (LinkClosedError, PeerLimitError) as error:
-            await checkpoint()
-            self._clients.runtime.dead_letter(message, self, str(error))
-
-    def _connection(self) -> PeerConnection:
-        connection = self._clients.connection_of(self.uid)
-        if connection is None:
-            raise LinkClosedError("its client is not connected to this node")
-        return connection
-
-    def client_address(self, connection: PeerConnection) -> ActorAddress:
-        """The address that the client itself uses."""
-        peer = connection.link.peer
-        return ActorAddress(peer.system, self.client_path, peer.host, peer.port, peer.uid, self._incarnation)
-
-    def _body(self, connection: PeerConnection, message: Any, ask: int = 0, budget: float | None = None) -> bytes:
-        name, body = connection.codec.encode(message, connection.write_ref)
-        return messages.pack_actor(ask, budget, (self.client_path, self._incarnation), name, body)
-
-
-class ConnectedClient(RemoteWatches):
-    """A client of this node: its connections, and the watches of its actors.
-
-    Attributes:
-        connections: the last one is used for messages to the client. There are two if its contact is a node to which it
-            already had a direct stream.
-        absence: ends the watches soon, while there is no connection.
-    """
-
-    def __init__(self) -> None:
-        super().__init__(lambda path, incarnation: None)  # clients watch no actors of nodes
-        self.connections: list[PeerConnection] = []
-        self.absence: ScheduledCall | None = None
-
-    def watch(self, target: Target, ref: ActorRef[Any], watcher: Watcher) -> bool:
-        watch = self._outgoing.get(target)
-        if watch is not None:
-            for closed in [each for each in watch.watchers if isinstance(each, ReplySlot) and each.closed]:
-                del watch.watchers[closed]
-        return super().watch(target, ref, watcher)
-
-    def _send(self, kind: int, frame: Any) -> None:
-        """Ask the client to report the end of an actor. It treats an UNWATCH as a message to an unknown actor."""
-        if kind == FrameKind.WATCH and self._link is not None:
-            with suppress(LinkClosedError, MessageTooLargeError):  # then the watch ends with the client
-                body = messages.pack_actor(0, None, (f"{messages.WATCH_PATH}{frame.path}", frame.incarnation), "", NIL)
-                self._link.write_always(FrameKind.ACTOR, body)
-
-
-class ClientGateway:
-    """The actors of clients, on their gateway, and the watches of them.
-
-    The gateway asks the client to report the end of each watched actor. The watch also ends when the client says goodbye, or
-    is disconnected for `ABSENT_FOR` seconds.
-
-    Attributes:
-        clients: the clients of this node, by their uids.
-    """
-
-    def __init__(self, runtime: ActorRuntime) -> None:
-        self.runtime: ActorRuntime = runtime
-        self.clients: dict[int, ConnectedClient] = {}
-
-    def connections_of(self, uid: int) -> list[PeerConnection]:
-        """All connections of a client."""
-        return self.clients[uid].connections if uid in self.clients else []
-
-    def connection_of(self, uid: int) -> PeerConnection | None:
-        """The connection for messages to a client."""
-        return next(reversed(self.connections_of(uid)), None)
-
-    def at(self, path: str, incarnation: int) -> ClientActorRef | None:
-        """The actor of a client that a path on this node stands for; None if it is another path."""
-        match = CLIENT_ACTOR_PATH.fullmatch(path)
-        return ClientActorRef(self, int(match[1]), match[2], incarnation) if match is not None else None
-
-    def connected(self, connection: PeerConnection) -> None:
-        """Use the new connection of a client for messages, and for the watches of its actors."""
-        uid = connection.link.peer.uid
-        client = self.clients.setdefault(uid, ConnectedClient())
-        # If the last one is a direct stream which the client still has, a new one goes before it: see `Offer`.
-        client.connections.insert(-1 if connection.link.peer.dial else len(client.connections), connection)
-        if client.absence is not None:
-            client.absence.close()
-            client.absence = None
-        client.attach(client.connections[-1].link)
-
-    def disconnected(self, connection: PeerConnection) -> None:
-        """Handle the end of a connection. If it was the last one of a client, its watches end soon."""
-        uid = connection.link.peer.uid
-        client = self.clients[uid]
-        client.connections.remove(connection)
-        self._drop_unsent(connection)
-        if client.connections:
-            client.attach(client.connections[-1].link)
-            return
-        client.detach()
-        if connection.link.reason.startswith("goodbye") or not client:
-            self._client_gone(uid)
-        else:
-            client.absence = ScheduledCall(self.runtime.clock() + ABSENT_FOR, partial(self._client_gone, uid))
-            self.runtime.watch_deadline(client.absence)
-
-    def _drop_unsent(self, connection: PeerConnection) -> None:
-        """Turn the messages that still waited when the connection of a client ended into dead letters.
-
-        Messages that were written, and may not have arrived, are reported as `LinkLost`.
-        """
-        link, peer = connection.link, connection.link.peer
-        if link.error is not None and link.unconfirmed:
-            self.runtime.publish(LinkLost, peer.node_id, peer.host, peer.port, link.unconfirmed, link.reason)
-        reason = "the connection to its client ended before it was sent"
-        for kind, body in link.take_unsent():
-            frame = messages.unpack_actor(body) if kind == FrameKind.ACTOR else None
-            if frame is not None and frame.name != messages.FAILED and not frame.path.startswith(messages.WATCH_PATH):
-                ref = ClientActorRef(self, peer.uid, frame.path, frame.incarnation)
-                self.runtime.dead_letter(read_undelivered(self.runtime, connection.codec, frame), ref, reason)
-
-    def _client_gone(self, uid: int) -> None:
-        reason = f"its client has left {self.runtime.node_id}, or was away for {ABSENT_FOR:g} s"
-        self.clients.pop(uid).process_removed(None, reason)
-
-
-# --- Connections ------------------------------------------------------------------------------------------------------
-
-
 class AskFrame(Protocol):
     """A frame with a message that may belong to an ask. ``budget`` is the remaining time in seconds; None means no limit."""
 
@@ -457,17 +246,9 @@ class AskFrame(Protocol):
     def watch(self) -> bool: ...
 
 
-class ConnectionOwner(Protocol):
-    """The `Node`, as its connections use it."""
+class ConnectionRefs(Protocol):
+    """Encodes and decodes the refs in the messages of a connection. `RefResolver` implements it."""
 
-    @property
-    def runtime(self) -> ActorRuntime: ...
-    @property
-    def codec(self) -> Codec: ...
-    @property
-    def admission(self) -> AdmissionControl: ...
-    @property
-    def handlers(self) -> dict[int, FrameHandler]: ...
     def write_ref_to(self, connection: PeerConnection, ref: ActorRef[Any]) -> tuple[int, bytes]: ...
     def read_ref_of(self, connection: PeerConnection, code: int, payload: memoryview) -> ActorRef[Any]: ...
 
@@ -476,9 +257,10 @@ class PeerConnection:
     """An established connection, and the state that the node keeps for it.
 
     Parameters:
-        node: the node. Of its handlers, clients can use those of `CLIENT_KINDS`.
         link: sends and receives frames.
         peer: the other node.
+        admission: has the limits for the asks of a client.
+        handlers: the handlers of frames, by their kind. Clients can use only those of `CLIENT_KINDS`.
 
     Attributes:
         peer: the other node, a `casty_trio.remote.peers.Peer`; None for a client.
@@ -489,9 +271,18 @@ class PeerConnection:
         subscribed: whether the client subscribes to the state of the cluster.
     """
 
-    def __init__(self, node: ConnectionOwner, link: Link, peer: Any = None) -> None:
-        self.runtime: ActorRuntime = node.runtime
-        self.codec: Codec = node.codec
+    def __init__(
+        self,
+        link: Link,
+        peer: Any,
+        runtime: ActorRuntime,
+        codec: Codec,
+        refs: ConnectionRefs,
+        admission: AdmissionControl,
+        handlers: dict[int, FrameHandler],
+    ) -> None:
+        self.runtime: ActorRuntime = runtime
+        self.codec: Codec = codec
         self.link: Link = link
         self.peer: Any = peer
         self.incoming_asks: dict[int, RemoteReplyRef] = {}
@@ -501,14 +292,15 @@ class PeerConnection:
         self.sent_refs: dict[ActorAddress, None] = {}
         self.subscribed: bool = False
         self._last_asked = 0
-        self._clock = node.runtime.clock
-        self._handlers = node.handlers
+        self._clock = runtime.clock
+        self._handlers = handlers
         if peer is None:
-            self._handlers = {kind: handler for kind, handler in node.handlers.items() if kind in CLIENT_KINDS}
-        self._node = node
-        self._watch_deadline = node.runtime.deadlines.add
-        self._max_asks = node.admission.settings.client_asks if peer is None else sys.maxsize
-        self._max_queries = node.admission.settings.client_topics if peer is None else sys.maxsize
+            self._handlers = {kind: handler for kind, handler in handlers.items() if kind in CLIENT_KINDS}
+        self._refs = refs
+        self._admission = admission
+        self._watch_deadline = runtime.deadlines.add
+        self._max_asks = admission.settings.client_asks if peer is None else sys.maxsize
+        self._max_queries = admission.settings.client_topics if peer is None else sys.maxsize
 
     def __repr__(self) -> str:
         return f"<Connection to {self.link.peer_name}>"
@@ -534,14 +326,14 @@ class PeerConnection:
 
     def write_ref(self, ref: ActorRef[Any]) -> tuple[int, bytes]:
         """Encode a ref for the other end."""
-        return self._node.write_ref_to(self, ref)
+        return self._refs.write_ref_to(self, ref)
 
     def read_ref(self, code: int, payload: memoryview) -> ActorRef[Any]:
         """Decode a ref of the other end."""
         if code == REPLY:
             number = unpack_reply(payload)
             return self.incoming_asks.get(number) or RemoteReplyRef(self, number, math.inf)
-        return self._node.read_ref_of(self, code, payload)
+        return self._refs.read_ref_of(self, code, payload)
 
     def has_permission(self, granted: bool | tuple[str, ...]) -> bool:
         """Whether a permission of `AccessSettings` includes the client at the other end."""
@@ -588,7 +380,7 @@ class PeerConnection:
             text = f"{self.runtime.node_id} has {count} asks of this client open already: wait for replies"
             self.fail_ask(number, OverloadedError(text))
             self.runtime.meters.asks["overloaded"] += 1
-            self._node.admission.ask_refused(self.link.peer_name)
+            self._admission.ask_refused(self.link.peer_name)
             raise OverloadedError(text)  # not in a variable: the cycle with its traceback would keep the received bytes
         slot = self.incoming_asks[number] = self._accepted_ask = RemoteReplyRef(self, number, deadline, asked)
         slot.watched, slot.may_call = frame.watch, True

@@ -30,7 +30,7 @@ from weakref import WeakValueDictionary
 import anyio
 from anyio.lowlevel import checkpoint
 
-from casty_trio.actors.ask import AskSlot, budget_of, fail_unsent
+from casty_trio.actors.ask import budget_of, fail_unsent
 from casty_trio.actors.local_refs import AdapterRef, LocalRef, find_adapter
 from casty_trio.actors.refs import ReplySlot, WatchableRef, Watcher, instance_of, repeat_or_fail
 from casty_trio.actors.runtime import ActorRuntime
@@ -38,16 +38,13 @@ from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.env import running_thread
 from casty_trio.errors import (
     AskError,
-    DecodeError,
     HandshakeError,
     LinkClosedError,
     LinkFullError,
     MessageTooLargeError,
     NodeGoneError,
     OutcomeUnknownError,
-    ReplyDecodeError,
     ReplyNotSentError,
-    UsageError,
 )
 from casty_trio.held_calls import (
     hold,
@@ -60,20 +57,17 @@ from casty_trio.model.member import Member
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.statistics import PeerStatistics
 from casty_trio.model.timeout_reason import Delay, silent_node
-from casty_trio.remote.connection import (
-    ClientGateway,
-    PeerConnection,
-    RemoteReplyRef,
-    read_undelivered,
-    unsent_ask_error,
-)
+from casty_trio.remote.client_gateway import ClientGateway
+from casty_trio.remote.connection import PeerConnection, RemoteReplyRef, read_undelivered, unsent_ask_error
 from casty_trio.remote.watches import RemoteWatches, Target
 from casty_trio.serialization import refs
 from casty_trio.serialization.codec import Codec
 from casty_trio.transport import messages
-from casty_trio.transport.connection import BufferedMessage, Link, MessageBuffer
+from casty_trio.transport.crossing_dials import CrossingDials
 from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.session import CrossingDials, Dial, Offer
+from casty_trio.transport.link import Link
+from casty_trio.transport.message_buffer import BufferedMessage, MessageBuffer
+from casty_trio.transport.session import Dial, Offer
 
 RESENDABLE: Final = frozenset({FrameKind.ACTOR, FrameKind.DELIVER, FrameKind.ENTITY})
 """Frames that go to the next connection if the last one ended before they were written. REPLY does not: its ask ends."""
@@ -860,34 +854,3 @@ class Peers:
                 self._actors.clear()
             self._actors[path] = found = ref
         return found if incarnation in (0, found.incarnation) else None
-
-
-def on_reply(connection: PeerConnection, body: memoryview) -> None:
-    """Handle a REPLY frame. A plain function, because it runs once for each ask.
-
-    Raises:
-        ProtocolError: the body is malformed.
-    """
-    peer: Peer = connection.peer
-    frame = messages.unpack_reply(body)
-    slot = peer.asks.pop(frame.ask, None)
-    if slot is None:
-        runtime = connection.runtime
-        runtime.dead_letter(frame, runtime.dead_letters, f"a late or second reply of {peer.node_id}", late=True)
-        return
-    slot.carrier = None  # the other node need not be told when the ask ends
-    try:
-        value: Any
-        if isinstance(slot, AskSlot):
-            value = connection.codec.decode(frame.name, frame.body, connection.read_ref)
-        else:  # the asker is in a client or on another node, which decodes the reply
-            value = refs.EncodedMessage(frame.name, bytes(frame.body), connection.read_ref, connection.codec.decode)
-    except DecodeError as error:
-        failed = ReplyDecodeError(f"a reply of {peer.node_id} cannot be decoded: {error}")
-        failed.__cause__ = error
-        slot.fail(failed)
-        return
-    try:
-        slot.tell(value)
-    except UsageError as error:  # the asker is a client or another node, and the reply is too large for it
-        connection.runtime.dead_letter(value, slot, str(error))

@@ -20,8 +20,8 @@ from casty_trio.errors import LinkClosedError, MessageTooLargeError, NodeGoneErr
 from casty_trio.model.failures import describe_error
 from casty_trio.model.ref import ActorRef
 from casty_trio.transport import messages
-from casty_trio.transport.connection import Link
 from casty_trio.transport.frames import FrameKind
+from casty_trio.transport.link import Link
 
 Key: TypeAlias = tuple[str, int]
 """Path and incarnation of an actor, as in a WATCH frame."""

@@ -1009,7 +1009,7 @@ class EntityChildren(Children[ActorCell[Any]]):
             return None
         if member is None or owner == self.node.runtime.uid:
             return ExpectedInstance(self.node.runtime, self._path_of(entity_id), [])
-        return self.node.cluster.ref_at(owner, self._path_of(entity_id))
+        return self.node.cluster.connections.ref_at(owner, self._path_of(entity_id))
 
     def _path_of(self, entity_id: str) -> str:
         return f"{self.path}/{quote_name(entity_id)}"

@@ -320,7 +320,7 @@ class OutgoingHandOff:
             shard: the shard.
             epoch: the epoch of the new owner.
         """
-        peer, connection = self._cluster.peer_of(uid), self._cluster.connection_to(uid)
+        peer, connection = self._cluster.connections.peer_of(uid), self._cluster.connections.connection_to(uid)
         if peer is None or connection is None:
             return
         messages = self.messages.get(shard, [])
@@ -345,7 +345,9 @@ class OutgoingHandOff:
         self._sent[shard] = connection, epoch, count
         if count == len(messages):
             complete = pack(HandOffComplete(self._shard_type, shard, epoch, count))
-            self._cluster.write(uid, FrameKind.HAND_OFF_COMPLETE, complete, f"the end of a hand-off of {self._shard_type!r}")
+            self._cluster.connections.write(
+                uid, FrameKind.HAND_OFF_COMPLETE, complete, f"the end of a hand-off of {self._shard_type!r}"
+            )
 
     def _frame(self, peer: Peer, position: tuple[str, int, Epoch, int], message: EntityMessage) -> ForwardedMessage:
         entity_id, content, slot = message

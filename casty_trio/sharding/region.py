@@ -427,7 +427,7 @@ class Region:
         owners = node.possible_owners(router.shard_type)
         router.lost_owners = node.members.keys() - owners.keys()
         for uid in router.lost_owners:
-            peer = node.cluster.peer_of(uid)
+            peer = node.cluster.connections.peer_of(uid)
             if peer is not None:
                 peer.redirect(uid)
         self._perform(router.assignments.set_members(now, owners, coordinator))
@@ -516,7 +516,7 @@ class Region:
                 self.node.send(uid, shard_type, message)
             case SendFlushMarker(uid, shard, epoch):
                 marker = pack(FlushMarker(shard_type, shard, epoch))
-                self.node.cluster.write(uid, FrameKind.FLUSH_MARKER, marker, f"a flush marker of {shard_type!r}")
+                self.node.cluster.connections.write(uid, FrameKind.FLUSH_MARKER, marker, f"a flush marker of {shard_type!r}")
                 self._publish_step(shard, "held", epoch)
             case RouteTo(shard, 0):
                 entities.stop_direct_delivery(shard)

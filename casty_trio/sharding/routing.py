@@ -200,12 +200,12 @@ class NodeContext:
             self.sent_to_self.add((shard_type, message))
             return
         # A node that was declared down must not report that it hosts nothing, because its entities may still be stopping.
-        connection = self.cluster.connection_to(uid) if self.members else None
+        connection = self.cluster.connections.connection_to(uid) if self.members else None
         if connection is not None:
             remembers = shard_type in self.remembered_types
             frame = ShardTypeMessage(shard_type, message, remembers, shard_type in self.durable_types)
             kinds = FrameKind.SHARDS, FrameKind.PLACEMENT
-            self.cluster.write_control(connection, kinds, wire.pack(frame), f"the shards of {shard_type!r}")
+            self.cluster.connections.write_control(connection, kinds, wire.pack(frame), f"the shards of {shard_type!r}")
 
     # --- Changes ------------------------------------------------------------------------------------------------------
 
@@ -505,7 +505,10 @@ class ShardRouter:
             if shard in self.held:  # earlier messages go first
                 await self.node.wait_changed()
                 continue
-            unsent, peer = self._send(uid, (entity_id, message, None), is_new=False), self.node.cluster.peer_of(uid)
+            unsent, peer = (
+                self._send(uid, (entity_id, message, None), is_new=False),
+                self.node.cluster.connections.peer_of(uid),
+            )
             if not unsent or peer is None:
                 if peer is not None and peer.connection is not None:
                     peer.connection.link.end_turn()  # otherwise callers of this method would always go first
@@ -550,7 +553,7 @@ class ShardRouter:
     def _send(self, uid: int, message: EntityMessage, *, is_new: bool) -> bytes:
         """Send a message to the owner of its shard, or hold it if the owner is lost. For `is_new`, see `route`."""
         entity_id, content, slot = message
-        peer = self.node.cluster.peer_of(uid)
+        peer = self.node.cluster.connections.peer_of(uid)
         if peer is None or uid in self.lost_owners or peer.is_gone(uid):  # the shard will have another owner
             self._hold(message, is_new=is_new)
             return b""
@@ -656,7 +659,7 @@ class ShardRouter:
 
     async def _send_held_later(self, shard: int, uid: int, unsent: bytes) -> None:
         """Continue when the connection has room for the next message."""
-        peer = self.node.cluster.peer_of(uid)
+        peer = self.node.cluster.connections.peer_of(uid)
         if peer is not None:
             await peer.wait_for_room(FrameKind.ENTITY, unsent, uid)
         if self.assignments.routes[shard]:

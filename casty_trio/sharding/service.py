@@ -39,7 +39,7 @@ from casty_trio.model.events import HandOffFinished, HandOffStarted, TakeOverAdv
 from casty_trio.model.member import MemberStatus
 from casty_trio.model.ref import ActorRef
 from casty_trio.remote.connection import PeerConnection, RemoteReplyRef
-from casty_trio.remote.node import REFUSED
+from casty_trio.remote.incoming import REFUSED
 from casty_trio.remote.peers import Peer
 from casty_trio.serialization import refs
 from casty_trio.sharding.coordinator import (
@@ -67,8 +67,8 @@ from casty_trio.sharding.region import DaemonRef, EntityRef, Region, RegionPolic
 from casty_trio.sharding.remembered_entities import DaemonIds
 from casty_trio.sharding.routing import TERMS_PER_GENERATION, UNKNOWN_TYPE_TIMEOUT, NodeContext, unknown_type_error
 from casty_trio.transport import messages as wire
-from casty_trio.transport.connection import BufferedMessage
 from casty_trio.transport.frames import FrameKind
+from casty_trio.transport.message_buffer import BufferedMessage
 
 
 class CoordinatorService:
@@ -562,7 +562,7 @@ class ShardingService:
         frame = wire.unpack(ForwardedMessage, body)
         slot = _slot_of(connection, frame)
         region = self._regions.get(frame.shard_type)
-        message = self._remote.decode(connection, frame, slot, forward=frame.encoded and slot is None)
+        message = self._remote.incoming.decode(connection, frame, slot, forward=frame.encoded and slot is None)
         if region is not None:
             decoded = (frame.entity_id, message, slot) if message is not REFUSED else None
             region.incoming.add(frame, decoded)
@@ -585,14 +585,14 @@ class ShardingService:
         region = self._region_for(frame.shard_type) if from_client else self._regions.get(frame.shard_type)
         problem = self._problem(region, frame)
         if problem is not None:
-            self._remote.refuse_message(connection, frame, slot, problem)
+            self._remote.incoming.refuse_message(connection, frame, slot, problem)
             return
         assert region is not None  # that would be a problem
         is_forwarded = from_client and not region.is_here(frame.entity_id)
         is_accepted = slot is None and frame.is_accepted
         has_to_wait = is_accepted and not region.entities.has_room(frame.entity_id)
         limit = region.entities.memory_limit
-        message = self._remote.decode(connection, frame, slot, forward=is_forwarded or has_to_wait, limit=limit)
+        message = self._remote.incoming.decode(connection, frame, slot, forward=is_forwarded or has_to_wait, limit=limit)
         if message is not REFUSED:
             message = AcceptedMessage(message) if is_accepted else message
             region.deliver_remote(frame.entity_id, message, slot, from_client=from_client)
@@ -610,7 +610,7 @@ class ShardingService:
         running = {region.shard_type: region for region in self._running}
         for unsent in lost:
             frame = wire.unpack_entity(unsent.body) if unsent.kind == FrameKind.ENTITY else None
-            read = self._remote.read_back(peer, frame) if frame is not None and frame.shard_type in running else None
+            read = self._remote.refs.read_back(peer, frame) if frame is not None and frame.shard_type in running else None
             if frame is None or read is None:
                 rest.append(unsent)
             else:

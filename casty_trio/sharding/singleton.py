@@ -72,8 +72,8 @@ from casty_trio.sharding.singleton_placement import (
     unpack,
 )
 from casty_trio.transport import messages as wire
-from casty_trio.transport.connection import BufferedMessage
 from casty_trio.transport.frames import FrameKind
+from casty_trio.transport.message_buffer import BufferedMessage
 from casty_trio.validation import check_flag, check_instance
 
 LEASE_MARGIN: Final = 2.0
@@ -587,7 +587,7 @@ class SingletonManager:
     def find_host(self) -> None:
         """Send messages to the host, or hold them if its process has ended: another host follows."""
         host = self._state.host
-        peer = self.cluster.peer_of(host)
+        peer = self.cluster.connections.peer_of(host)
         is_gone = host not in self.cluster.by_uid or (peer is not None and peer.is_gone(host))
         self._host = 0 if is_gone or self._refusal is not None else host
 
@@ -672,7 +672,7 @@ class SingletonManager:
         if uid == self._runtime.uid and self._instance is not None:
             self._instance.ref.accept(mailbox_item(message, slot))
             return b""
-        peer = self.cluster.peer_of(uid)
+        peer = self.cluster.connections.peer_of(uid)
         if peer is None:
             self._refuse(message, slot, "its node is no member any more")
             return b""
@@ -694,7 +694,7 @@ class SingletonManager:
 
     async def _wait_for_room(self, uid: int, unsent: bytes) -> None:
         """Continue when the connection has room for the next message."""
-        peer = self.cluster.peer_of(uid)
+        peer = self.cluster.connections.peer_of(uid)
         if peer is not None:
             await peer.wait_for_room(FrameKind.ACTOR, unsent, uid)
         self._waits_for_room = False
@@ -806,7 +806,7 @@ class SingletonManager:
             return instance.ref
         if self._refusal is not None:
             return ExpectedInstance(self._runtime, self._path, [])
-        return self.cluster.ref_at(self._host, self._path) if self._is_routed else None
+        return self.cluster.connections.ref_at(self._host, self._path) if self._is_routed else None
 
     # --- Suspension and lease -----------------------------------------------------------------------------------------
 
@@ -958,7 +958,9 @@ class SingletonService:
 
     def send(self, uid: int, message: SingletonMessage) -> None:
         """Send a message to another node, behind all earlier ones. Without a connection it is lost, and repeated later."""
-        self.cluster.write(uid, FrameKind.SINGLETON, wire.pack(message), "a message about a singleton", reserved=True)
+        self.cluster.connections.write(
+            uid, FrameKind.SINGLETON, wire.pack(message), "a message about a singleton", reserved=True
+        )
 
     def take_back(self, peer: Peer, lost: list[BufferedMessage]) -> list[BufferedMessage]:
         """Hold messages that were not sent to a removed node. Returns those that are not for singletons."""
@@ -969,7 +971,7 @@ class SingletonService:
             frame = wire.unpack(wire.ActorFrame, unsent.body) if unsent.kind == FrameKind.ACTOR else None
             path = frame.path.removeprefix("/").removesuffix(f"/{REMAINING}") if frame is not None else ""
             manager = self._managers.get(path)
-            read = self.cluster.node.read_back(peer, frame) if frame is not None and manager is not None else None
+            read = self.cluster.node.refs.read_back(peer, frame) if frame is not None and manager is not None else None
             if manager is None or read is None:
                 rest.append(unsent)
             else:

@@ -1,6 +1,6 @@
 """The protocol of one end of a connection: first the handshake, then messages. Pure: received bytes in, bytes to send out.
 
-`transport.connection` drives a `Session`. At the start and after each `receive_data`, it sends `data_to_send()`. It handles
+`transport.link` drives a `Session`. At the start and after each `receive_data`, it sends `data_to_send()`. It handles
 the returned frames, and checks `state`: in `READY`, the session is connected to `peer`; in `CLOSED`, it has ended for
 `reason`; in `ERROR`, it has ended with `error`. Before `READY`, only small handshake frames are read, and no message is
 sent. With TLS, `open_link` encrypts the connection before HELLO.
@@ -24,23 +24,25 @@ If two nodes dial each other at the same time, `CrossingDials` decides which con
 from __future__ import annotations
 
 import enum
-import hmac
-from base64 import urlsafe_b64encode
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from hashlib import pbkdf2_hmac, sha256
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
 from msgspec.msgpack import encode
 from msgspec.structs import astuple, replace
 
-from casty_trio.errors import HandshakeError, LinkError, MessageTooLargeError, ProtocolError, SettingsError
+from casty_trio.errors import HandshakeError, LinkError, MessageTooLargeError, ProtocolError
 from casty_trio.model.address import is_valid_for_peer
 from casty_trio.model.failures import escaped
 from casty_trio.serialization.protocol_messages import StrictDecoder, strict_decoder
 from casty_trio.settings import LinkSettings
+from casty_trio.transport.authentication import (
+    Authenticator,
+    Side,
+)
 from casty_trio.transport.frames import (
     HANDSHAKE_KINDS,
     MESSAGE_KINDS,
@@ -67,7 +69,6 @@ REFUSALS: Final = PERMANENT | UNTRUSTED | {"protocol", "busy", "crossing", "addr
 """The codes with which a node or client refuses a connection. docs/reference/access.md explains them.
 `AdmissionControl` counts unknown codes together, because a peer may invent them."""
 
-Side = Literal["dialer", "acceptor"]
 
 _Name = Annotated[str, Meta(min_length=1, max_length=255)]
 _Size = Annotated[int, Meta(ge=1024, le=2**31)]
@@ -182,28 +183,6 @@ class _OnlyVersion(msgspec.Struct, frozen=True, array_like=True):
     version: int
 
 
-class Authenticator:
-    """Accepts every peer: for nodes without credentials, and for peers that TLS has checked. Subclasses demand a proof.
-
-    Attributes:
-        remedy: tells the operator what to do about a wrong proof. The peer gets this text, too.
-    """
-
-    remedy: str = "both ends need the same credentials"
-
-    def prove(self, transcript: bytes, side: Side) -> bytes:
-        """Return the proof of a side over a transcript, at most 1024 bytes. Must not block."""
-        return b""
-
-    def verify(self, transcript: bytes, proof: bytes, side: Side) -> bool:
-        """Whether a proof is right. Compare in constant time."""
-        return True
-
-    def remedy_without_proof(self, peer_role: str) -> str:
-        """Return the `remedy` for a node or client that has sent no proof."""
-        return f"the {peer_role} has no secret. Give both ends the same secret= (--secret-file on the command line)"
-
-
 _unpack_version: Final[StrictDecoder[_OnlyVersion]] = strict_decoder(_OnlyVersion, "an offer")
 _unpack_offer: Final[StrictDecoder[Offer]] = strict_decoder(Offer, "an offer")
 
@@ -225,125 +204,6 @@ def _decode_offer(body: bytes) -> Offer:
         versions = f"one end has version {version} of the protocol, and the other {PROTOCOL_VERSION}"
         raise HandshakeError("version", f"{versions}: install the same version of casty_trio on both")
     return _unpack_offer(body)
-
-
-MIN_BYTES: Final = 32
-LEAST_TEXT: Final = 43
-"""The length of 32 random bytes in base64, their shortest form as text."""
-
-LEAST_DISTINCT: Final = 8
-"""The smallest number of different bytes in a secret. Random secrets have more, also in hexadecimal."""
-
-MAX_SECRETS: Final = 2
-"""The number of secrets that can be valid at a time: the new one and the old one."""
-
-Secrets = str | bytes | Sequence[str | bytes]
-"""The argument ``secret`` of nodes and clients: one secret, or two while it is being changed."""
-
-_MAC_SIZE: Final = sha256().digest_size
-_LABEL: Final = b"casty_trio proof of the "
-_REMEDY: Final = "make one with 'python -m casty_trio secret', and keep it in a file or the environment"
-
-
-class SharedSecret(Authenticator):
-    """Proves that both ends have a secret in common, without sending it.
-
-    A proof has an HMAC-SHA256 for each secret, over the transcript and the side that proves. So a peer cannot send a proof
-    back, and the nonces in the transcript make earlier proofs invalid.
-
-    Parameters:
-        secret: at least 32 random bytes, or 43 characters of text; or a list of two such secrets. White space around a text
-            is removed.
-
-    Raises:
-        SettingsError: the secret is too short, or not random. The error does not contain it.
-
-    Examples:
-        >>> here, there = SharedSecret(bytes(range(32))), SharedSecret(bytes(range(32)))
-        >>> proof = here.prove(b"what both ends have said", "dialer")
-        >>> there.verify(b"what both ends have said", proof, "dialer")
-        True
-        >>> there.verify(b"what both ends have said", proof, "acceptor")
-        False
-    """
-
-    remedy: str = (
-        "both ends need the same secret. To change it, restart all nodes with secret=[new, old], and then with the new one"
-    )
-
-    def __init__(self, secret: Secrets) -> None:
-        secrets: Sequence[Any] = secret if isinstance(secret, list | tuple) else [secret]
-        if not 1 <= len(secrets) <= MAX_SECRETS:
-            raise SettingsError(f"secret is a list of {len(secrets)} secrets: pass one, or the new one and the old one")
-        # This object stores keyed hashes instead of the keys, so a dump of its attributes does not show a secret.
-        self._keyed = [hmac.new(_key(each), digestmod=sha256) for each in secrets]
-
-    def prove(self, transcript: bytes, side: Side) -> bytes:
-        macs = [keyed.copy() for keyed in self._keyed]
-        for mac in macs:
-            mac.update(_LABEL + side.encode() + b"\0" + transcript)
-        return b"".join(mac.digest() for mac in macs)
-
-    def verify(self, transcript: bytes, proof: bytes, side: Side) -> bool:
-        expected = _split_proof(self.prove(transcript, side))
-        return any(hmac.compare_digest(ours, theirs) for ours in expected for theirs in _split_proof(proof))
-
-    def derive_tokens(self) -> list[str]:
-        """A token for each secret, for the admin app. It reveals no secret, and its label differs from that of a proof."""
-        macs = [keyed.copy() for keyed in self._keyed]
-        for mac in macs:
-            mac.update(b"casty_trio token of the admin app")
-        return [mac.hexdigest()[:48] for mac in macs]
-
-
-class StoredSecret(SharedSecret):
-    """The secrets in the `MemberTable` of a store. Until `update` has set them, no proof is right.
-
-    Parameters:
-        is_required: whether peers need a secret. Otherwise, this end only proves it, for the peers that require it.
-    """
-
-    remedy: str = (
-        "its secret is not the stored one. Unless the secret was just rotated, the two ends have different stores, or only "
-        "one of them has secret="
-    )
-
-    def __init__(self, *, is_required: bool = True) -> None:
-        self.is_required: bool = is_required
-        self._keyed = []
-
-    def update(self, secrets: Sequence[str]) -> None:
-        """Use other secrets in the next handshakes. A table that was emptied has none, and changes nothing."""
-        self._keyed = [hmac.new(each.encode(), digestmod=sha256) for each in secrets[:MAX_SECRETS]] or self._keyed
-
-    def verify(self, transcript: bytes, proof: bytes, side: Side) -> bool:
-        return not self.is_required or super().verify(transcript, proof, side)
-
-    def remedy_without_proof(self, peer_role: str) -> str:
-        return (  # the peer gets only the first 200 characters of a refusal
-            f"the {peer_role} has no secret. Pass it the store= of the cluster (--store on the command line), or give all "
-            "nodes and clients the same secret="
-        )
-
-
-def secret_text(random_bytes: bytes) -> str:
-    """Return `MIN_BYTES` random bytes as a secret for files, variables and stores."""
-    return urlsafe_b64encode(random_bytes).decode().rstrip("=")
-
-
-def _split_proof(proof: bytes) -> list[bytes]:
-    return [proof[start : start + _MAC_SIZE] for start in range(0, MAX_SECRETS * _MAC_SIZE, _MAC_SIZE) if proof[start:]]
-
-
-def _key(secret: str | bytes) -> bytes:
-    if not isinstance(secret, str | bytes | bytearray):
-        raise SettingsError(f"a secret is text or bytes, not {type(secret).__name__}: {_REMEDY}")
-    key, least = (secret.strip().encode(), LEAST_TEXT) if isinstance(secret, str) else (bytes(secret), MIN_BYTES)
-    if len(key) < least:
-        raise SettingsError(f"a secret of {len(key)} bytes is too short, {least} is the least: {_REMEDY}")
-    if len(set(key)) < LEAST_DISTINCT:
-        raise SettingsError(f"a secret of {len(set(key))} different bytes was not drawn at random: {_REMEDY}")
-    return key
 
 
 MAX_HANDSHAKE_FRAME: Final = 4096
@@ -664,74 +524,3 @@ class Session:
         self.quiet = False
         self._reader = None
         self.error, self.reason = error, str(error)
-
-
-class CrossingDials:
-    """The dials between this node and one other. Both nodes decide alone, and keep the same connection.
-
-    A dialer sends HELLO, gets WELCOME, sends CONFIRM and gets READY. It decides at WELCOME, and the other end at CONFIRM.
-
-    | Own dial | Dial of the other node | Connection that both keep |
-    | --- | --- | --- |
-    | none, or waits for WELCOME | CONFIRM arrives | theirs |
-    | waits for READY | CONFIRM arrives | that of the node with the lower uid |
-    | is connected | CONFIRM arrives; HELLO was sent without knowing the own connection | ours |
-    | is connected | CONFIRM arrives; HELLO was sent later, because the own connection has ended there | theirs |
-    | WELCOME arrives | is accepted or connected | theirs |
-    | any | CONFIRM arrives after that of a later dial | the later one |
-
-    A refused dial ends with the error ``crossing``. Each HELLO contains the latest dial that its sender has accepted, so the
-    other end sees whether the sender knew a connection.
-    """
-
-    def __init__(self) -> None:
-        self._last_accepted = (0, 0)  # uid and number of the latest accepted dial of the other node
-        self._confirmed = 0  # the uid of the process from which the own dial waits for READY
-        self._accepting = 0  # accepted dials that are no connection yet
-
-    def dial(self, number: int) -> Dial:
-        """The numbers for the HELLO of an own dial."""
-        return Dial(number, *self._last_accepted)
-
-    def confirm(self, uid: int, *, connected: bool) -> HandshakeError | None:
-        """Decide about the own dial at WELCOME. Returns the refusal, if there is one. Later, `dial_ended` has to be called.
-
-        Parameters:
-            uid: the process that has answered.
-            connected: whether there is a connection to it.
-        """
-        if connected or self._accepting:
-            return HandshakeError("crossing", "your dial was quicker, and is connected")
-        self._confirmed = uid
-        return None
-
-    def dial_ended(self) -> None:
-        """The own dial has become the connection, or has failed."""
-        self._confirmed = 0
-
-    def accept(self, offer: Offer, own_uid: int, own_dial: int) -> HandshakeError | None:
-        """Decide about a dial of the other node at CONFIRM. Returns the refusal, if there is one. Otherwise, `accept_ended`
-        has to be called later.
-
-        Parameters:
-            offer: the HELLO of the dial.
-            own_uid: the uid of this node.
-            own_dial: the number of the own dial by which both are connected; 0 if there is none.
-        """
-        if offer.uid == self._last_accepted[0] and offer.dial <= self._last_accepted[1]:
-            return HandshakeError("crossing", "a later dial of yours was let in")
-        if self._confirmed == offer.uid and own_uid < offer.uid:
-            return HandshakeError("crossing", "we dialled at the same time, and of two nodes the lower uid's dial is kept")
-        if own_dial and (offer.seen_uid != own_uid or offer.seen < own_dial):
-            return HandshakeError("crossing", "there is a connection that was made while you dialled")
-        self._last_accepted = (offer.uid, offer.dial)
-        self._accepting += 1
-        return None
-
-    def accept_ended(self) -> None:
-        """An accepted dial has become the connection, or has failed."""
-        self._accepting -= 1
-
-    def is_latest(self, uid: int, dial: int) -> bool:
-        """Whether no later dial than this one was accepted."""
-        return (uid, dial) == self._last_accepted

@@ -16,7 +16,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from casty_trio.cli.commands import main
 from casty_trio.env import RealEnv
 from casty_trio.tls import Config
-from casty_trio.transport.session import SharedSecret
+from casty_trio.transport.authentication import SharedSecret
 
 ROOT = Path(__file__).parents[2]
 

@@ -8,7 +8,7 @@ from anyio.abc import ByteStream
 
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation
-from casty_trio.transport.connection import open_link
+from casty_trio.transport.link import open_link
 from casty_trio.transport.session import Identity, Session
 from tests.sim.shop import PORT
 

@@ -29,7 +29,7 @@ from casty_trio import (
 from casty_trio.client.streams import SETTLED, NodeStream
 from casty_trio.errors import HandshakeError
 from casty_trio.testing import Conditions, Simulation, simulate
-from casty_trio.transport.connection import Link
+from casty_trio.transport.link import Link
 from tests.client.desks import SHARDS, Desks, NoReply, Note, Notes, Where, spawn_desks, to_entity, wait_for_assignments
 from tests.cluster import simulated_clusters
 from tests.internals import node_of

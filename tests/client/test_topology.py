@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from casty_trio import ClusterClient, TopologySnapshot
-from casty_trio.client.client import topology_of
+from casty_trio.client.parts import topology_of
 from casty_trio.errors import ProtocolError
 from casty_trio.model.member import Member, MemberStatus
 from casty_trio.testing import Simulation, simulate

@@ -22,8 +22,9 @@ from casty_trio.registry import registry
 from casty_trio.settings import LinkSettings
 from casty_trio.sharding import messages as shards, singleton_placement as singleton
 from casty_trio.transport import messages as wire
+from casty_trio.transport.authentication import SharedSecret
 from casty_trio.transport.frames import HEADER_SIZE, FrameKind, encode_frame
-from casty_trio.transport.session import Dial, HandshakeRefusal, Identity, Session, SharedSecret
+from casty_trio.transport.session import Dial, HandshakeRefusal, Identity, Session
 from tests.compatibility.shop import RECORDINGS
 
 Line = tuple[str, bytes]

@@ -286,7 +286,7 @@ def test_client_may_send_refs_that_it_has_received_before_their_node_became_its_
 
 def test_node_remembers_the_latest_refs_sent_to_a_client(monkeypatch: pytest.MonkeyPatch) -> None:
     """K7: the client may send only these refs back, and only on the connection that brought them."""
-    monkeypatch.setattr("casty_trio.remote.node.MAX_SENT_REFS", 3)
+    monkeypatch.setattr("casty_trio.remote.ref_resolver.MAX_SENT_REFS", 3)
 
     async def program(sim: Simulation, nodes: Cluster, client: ClusterClient) -> None:
         one, two = (each.ref for each in client.lookup(ECHO).instances)
@@ -411,7 +411,7 @@ def test_client_refuses_inconsistent_service_frames(monkeypatch: pytest.MonkeyPa
         # Then the node sends all services of that version.
         services.on_frame(memoryview(listings.pack(ServicesFrame(0, 5, False, (), ()))))
         assert not services.registry
-        monkeypatch.setattr("casty_trio.client.client.MAX_SERVICES", 50)
+        monkeypatch.setattr("casty_trio.client.listings.MAX_SERVICES", 50)
         for _ in range(50):
             services.on_frame(memoryview(listings.pack(ServicesFrame(4, 5, True, (), ()))))
         with pytest.raises(ProtocolError, match="more than 50 services"):

@@ -211,7 +211,7 @@ def test_group_skips_a_node_whose_connection_is_broken_before_it_counts_as_unrea
             sim.host("n3").crash(reset=True)
             for number in range(10):
                 one.pubsub.publish(NEWS, News(number))  # those to n3 are lost
-            while not member_of(one).has_lost_connection(crashed):  # noqa: ASYNC110 - virtual time
+            while not member_of(one).connections.has_lost_connection(crashed):  # noqa: ASYNC110 - virtual time
                 await trio.sleep(0.0001)
             assert not one.cluster_state.unreachable
             for number in range(10, 30):

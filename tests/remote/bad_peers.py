@@ -11,7 +11,7 @@ from anyio.abc import ByteStream
 
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation
-from casty_trio.transport.connection import Link, open_link
+from casty_trio.transport.link import Link, open_link
 from casty_trio.transport.session import Session
 from tests.sim.shop import NAME, PORT
 from tests.transport.sessions import client_identity

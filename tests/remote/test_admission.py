@@ -18,8 +18,8 @@ from casty_trio.remote.admission import RateLimiter
 from casty_trio.settings import AccessSettings, LinkSettings
 from casty_trio.statistics import AccessStatistics
 from casty_trio.testing import Conditions, Simulation, simulate
-from casty_trio.transport.connection import open_link
 from casty_trio.transport.frames import FrameKind
+from casty_trio.transport.link import open_link
 from casty_trio.transport.messages import CancelFrame, pack
 from casty_trio.transport.session import Offer, Session
 from tests.internals import node_of

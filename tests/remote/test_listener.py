@@ -18,8 +18,8 @@ from casty_trio.env import RealEnv
 from casty_trio.errors import HandshakeError, SettingsError, SystemClosedError
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
-from casty_trio.transport.connection import open_link
 from casty_trio.transport.frames import FrameKind
+from casty_trio.transport.link import open_link
 from casty_trio.transport.session import Session
 from tests.internals import node_of
 from tests.long_cases import long_after

@@ -16,12 +16,13 @@ from hypothesis import given, strategies as st
 from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, ShardEnvelope, Terminated
 from casty_trio.actors.refs import ADAPTER
 from casty_trio.errors import HandshakeError, LinkClosedError
-from casty_trio.remote.connection import ABSENT_FOR, ClientActorRef, PeerConnection
+from casty_trio.remote.client_gateway import ABSENT_FOR, ClientActorRef
+from casty_trio.remote.connection import PeerConnection
 from casty_trio.serialization import refs
 from casty_trio.settings import AccessSettings, LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
-from casty_trio.transport.connection import open_link
 from casty_trio.transport.frames import FrameKind
+from casty_trio.transport.link import open_link
 from casty_trio.transport.messages import pack_actor
 from casty_trio.transport.session import Identity, Session
 from tests.internals import node_of, runtime_of

@@ -286,14 +286,14 @@ def test_address_from_a_client_causes_no_dial() -> None:
                 [connection] = node_of(one).connections
                 for uid in (0, 99):
                     with pytest.raises(DecodeError, match="not exposed to clients"):
-                        node_of(one).resolve_sent(ActorAddress(NAME, "/x", "node-2", PORT, uid, 0), connection)
+                        node_of(one).refs.resolve_sent(ActorAddress(NAME, "/x", "node-2", PORT, uid, 0), connection)
                 await trio.sleep(5)
                 assert one.peer_statistics() == ()
                 other.spawn(sink(notes), "sink")
                 one.resolve(uri(2, "/sink")).tell(Note(2))
                 await until(lambda: notes)
                 with pytest.raises(DecodeError, match="not exposed to clients"):
-                    node_of(one).resolve_sent(ActorAddress(NAME, "/sink", "node-2", PORT, 99, 0), connection)
+                    node_of(one).refs.resolve_sent(ActorAddress(NAME, "/sink", "node-2", PORT, 99, 0), connection)
                 await trio.sleep(5)
                 assert one.peer_statistics()[0].dials == 1
 

@@ -7,7 +7,7 @@ from typing import TypedDict
 import pytest
 
 from casty_trio.errors import EncodeError
-from casty_trio.remote.node import SerializationCheck
+from casty_trio.remote.serialization_check import SerializationCheck
 from casty_trio.serialization.codec import Codec
 from tests.serialization.generated_messages import round_trip, write_ref
 

@@ -12,7 +12,7 @@ import trio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, message
 from casty_trio.errors import CircularAskError
-from casty_trio.remote import node as remote_node
+from casty_trio.remote.circular_asks import CircularAskDetector
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
 
@@ -244,9 +244,7 @@ def test_search_for_a_circle_visits_each_actor_once(size: int, monkeypatch: pyte
         visits[id(node), path] += 1
         return f"{path} on {id(node)}"
 
-    monkeypatch.setattr(
-        remote_node.CircularAskDetector, "_name", visit
-    )  # each visit adds the name of the actor to the query
+    monkeypatch.setattr(CircularAskDetector, "_name", visit)  # each visit adds the name of the actor to the query
 
     async def program(nodes: Cluster) -> None:
         system = nodes.systems["n1"]

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from casty_trio.client.client import ClientListings
+from casty_trio.client.listings import ClientListings
 from casty_trio.model.services import Listing
 from casty_trio.registry.registry import Registry
 from casty_trio.testing import InvariantError, Plan, Swarm, run_plan

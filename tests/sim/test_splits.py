@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from casty_trio import KeepLease
-from casty_trio.remote.node import Dialer
+from casty_trio.remote.dialer import Dialer
 from casty_trio.testing import Bench, InvariantError, Plan, run_plan
 from casty_trio.testing.faults import LongPause
 from casty_trio.testing.simulation import NodeProgram

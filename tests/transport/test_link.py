@@ -11,8 +11,8 @@ import sniffio
 
 from casty_trio.errors import LinkClosedError, LinkFullError, MessageTooLargeError, ProtocolError
 from casty_trio.settings import LinkSettings
-from casty_trio.transport.connection import PART_LEAST, PART_TIME
 from casty_trio.transport.frames import FrameKind, encode_frame, pack_header
+from casty_trio.transport.link import PART_LEAST, PART_TIME
 from tests.transport.streams import open_links, running_links
 
 pytestmark = pytest.mark.anyio

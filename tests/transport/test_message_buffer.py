@@ -3,8 +3,8 @@
 import pytest
 
 from casty_trio.errors import MessageTooLargeError
-from casty_trio.transport.connection import BufferedMessage, MessageBuffer
 from casty_trio.transport.frames import FrameKind
+from casty_trio.transport.message_buffer import BufferedMessage, MessageBuffer
 
 
 def message(number: int, uid: int = 0, size: int = 10) -> BufferedMessage:

@@ -11,17 +11,9 @@ from hypothesis import given, strategies as st
 from casty_trio.env import RealEnv
 from casty_trio.errors import HandshakeError, MessageTooLargeError, ProtocolError
 from casty_trio.settings import LinkSettings
+from casty_trio.transport.authentication import Authenticator, Side
 from casty_trio.transport.frames import HANDSHAKE_KINDS, RUNNING_KINDS, FrameKind, pack_header
-from casty_trio.transport.session import (
-    HANDSHAKING,
-    Authenticator,
-    HandshakeRefusal,
-    Identity,
-    Session,
-    SessionState,
-    Side,
-    uid_of,
-)
+from casty_trio.transport.session import HANDSHAKING, HandshakeRefusal, Identity, Session, SessionState, uid_of
 from tests.transport.sessions import (
     ALICE,
     BOB,

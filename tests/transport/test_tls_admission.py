@@ -18,9 +18,10 @@ from casty_trio.env import RealEnv
 from casty_trio.errors import HandshakeError
 from casty_trio.settings import LinkSettings
 from casty_trio.tls import Config
-from casty_trio.transport.connection import Secure, open_link
+from casty_trio.transport.authentication import SharedSecret
 from casty_trio.transport.frames import FrameKind, pack_header
-from casty_trio.transport.session import Identity, Offer, Session, SharedSecret
+from casty_trio.transport.link import Secure, open_link
+from casty_trio.transport.session import Identity, Offer, Session
 from tests.transport.authority import Authority
 from tests.transport.sessions import client_identity
 

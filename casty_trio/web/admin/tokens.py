@@ -14,7 +14,7 @@ from casty_trio.client.client import ClusterClient
 from casty_trio.env import RealEnv
 from casty_trio.errors import SettingsError
 from casty_trio.logs import Log, library_logger
-from casty_trio.transport.session import MIN_BYTES, secret_text
+from casty_trio.transport.authentication import MIN_BYTES, secret_text
 from casty_trio.web.admin.context import Observed
 
 MIN_TOKEN: Final = 16

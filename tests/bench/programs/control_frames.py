@@ -12,8 +12,8 @@ import msgspec
 import trio
 
 from casty_trio.transport import messages as wire
-from casty_trio.transport.connection import Link
 from casty_trio.transport.frames import FrameKind
+from casty_trio.transport.link import Link
 from tests.bench.programs.measuring import Result, print_result
 from tests.bench.programs.remote import Peer, node, other_node
 from tests.internals import node_of

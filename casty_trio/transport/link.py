@@ -15,12 +15,8 @@ While there is no connection, nodes and clients keep their messages in a `Messag
 
 from __future__ import annotations
 
-import errno
-import os
-from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
 from math import inf
 from ssl import SSLError
 from typing import Final
@@ -29,42 +25,24 @@ import anyio
 import msgspec
 from anyio.abc import ByteStream
 
-from casty_trio.env import Env, limit_unsent
+from casty_trio.env import limit_unsent
 from casty_trio.errors import (
     HandshakeError,
     HandshakeTimeoutError,
     LinkClosedError,
     LinkError,
     LinkFullError,
-    MessageTooLargeError,
     ProtocolError,
 )
 from casty_trio.event_loop import running_loop
-from casty_trio.model.address import AddressMap, checked_address_map
-from casty_trio.model.failures import escaped, leaf_errors
-from casty_trio.model.restart_strategies import Backoff
-from casty_trio.settings import LinkSettings
-from casty_trio.tls import Config
+from casty_trio.model.failures import escaped
 from casty_trio.transport.frames import (
     HEADER_SIZE,
     Frame,
     FrameKind,
 )
-from casty_trio.transport.session import (
-    HANDSHAKING,
-    NONCE_SIZE,
-    Authenticator,
-    Dial,
-    Identity,
-    Offer,
-    Secrets,
-    Session,
-    SessionState,
-    SharedSecret,
-    StoredSecret,
-)
+from casty_trio.transport.session import HANDSHAKING, Offer, Session, SessionState
 from casty_trio.transport.write_queue import WriteQueue
-from casty_trio.validation import check_instance
 
 
 class LinkStatistics(msgspec.Struct, frozen=True):
@@ -128,9 +106,6 @@ ABORT_TIMEOUT: Final = 0.05
 _OPEN = (SessionState.READY, SessionState.CLOSING)
 _LOST = (anyio.BrokenResourceError, anyio.ClosedResourceError, OSError)
 
-
-Admit = Callable[[Offer], HandshakeError | None]
-"""Decides about an authenticated peer: `Node._admit` if the peer has dialled, `Peer.admit_dialled` if this node has."""
 
 Secure = Callable[[ByteStream], Awaitable[tuple[ByteStream, tuple[str, ...]]]]
 """Encrypts a new connection; returns the encrypted stream and the URIs in the peer's certificate."""
@@ -514,254 +489,3 @@ class Link:
 
 def _describe(error: Exception) -> str:
     return escaped(str(error)) or type(error).__name__
-
-
-LEAST_FRAME: Final = 1024
-"""The smallest limit for frames that a peer can have, so a message is never split into smaller ones."""
-
-
-class BufferedMessage(msgspec.Struct, frozen=True):
-    """An encoded message that waits for a connection.
-
-    Attributes:
-        kind: the kind of its frame.
-        body: the body of its frame.
-        uid: the uid of the node that it is for; 0 if a restarted node may get it, too.
-        ask: the number of its ask; 0 for a message without one.
-    """
-
-    kind: int
-    body: bytes
-    uid: int
-    ask: int
-
-    @property
-    def size(self) -> int:
-        """The largest number of bytes that it can take in the queue of a link, including all headers."""
-        return len(self.body) + HEADER_SIZE * (1 + len(self.body) // (LEAST_FRAME - 1))
-
-
-class MessageBuffer:
-    """Messages that wait for a connection, in the order in which they came. Bounded; nodes and clients use it.
-
-    Parameters:
-        room: the capacity in bytes. With the limit of a link's queue, all messages fit into the queue of a new link.
-        largest: the largest size of one message in bytes.
-    """
-
-    def __init__(self, room: int, *, largest: float = inf) -> None:
-        self._room = room
-        self._largest = largest
-        # By the number of the ask, or a negative number. In a plain dict, finding the first key would be slow.
-        self._waiting: OrderedDict[int, BufferedMessage] = OrderedDict()
-        self._last_key = 0
-        self.size: int = 0
-
-    def __len__(self) -> int:
-        return len(self._waiting)
-
-    def __iter__(self) -> Iterator[BufferedMessage]:
-        return iter(list(self._waiting.values()))
-
-    @property
-    def overflowing(self) -> bool:
-        """Whether the buffer exceeds its capacity. A single message never has too many bytes."""
-        return len(self) > 1 and self.size > self._room
-
-    def check(self, body: bytes) -> None:
-        """Check the size of a message.
-
-        Raises:
-            MessageTooLargeError: the message exceeds the limit of every peer.
-        """
-        if len(body) > self._largest:
-            text = f"a message of {len(body)} bytes exceeds the limit of {self._largest} bytes"
-            raise MessageTooLargeError(f"{text}: raise LinkSettings.max_message")
-
-    def fits(self, held: BufferedMessage) -> bool:
-        """Whether there is room for a message. An empty buffer has room for any."""
-        return not self._waiting or self.size + held.size <= self._room
-
-    def add(self, held: BufferedMessage) -> None:
-        """Add a message at the end. It replaces an earlier attempt of the same ask."""
-        self.remove_ask(held.ask)
-        self._last_key -= 1
-        self._waiting[held.ask or self._last_key] = held
-        self.size += held.size
-
-    def put_first(self, messages: Iterable[BufferedMessage]) -> None:
-        """Add messages at the start, in their order."""
-        for held in (*messages, *self.take()):
-            self.add(held)
-
-    def has_ask(self, ask: int) -> bool:
-        """Whether the message of an ask is in the buffer."""
-        return ask in self._waiting
-
-    def remove_ask(self, ask: int) -> bool:
-        """Remove the message of an ask, and return whether there was one."""
-        held = self._waiting.pop(ask, None)
-        if held is not None:
-            self.size -= held.size
-        return held is not None
-
-    def take_oldest(self) -> BufferedMessage:
-        """Remove and return the oldest message, but no ask while there are others. The buffer must not be empty."""
-        held = self._waiting.pop(next((key for key in self._waiting if key < 0), next(iter(self._waiting))))
-        self.size -= held.size
-        return held
-
-    def take(self, uids: Container[int] | None = None) -> list[BufferedMessage]:
-        """Remove and return the messages for the nodes with these uids, in order; by default all."""
-        taken = {key: held for key, held in self._waiting.items() if uids is None or held.uid in uids}
-        for key, held in taken.items():
-            del self._waiting[key]
-            self.size -= held.size
-        return list(taken.values())
-
-
-RETRY: Final = Backoff(0.1, 3.0, jitter=0.5)
-"""The time before the next attempt to connect."""
-
-
-CERTIFICATE_CHECK_INTERVAL: Final = 60.0
-
-
-class Connector:
-    """Opens the connections of one node or client, with its certificate and secret.
-
-    Parameters:
-        tls: the certificate and the trusted authorities. Peers need a certificate, too.
-        secret: one or two shared secrets. Peers need one of them.
-        system: the name of the cluster.
-        role: ``"node"`` or ``"client"``.
-        node_id: the id of a node.
-        env: connects to hosts, reads files, and creates nonces.
-        limits: sizes and timeouts of connections.
-        address_map: converts the address of a node into the one to connect to.
-        stored: used if there is neither ``tls`` nor ``secret``; see `use_stored_secrets`.
-
-    Attributes:
-        authenticated: whether peers without a certificate or secret are refused.
-
-    Raises:
-        SettingsError: the certificate is for another identity, or another argument is not valid.
-    """
-
-    def __init__(
-        self,
-        tls: Config | None,
-        secret: Secrets | None,
-        system: str,
-        role: str,
-        node_id: str = "",
-        *,
-        env: Env,
-        limits: LinkSettings,
-        address_map: AddressMap | None = None,
-        stored: StoredSecret | None = None,
-    ) -> None:
-        check_instance("tls", tls, Config)
-        if tls is not None:
-            tls.check_own(system, role, node_id)
-        self._stored = stored
-        stored = stored if tls is None and secret is None else None
-        needs_stored = stored is not None and stored.is_required
-        self.authenticated: bool = tls is not None or secret is not None or needs_stored
-        self._secrets_read = anyio.Event() if needs_stored else None  # None if there is nothing to wait for
-        self._tls = tls
-        self._authenticator = (stored or Authenticator()) if secret is None else SharedSecret(secret)
-        self._env = env
-        self._limits = limits
-        self._address_map = checked_address_map(address_map)
-
-    @property
-    def certificate_expires_at(self) -> float | None:
-        """When the own certificate expires, in seconds since 1970; None without TLS."""
-        return self._tls.expires_at if self._tls is not None else None
-
-    def use_stored_secrets(self, secrets: Sequence[str]) -> None:
-        """Keep the secrets that were read from the store. Handshakes use them if there is no certificate or other secret."""
-        if self._stored is not None:
-            self._stored.update(secrets)
-        if secrets and self._secrets_read is not None:
-            self._secrets_read.set()
-            self._secrets_read = None
-
-    def derive_tokens(self) -> list[str]:
-        """Tokens that all nodes and clients with the same secret or store share; none before the store was read."""
-        secret = self._authenticator if isinstance(self._authenticator, SharedSecret) else self._stored
-        return [] if secret is None else secret.derive_tokens()
-
-    async def wait_for_secrets(self) -> None:
-        """Wait until the stored secrets have been read, if peers need them."""
-        if self._secrets_read is not None:
-            await self._secrets_read.wait()
-
-    async def watch_certificate(self) -> None:
-        """Notice that the own certificate has changed or ends soon, also while there are no new connections."""
-        while self._tls is not None:
-            await self._tls.check_files(self._env)
-            await anyio.sleep(CERTIFICATE_CHECK_INTERVAL)
-
-    async def dial(
-        self, identity: Identity, host: str, port: int, admit: Admit | None = None, numbers: Dial | None = None
-    ) -> Link:
-        """Connect to the listener of a node, and do the handshake.
-
-        Parameters:
-            identity: the identity of this end.
-            host: the host that the node advertises.
-            port: the port that the node advertises.
-            admit: decides about the peer, see `Session`.
-            numbers: resolve crossing dials, see `Offer`.
-
-        Raises:
-            OSError: nothing listens there, or the host is unknown.
-            HandshakeTimeoutError: this took more than ``handshake_timeout`` seconds. It is an `OSError`, too.
-            HandshakeError: one side refused the other; ``code`` is the reason.
-        """
-        session, timeout = self._session(identity, admit, numbers, dialer=True), self._limits.handshake_timeout
-        host, port = self._address_map(host, port)
-        with anyio.move_on_after(timeout):
-            await self.wait_for_secrets()
-            stream = await self._env.connect(host, port)
-            return await open_link(stream, session, self._secure(dialer=True))
-        late = f"{host}:{port} did not answer within {timeout:g} s; {session.state.value}"
-        raise session.error or HandshakeTimeoutError("timeout", late)
-
-    async def accept(self, identity: Identity, stream: ByteStream, admit: Admit) -> Link:
-        """Do the handshake with a peer that has connected. The arguments and errors are those of `dial`."""
-        return await open_link(stream, self._session(identity, admit, dialer=False), self._secure(dialer=False))
-
-    def _secure(self, *, dialer: bool) -> Secure | None:
-        return partial(self._tls.secure, dialer=dialer, env=self._env) if self._tls is not None else None
-
-    def _session(self, identity: Identity, admit: Admit | None, numbers: Dial | None = None, *, dialer: bool) -> Session:
-        return Session(
-            identity,
-            dialer=dialer,
-            nonce=self._env.token(NONCE_SIZE),
-            limits=self._limits,
-            authenticator=self._authenticator,
-            admit=admit,
-            dial=numbers,
-        )
-
-
-def describe_dial_error(error: Exception) -> str:
-    """Return the reason for which `Connector.dial` has failed."""
-    cause = error if isinstance(error, LinkError) else dial_error_cause(error)
-    if isinstance(cause, ConnectionRefusedError):
-        return "Connection refused"  # `os.strerror` does not know the number that Windows uses
-    number = getattr(cause, "errno", None) if cause is not error else None
-    return os.strerror(number) if number else str(error) or type(error).__name__
-
-
-def dial_error_cause(error: Exception) -> BaseException:
-    """Return the error of the operating system behind a failed dial. anyio hides it behind one of its own.
-
-    If the host has several addresses, each has its own error. Then a refusal counts only if no address may still answer.
-    """
-    ranks = {errno.ECONNREFUSED: 1, errno.EADDRNOTAVAIL: 2}  # the latter: a host has ::1, but this machine has no IPv6
-    return min(leaf_errors(error.__cause__ or error), key=lambda cause: ranks.get(getattr(cause, "errno", None) or 0, 0))

@@ -1,0 +1,77 @@
+"""Checks whether this node is still a member of its cluster. Pure.
+
+A node may have been removed without noticing: because it was paused, or because the network has split. Then other nodes
+start its entities and singletons. To run none of them twice, their actors (`HostedActor`) pause while a `MembershipCheck` is
+running. `SplitBrainResolver` starts a check when
+
+- this node was late, so it may have been removed in the meantime,
+- half or more of the members that it monitors have not answered for a while, so it may be cut off, or
+- it is about to declare others down, because the members that it counts on may be on the other side by now.
+
+Meanwhile, the failure detector monitors all members. The check succeeds when most members that are up, this one included,
+have answered a ping since it began. Members that have removed this node do not answer. If most members are to be declared
+down, most of the remaining ones have to answer. If too few answer in time, the check ends, and the decision applies anyway.
+
+If the store decides who is down, a check starts when this node was late, or when it reaches neither the store nor all
+members. It has no time limit. It succeeds when the store has the row of this node, or when all members have answered.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from casty_trio.cluster.downing import (
+    Decision,
+)
+
+SLOWEST_ANSWER: Final = 3.0
+"""An answer counts for at least this many seconds after its ping, also if the failure detector is less patient."""
+
+MAX_DURATION_FACTOR: Final = 2.0
+"""A check lasts at most this many times as long as it takes to suspect a member and to decide on it. By then, unreachable
+members are down, or other nodes reach them. In neither case may this node stay suspended for ever."""
+
+
+class MembershipCheck:
+    """One check of the membership of this node.
+
+    Parameters:
+        now: the time in seconds.
+        stable_after: seconds for which a view has to be unchanged before members are declared down.
+        answer_valid_for: answers to pings that are older than this many seconds do not count.
+
+    Attributes:
+        started: when the check began.
+        until: when the check ends without success.
+        pending: the decision to apply when the check is over.
+        logged: whether the log says that entities and singletons pause.
+    """
+
+    def __init__(self, now: float, stable_after: float, answer_valid_for: float) -> None:
+        self.pending: Decision | None = None
+        self.logged: bool = False
+        self.started: float = now
+        self._max_duration = MAX_DURATION_FACTOR * (answer_valid_for + stable_after)
+        self._answer_valid_for = answer_valid_for
+        self.restart(now)
+
+    def restart(self, now: float) -> None:
+        """Begin with the full time again, because this node was late or the decision has changed."""
+        self.until: float = now + self._max_duration
+
+    def answers_count_since(self, now: float) -> float:
+        return max(self.started, now - self._answer_valid_for)
+
+    def confirmed(self, now: float, others: Mapping[int, float]) -> bool:
+        """Whether enough members have answered since the check began.
+
+        Parameters:
+            now: the time in seconds.
+            others: the uids of the other members that are up, and when the latest ping was sent that each has answered.
+        """
+        since = self.answers_count_since(now)
+        kept = {uid: at for uid, at in others.items() if self.pending is None or uid not in self.pending.down}
+        answered = 1 + sum(at >= since for at in kept.values())  # with this node
+        most_stay = 2 * (1 + len(kept)) > 1 + len(others)
+        return 2 * answered > 1 + len(others if most_stay else kept)
