@@ -20,9 +20,9 @@ groups:
         expr: |
           max by (job, namespace, instance, node) (max_over_time(casty_node_info[1d])) and on (job, instance) up == 0
         for: 1m
-        labels: { severity: critical, cause: no_answer }
+        labels: { severity: critical, cause: no_reply }
         annotations:
-          summary: "{{ $labels.node }} does not answer at {{ $labels.instance }}. Look at its process and its log."
+          summary: "{{ $labels.node }} does not reply at {{ $labels.instance }}. Look at its process and its log."
           description: If its event loop is blocked, the log names the actor and the line.
 
       - alert: CastyNodeFrozenOrLost
@@ -40,7 +40,7 @@ groups:
         labels: { severity: critical, cause: unreachable }
         annotations:
           summary: "Members are unreachable, and were not removed. `casty-trio members` names them."
-          description: Their entities do not answer. If such a node has ended, remove it with `casty-trio down NODE` (the nodes need --client-operate).
+          description: Their entities do not reply. If such a node has ended, remove it with `casty-trio down NODE` (the nodes need --client-operate).
 
       - alert: CastyStuckEntity
         expr: casty_oldest_queued_message_age_seconds > 30 or casty_oldest_handler_age_seconds > 300
@@ -58,7 +58,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.node }} has waited for its store for {{ $value | humanizeDuration }}. Look at the database."
-          description: Durable entities do not answer meanwhile. `casty-trio top` shows the last error of the store.
+          description: Durable entities do not reply meanwhile. `casty-trio top` shows the last error of the store.
 
       - alert: CastyFailingAsks
         expr: |
@@ -100,7 +100,7 @@ groups:
         annotations:
           summary: "The queue {{ $labels.queue }} is blocked, because too many of its workflows are paused. Waiting: {{ $value }}."
           description: >-
-            A queue admits nobody while `limit` workflows are paused. `casty-trio workflows TYPE --status paused` says why they
+            A queue admits no workflow while `limit` workflows are paused. `casty-trio workflows TYPE --status paused` says why they
             are. Remove the cause and use `casty-trio resume TYPE --all`, or cancel them.
 
       - alert: CastyQueueStandsStill

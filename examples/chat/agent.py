@@ -16,7 +16,7 @@ from casty_trio.pydantic_ai import CastyDurability
 TOKEN_BUDGET = int(os.environ.get("TOKEN_BUDGET", "100000"))  # for each tenant
 CALLS_PER_MINUTE = 60  # for each tenant
 APPROVAL_TIME = timedelta(days=1)
-ANSWER_TIME = 600  # seconds
+REPLY_TIME = 600  # seconds
 NEEDS_APPROVAL = {"refund"}
 
 Phase = Literal["idle", "model", "approval", "tool"]
@@ -40,7 +40,7 @@ class Line:
 
     role: Literal["user", "assistant", "tool", "system"]  # the model does not get the lines of the system
     content: str
-    phase: Phase  # begins with this line
+    phase: Phase  # the phase that the conversation enters with this line
     call: ai.ToolCallPart | None = None
 
 
@@ -83,7 +83,7 @@ class Chat:
 
 
 class Conversation(Entity[Chat]):
-    """Its id is `tenant/name`. Its lines are events, so the state stays small."""
+    """One conversation, with the id `tenant/name`. Its lines are events, so the state stays small."""
 
     async def create(self, title: str) -> None:
         self.state.title = title
@@ -128,7 +128,7 @@ class Conversation(Entity[Chat]):
 # --- The workflow, and its agent, whose `deps` is the id of the conversation -----------------------------------------------
 
 
-class Turn(Workflow[str, None], retention=60):  # its journal has the answers, which must not outlive a deletion for long
+class Turn(Workflow[str, None], retention=60):  # its journal has the replies, which must not outlive a deletion for long
     def __init__(self, agent: ai.Agent[str]) -> None:
         self.agent = agent
 
@@ -153,7 +153,7 @@ def create_agent(model: Model, services: httpx2.AsyncClient) -> ai.Agent[str]:
         return (await services.post("refund", headers=headers)).raise_for_status().text
 
     durability = CastyDurability[str](
-        requests={"attempts": 3, "timeout": ANSWER_TIME, "on_failure": "raise"},  # the user gets the error
+        requests={"attempts": 3, "timeout": REPLY_TIME, "on_failure": "raise"},  # the user gets the error
         tools={"attempts": 3, "timeout": 30, "on_failure": "raise"},  # the model gets the error
         drafts=lambda ctx: ctx.deps,
         history=earlier_turns,
@@ -163,7 +163,7 @@ def create_agent(model: Model, services: httpx2.AsyncClient) -> ai.Agent[str]:
 
 
 async def earlier_turns(ctx: ai.RunContext[str]) -> list[ai.ModelMessage]:
-    """Each request reads them in its step, so they are not copied into the journal."""
+    """Load the earlier turns. This runs in the step of each request, so they are not copied into the journal."""
     lines = [line async for _, line in current_workflow().system.history(chat_of(ctx), Line)]
     start_of_turn = max(number for number, line in enumerate(lines) if line.role == "user")
     messages: list[ai.ModelMessage] = []
@@ -192,7 +192,7 @@ async def use_model(ctx: ai.RunContext[str], *, request_context: Any, handler: A
     await tenant.admit()
     response: ai.ModelResponse = await handler(request_context)
     await tenant.charge(response.usage.total_tokens)
-    if response.text and response.tool_calls:  # `Turn` adds the final answer
+    if response.text and response.tool_calls:  # `Turn` adds the final reply
         await chat_of(ctx).add(Line("assistant", response.text, "model"))
     return response
 

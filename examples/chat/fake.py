@@ -17,21 +17,21 @@ USAGE = {"prompt_tokens": 4, "completion_tokens": 6, "total_tokens": 10}
 
 
 def deltas(request: dict[str, Any]) -> list[dict[str, Any]]:
-    """The pieces of the answer to a request."""
+    """The pieces of the reply to a request."""
     role, text = request["messages"][-1]["role"], request["messages"][-1]["content"]
     names = [tool["function"]["name"] for tool in request.get("tools", ())]
     if role == "tool":
-        answer = f"The result is: {text}."
+        reply = f"The result is: {text}."
     elif functions := [{"name": name, "arguments": "{}"} for name in names if name in text.lower()]:
         return [
             {"tool_calls": [{"index": index, "id": f"call_{uuid.uuid4().hex}", "type": "function", "function": function}]}
             for index, function in enumerate(functions)
         ]
     elif found := re.search(r"count to (\d{1,4})", text.lower()):
-        answer = " ".join(str(number + 1) for number in range(int(found[1])))
+        reply = " ".join(str(number + 1) for number in range(int(found[1])))
     else:
-        answer = f"You said: {text}"
-    return [{"content": word} for word in re.findall(r"\s*\S+", answer)]
+        reply = f"You said: {text}"
+    return [{"content": word} for word in re.findall(r"\s*\S+", reply)]
 
 
 def chunk(*choices: dict[str, Any], **more: Any) -> str:

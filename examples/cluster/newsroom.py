@@ -66,7 +66,7 @@ async def send_news(system: ClusteredActorSystem) -> None:
         await system.ask(local, Read)
     except BroadcastAskError as error:
         print(*error.replies.values(), sep="\n")
-        print(f"Without an answer: {', '.join(sorted(member.node_id for member in error.missing))}")
+        print(f"Without a reply: {', '.join(sorted(member.node_id for member in error.missing))}")
 
 
 async def node(number: int, seeds: Seeds, *, task_status: TaskStatus[Seeds]) -> None:

@@ -20,12 +20,12 @@ async def main(port: int) -> None:
             async for listing in listings:
                 if len(listing.instances) == 2:
                     break
-        answers: list[str] = []
+        replies: list[str] = []
         for instance in client.lookup(ECHO).instances:  # directly to the node of each actor
-            answer: str = await client.ask(instance.ref, lambda r: Echo("hello from outside", reply_to=r))
-            answers.append(answer)
-        for answer in sorted(answers):
-            print(answer)
+            reply: str = await client.ask(instance.ref, lambda r: Echo("hello from outside", reply_to=r))
+            replies.append(reply)
+        for reply in sorted(replies):
+            print(reply)
         one: str = await client.ask(client.service_ref("/echo", local_affinity=True), lambda r: Echo("hi", reply_to=r))
         print(one)  # through the contact point, to a path
         client.publish(SHOUTS, Shout("anybody there?"))

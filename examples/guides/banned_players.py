@@ -21,7 +21,7 @@ class Ban:
 
 
 async def ban(database: Path) -> None:
-    """The tool. Usually it is a separate program."""
+    """The operator's tool, which bans a player. Usually it is a separate program."""
     async with ClusterClient(system_name="game", store=database) as client:
         await client.data.set("banned", Ban).add(Ban("eve", "spam"), write="majority")
         print("the tool has banned eve")

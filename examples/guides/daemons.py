@@ -47,11 +47,11 @@ def indexers(node_id: str) -> Callable[[int, int], Behavior[IndexerMsg]]:
                         DONE.set()
                     ctx.timers.cancel("next")
 
-        def begin(ctx: ActorContext[IndexerMsg]) -> Behavior[IndexerMsg]:
+        def setup(ctx: ActorContext[IndexerMsg]) -> Behavior[IndexerMsg]:
             ctx.timers.periodic("next", 0.01, Index())
             return Behaviors.receive(receive)
 
-        return Behaviors.setup(begin)
+        return Behaviors.setup(setup)
 
     return indexer
 

@@ -39,7 +39,7 @@ def shop(system: ClusteredActorSystem) -> Behavior[Switched | Order]:
 
         return Behaviors.receive(receive)
 
-    def begin(ctx: ActorContext[Switched | Order]) -> Behavior[Switched | Order]:
+    def setup(ctx: ActorContext[Switched | Order]) -> Behavior[Switched | Order]:
         async def follow() -> None:
             async with wrapping.changes() as values:
                 async for on in values:
@@ -48,7 +48,7 @@ def shop(system: ClusteredActorSystem) -> Behavior[Switched | Order]:
         ctx.start_soon(follow)
         return selling(wraps=False)
 
-    return Behaviors.setup(begin)
+    return Behaviors.setup(setup)
 
 
 async def main() -> None:

@@ -34,12 +34,12 @@ async def print_prices(client: ClusterClient, task_status: TaskStatus[None]) -> 
     async with client.follow(PRICES, Price) as prices:
         task_status.started()
         async for price in prices:
-            # The change of the contact yields a Lagged when it begins, and another one when it ends.
+            # The change of the contact yields a Lagged when it starts, and another one when it ends.
             print("some prices may be missing" if isinstance(price, Lagged) else price)
 
 
-def begin(system: ClusteredActorSystem) -> None:
-    """What each node does at its start."""
+def serve_prices(system: ClusteredActorSystem) -> None:
+    """Spawn the entities on one node, and open their topic to clients."""
     system.spawn(Behaviors.sharded(share), "share")
     system.client_receptionist().register_topic(PRICES, Price)
 
@@ -48,8 +48,8 @@ async def main() -> None:
     async with ClusteredActorSystem("exchange", "127.0.0.1", 0, "node-1") as first:
         contact = first.self_node.address
         async with ClusteredActorSystem("exchange", "127.0.0.1", 0, "node-2", seed_nodes=[contact]) as second:
-            begin(first)
-            begin(second)
+            serve_prices(first)
+            serve_prices(second)
             await second.wait_for(2)
             async with ClusterClient([contact], "exchange") as client, anyio.create_task_group() as tasks:
                 await tasks.start(print_prices, client)

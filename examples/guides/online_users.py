@@ -33,7 +33,7 @@ class OnlineUsers:
         await self._shared().remove(name)
 
     def _shared(self) -> SharedSet[str]:
-        """The set of this node. It is another one after the node has joined again, because the uid has changed."""
+        """The shared set with the users of this node. A node that rejoins has a new uid, and so gets a new set."""
         return self._by_node.set(str(self._system.self_node.uid), item_type=str)
 
     def everywhere(self) -> set[str]:

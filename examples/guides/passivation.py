@@ -10,7 +10,7 @@ import anyio
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Passivation
 
 SAVED: dict[str, int] = {}
-"""Replaces a database. With a real one, use fencing tokens: see docs/how-to/fence-your-database.md."""
+"""Stands in for a database. With a real one, use fencing tokens: see docs/how-to/fence-your-database.md."""
 
 
 @dataclass(frozen=True)

@@ -49,7 +49,7 @@ OrderMessage = Pay | Charge | Paid | GetReceipt
 
 
 class PaymentService:
-    """Replaces an external service. It charges each order only once, also if it is called again."""
+    """Stands in for an external service. It charges each order only once, even if it is called again."""
 
     def __init__(self) -> None:
         self.receipts: dict[str, str] = {}

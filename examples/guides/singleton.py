@@ -11,7 +11,7 @@ import anyio
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Settings
 
 STORED = {"next": 1}
-"""Replaces a database. With a real one, protect the singleton with a lease: see docs/how-to/fence-your-database.md."""
+"""Stands in for a database. With a real one, give the singleton a lease: see docs/how-to/fence-your-database.md."""
 
 
 @dataclass(frozen=True)
@@ -42,11 +42,11 @@ def tickets(node_id: str) -> Behavior[TicketMsg]:
 
         return Behaviors.receive(receive)
 
-    def begin(_: ActorContext[TicketMsg]) -> Behavior[TicketMsg]:
+    def setup(_: ActorContext[TicketMsg]) -> Behavior[TicketMsg]:
         print(f"{node_id} runs the machine, from ticket {STORED['next']}")
         return drawing(STORED["next"])
 
-    return Behaviors.setup(begin)
+    return Behaviors.setup(setup)
 
 
 async def main() -> None:

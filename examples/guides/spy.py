@@ -39,12 +39,12 @@ def account(balance: int = 0) -> Behavior[AccountMsg]:
 def manager() -> Behavior[str]:
     """Forwards orders to one child, which forwards them to another."""
 
-    def begin(ctx: ActorContext[str]) -> Behavior[str]:
+    def setup(ctx: ActorContext[str]) -> Behavior[str]:
         shipper: ActorRef[str] = ctx.spawn(Behaviors.ignore(), "shipper")
         packer: ActorRef[str] = ctx.spawn(Behaviors.receive(lambda ctx, order: shipper.tell(order)), "packer")
         return Behaviors.receive(lambda ctx, order: packer.tell(order))
 
-    return Behaviors.setup(begin)
+    return Behaviors.setup(setup)
 
 
 def print_event(ctx: ActorContext[SpyEvent], event: SpyEvent) -> None:

@@ -30,7 +30,7 @@ async def connect(url: str) -> Connected:
 
 
 def store(url: str) -> Behavior[StoreMsg]:
-    def begin(ctx: ActorContext[StoreMsg]) -> Behavior[StoreMsg]:
+    def setup(ctx: ActorContext[StoreMsg]) -> Behavior[StoreMsg]:
         ctx.pipe_to_self(connect(url))
         return Behaviors.receive(connecting)
 
@@ -50,7 +50,7 @@ def store(url: str) -> Behavior[StoreMsg]:
             print(f"saved: {msg.key}")
             msg.reply_to.tell(f"{url}/{msg.key}")
 
-    return Behaviors.setup(begin)
+    return Behaviors.setup(setup)
 
 
 async def main() -> None:

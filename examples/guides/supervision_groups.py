@@ -53,13 +53,13 @@ async def show(system: ActorSystem, strategy: casty.SupervisionStrategy) -> None
 def manager() -> Behavior[Msg]:
     """Forwards its messages to a child, whose failures are escalated to it."""
 
-    def begin(ctx: ActorContext[Msg]) -> Behavior[Msg]:
+    def setup(ctx: ActorContext[Msg]) -> Behavior[Msg]:
         print("The manager starts")
         escalate = casty.OneForOneStrategy(decider=lambda failure: Directive.escalate)
         child = ctx.spawn(Behaviors.supervise(worker(), escalate), "worker")
         return Behaviors.receive(lambda ctx, msg: child.tell(msg))
 
-    return Behaviors.supervise(Behaviors.setup(begin), casty.OneForOneStrategy())
+    return Behaviors.supervise(Behaviors.setup(setup), casty.OneForOneStrategy())
 
 
 async def main() -> None:

@@ -1,4 +1,4 @@
-"""An actor with a websocket: a background task holds it open, because it contains a nursery."""
+"""An actor with a websocket: a background task holds it open, because the connection contains a nursery."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from casty_trio import ActorContext, ActorSystem, Behavior, Behaviors
 
 
 class WebSocket:
-    """Stands for the connection of a websocket library."""
+    """Stands in for the connection of a websocket library."""
 
     async def send(self, text: str) -> None:
         print(f"sent: {text}")

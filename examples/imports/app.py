@@ -29,9 +29,9 @@ app.frontend("/", directory=Path(__file__).with_name("page"))
 
 @app.post("/imports", status_code=202)
 async def create(tenant: str, names: list[str]) -> str:
-    async with team.sessions.begin() as session:  # the row and the start are committed together, also if no worker runs
+    async with team.sessions.begin() as session:  # the row and the start are committed together, even if no worker runs
         session.add(row := team.ImportRow(tenant=tenant))
-        await flows.outbox.tell(session, flows.outbox.entity(flows.Import, row.id).begin, tenant, names)
+        await flows.outbox.tell(session, flows.outbox.entity(flows.Import, row.id).start, tenant, names)
         return row.id
 
 

@@ -36,7 +36,7 @@ class Document(Workflow[Job, None], queue=Queue(limit=12, limit_per_key=3)):
         return (await team.http.get(f"/documents/{job.tenant}", params={"name": job.name})).raise_for_status().text
 
     # The rate holds for all workers together. Its margin is for requests that the network delays.
-    # An outage of the API is no fault of the document, so this step is repeated, and then pauses its workflow.
+    # An outage of the API is not a fault of the document, so this step is repeated, and then pauses its workflow.
     @step(rate=Rate(team.API_RATE - 2, per=1, name="enrich-api"))
     async def enrich(self, title: str) -> str:
         response = await team.http.post("/labels", content=title)
@@ -65,7 +65,7 @@ class Batch(Workflow[list[Job], str]):
 agent = Agent(team.model, name="summary", deps_type=Batch, tools=[team.count_documents], capabilities=[CastyDurability()])
 
 
-# This tool is no step, but a part of `Batch.run`. So it can wait a day for the approval, also across restarts.
+# This tool is not a step, but a part of `Batch.run`. So it can wait a day for the approval, also across restarts.
 @agent.tool(durable=False)
 async def email_customer(run: RunContext[Batch], import_id: str) -> str:
     return await step(team.email_customer)(import_id) if await run.deps.ctx.receive(bool, timeout=86_400) else "not approved"
@@ -82,7 +82,7 @@ class Progress(BaseModel):
 
 # Each method is a transaction: its state, its tells and its events are stored together.
 class Import(Entity[Progress], index=["tenant"], event_retention=3600):
-    async def begin(self, tenant: str, names: list[str]) -> None:
+    async def start(self, tenant: str, names: list[str]) -> None:
         self.state = Progress(tenant=tenant, status="over quota", total=len(names))
         if await self.ctx.entity(Tenant, tenant).use_quota(len(names)):
             self._start_batch(tenant, names)

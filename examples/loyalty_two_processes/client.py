@@ -15,7 +15,7 @@ from examples.loyalty_two_processes.messages import SHARD_TYPE, SYSTEM, AddPoint
 
 
 async def main(port: int, file: str) -> None:
-    # The node accepts only those who can read the secret in its store.
+    # The node accepts only clients that can read the secret in its store.
     async with ClusterClient(contact_points=[("127.0.0.1", port)], system_name=SYSTEM, store=file) as client:
         for user, amounts in {"user-1": (100, 50), "user-2": (200,)}.items():
             customer: ActorRef[LoyaltyMsg] = client.entity_ref(SHARD_TYPE, user)

@@ -13,10 +13,10 @@ import anyio
 from casty_trio import ClusterClient, ServiceInstance
 from examples.presence_two_nodes.messages import CHAT, SYSTEM, ChatMsg, Leave, Say
 
-Present = dict[str, ServiceInstance[ChatMsg]]
+OnlineUsers = dict[str, ServiceInstance[ChatMsg]]
 
 
-def print_changes(before: Present, now: Present) -> None:
+def print_changes(before: OnlineUsers, now: OnlineUsers) -> None:
     for name in sorted(now.keys() - before.keys()):
         print(f"joined: {name}", flush=True)
     for name in sorted(before.keys() - now.keys()):
@@ -25,7 +25,7 @@ def print_changes(before: Present, now: Present) -> None:
 
 async def main(port: int) -> None:
     async with ClusterClient(contact_points=[("127.0.0.1", port)], system_name=SYSTEM) as client:
-        known: Present = {}
+        known: OnlineUsers = {}
         async with client.subscribe(CHAT) as listings:
             async for listing in listings:
                 now = {instance.ref.address.name: instance for instance in listing.instances}

@@ -39,7 +39,7 @@ def main() -> None:
         second.terminate()  # stops bob, too
         print(read_line(monitor))
         monitor.wait(30)
-        second.wait(30)  # before the second signal, which would end it at once
+        second.wait(30)  # before the second signal, which would end it immediately
     assert (first.returncode, second.returncode, monitor.returncode) == (0, 0, 0)
 
 

@@ -49,7 +49,7 @@ def node(folder: Path) -> Iterator[tuple[subprocess.Popen[str], str]]:
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None  # it is a pipe
-            # After a crash, the node first logs that it waits for the end of its former process.
+            # After a crash, the node first logs that it waits for the end of its previous process.
             yield process, next(line.strip() for line in iter(process.stdout.readline, "") if not line.startswith("log:"))
         finally:
             process.kill()

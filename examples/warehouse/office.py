@@ -30,7 +30,7 @@ from examples.warehouse.messages import SYSTEM, Close, Count, Deliver, StockMess
 def watch(ref: ActorRef[StockMessage], ended: anyio.Event) -> Behavior[str]:
     """Print how a local or remote actor ends."""
 
-    def begin(ctx: ActorContext[str]) -> Behavior[str]:
+    def setup(ctx: ActorContext[str]) -> Behavior[str]:
         ctx.watch(ref)
         return Behaviors.receive(lambda ctx, message: None, on_signal=on_signal)
 
@@ -39,7 +39,7 @@ def watch(ref: ActorRef[StockMessage], ended: anyio.Event) -> Behavior[str]:
         print(f"{ref.path}: its node is gone" if node_is_gone else f"{ref.path} has stopped", flush=True)
         ended.set()
 
-    return Behaviors.setup(begin)
+    return Behaviors.setup(setup)
 
 
 async def main(folder: Path, port: int) -> None:

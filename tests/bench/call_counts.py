@@ -3,8 +3,8 @@
 python -m tests.bench.call_counts
 
 The operations run in the simulator, so the machine and its load have no effect. Only the functions of casty_trio count,
-on both sides of the network, and each only when it begins. So the counts do not depend on the code of Trio, or on how
-often a coroutine is resumed. Comprehensions do not count, because they are no functions since Python 3.12.
+on both sides of the network, and each only when it starts. So the counts do not depend on the code of Trio, or on how
+often a coroutine is resumed. Comprehensions do not count, because they are not functions since Python 3.12.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from tests.bench.runner import ROOT
 T = TypeVar("T")
 
 Operation = Callable[[int], Awaitable[object]]
-"""Takes the number of the repetition."""
+"""An operation whose calls are counted. Its argument is the number of the repetition."""
 
 Counts = dict[str, dict[str, float]]
 """For each measure, such as "local ask: Python calls", the calls of each function in one operation."""
@@ -42,14 +42,14 @@ RECORD = Path(__file__).with_suffix(".json")
 COMMAND = "python -m tests.bench.call_counts"
 MAX_RISE = 0.05
 MAX_FALL = 0.10
-"""A count may be so far below its record. With more, the record would hide the next rise."""
+"""The tolerance for a count below its record. A larger gap would hide the next increase."""
 
 SEED = 1
 WARM_UP = 5
 REPETITIONS = 20
 FUNCTIONS_SHOWN = 20
 NO_CALLS = ("<listcomp>", "<setcomp>", "<dictcomp>", "__annotate__")
-"""Only some versions of Python have a function for these."""
+"""The code names of comprehensions, which are functions only before Python 3.12."""
 
 
 class Job(Workflow[int, int], queue=Queue(limit=10)):
@@ -94,7 +94,7 @@ OPERATIONS: dict[str, Callable[[ClusteredActorSystem, ClusterClient], Operation]
 
 
 class CountingStore(MemoryStore):
-    """Counts its round trips, by the method that was called from outside."""
+    """A store that counts its round trips by method. Calls between its own methods do not count."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -313,12 +313,12 @@ CLUSTER_ROWS = (
     *(
         row(
             f"cluster_form_{count}_{start}",
-            f"{count} nodes: from the start of {beginning} until all agree",
+            f"{count} nodes: from the start of {origin} until all agree",
             None,
             casty_trio=(program, f"form_{count}_{start}_s"),
         )
         for count, program in zip(CLUSTERS, OURS_FORMING, strict=True)
-        for start, beginning in (("first", "the first process"), ("last", "the last node"))
+        for start, origin in (("first", "the first process"), ("last", "the last node"))
     ),
     row(
         "cluster_idle_cpu",

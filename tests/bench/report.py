@@ -11,15 +11,15 @@ from tests.bench.summary import Ratio, Spread
 from tests.doc_tables import write_between
 
 __all__ = [
-    "BEGIN",
-    "CLUSTER_BEGIN",
     "CLUSTER_END",
-    "CROWD_BEGIN",
+    "CLUSTER_START",
     "CROWD_END",
-    "DURABLE_BEGIN",
+    "CROWD_START",
     "DURABLE_END",
+    "DURABLE_START",
     "END",
     "PAGE",
+    "START",
     "as_markdown",
     "as_text",
     "between",
@@ -27,29 +27,29 @@ __all__ = [
 ]
 
 PAGE = ROOT / "docs" / "reference/performance.md"
-BEGIN = "<!-- figures: written by python -m tests.bench --update-docs, not by hand -->"
+START = "<!-- figures: written by python -m tests.bench --update-docs, not by hand -->"
 END = "<!-- end of figures -->"
-CLUSTER_BEGIN = "<!-- cluster figures: written by python -m tests.bench --update-docs, not by hand -->"
+CLUSTER_START = "<!-- cluster figures: written by python -m tests.bench --update-docs, not by hand -->"
 CLUSTER_END = "<!-- end of cluster figures -->"
-CROWD_BEGIN = "<!-- figures of many clients: written by python -m tests.bench --update-docs, not by hand -->"
+CROWD_START = "<!-- figures of many clients: written by python -m tests.bench --update-docs, not by hand -->"
 CROWD_END = "<!-- end of figures of many clients -->"
-DURABLE_BEGIN = "<!-- figures of durable actors: written by python -m tests.bench --update-docs, not by hand -->"
+DURABLE_START = "<!-- figures of durable actors: written by python -m tests.bench --update-docs, not by hand -->"
 DURABLE_END = "<!-- end of figures of durable actors -->"
-LOOPS_BEGIN = "<!-- figures of event loops: written by python -m tests.bench --update-docs, not by hand -->"
+LOOPS_START = "<!-- figures of event loops: written by python -m tests.bench --update-docs, not by hand -->"
 LOOPS_END = "<!-- end of figures of event loops -->"
-CALLS_BEGIN = "<!-- figures of calls: written by python -m tests.bench --update-docs, not by hand -->"
+CALLS_START = "<!-- figures of calls: written by python -m tests.bench --update-docs, not by hand -->"
 CALLS_END = "<!-- end of figures of calls -->"
-WORKFLOWS_BEGIN = "<!-- figures of workflows: written by python -m tests.bench --update-docs, not by hand -->"
+WORKFLOWS_START = "<!-- figures of workflows: written by python -m tests.bench --update-docs, not by hand -->"
 WORKFLOWS_END = "<!-- end of figures of workflows -->"
-GOALS_BEGIN = "<!-- figures of goals: written by python -m tests.bench --update-docs, not by hand -->"
+GOALS_START = "<!-- figures of goals: written by python -m tests.bench --update-docs, not by hand -->"
 GOALS_END = "<!-- end of figures of goals -->"
-COSTS_BEGIN = "<!-- costs of workflows: written by python -m tests.bench --update-docs, not by hand -->"
+COSTS_START = "<!-- costs of workflows: written by python -m tests.bench --update-docs, not by hand -->"
 COSTS_END = "<!-- end of costs of workflows -->"
-JOBS_BEGIN = "<!-- figures of queues: written by python -m tests.bench --update-docs, not by hand -->"
+JOBS_START = "<!-- figures of queues: written by python -m tests.bench --update-docs, not by hand -->"
 JOBS_END = "<!-- end of figures of queues -->"
-BACKLOG_BEGIN = "<!-- costs of a backlog: written by python -m tests.bench --update-docs, not by hand -->"
+BACKLOG_START = "<!-- costs of a backlog: written by python -m tests.bench --update-docs, not by hand -->"
 BACKLOG_END = "<!-- end of costs of a backlog -->"
-MONITORING_BEGIN = "<!-- figures of monitoring: written by python -m tests.bench --update-docs, not by hand -->"
+MONITORING_START = "<!-- figures of monitoring: written by python -m tests.bench --update-docs, not by hand -->"
 MONITORING_END = "<!-- end of figures of monitoring -->"
 PEERS: dict[Source, str] = {
     "casty": "casty",
@@ -84,18 +84,18 @@ COLUMNS: dict[Part, tuple[int, ...]] = {
 """The columns of the table of each part."""
 
 COMMENTS: dict[Part, tuple[str, str]] = {
-    "python": (BEGIN, END),
-    "loops": (LOOPS_BEGIN, LOOPS_END),
-    "cluster": (CLUSTER_BEGIN, CLUSTER_END),
-    "crowd": (CROWD_BEGIN, CROWD_END),
-    "durable": (DURABLE_BEGIN, DURABLE_END),
-    "calls": (CALLS_BEGIN, CALLS_END),
-    "workflows": (WORKFLOWS_BEGIN, WORKFLOWS_END),
-    "goals": (GOALS_BEGIN, GOALS_END),
-    "costs": (COSTS_BEGIN, COSTS_END),
-    "jobs": (JOBS_BEGIN, JOBS_END),
-    "backlog": (BACKLOG_BEGIN, BACKLOG_END),
-    "monitoring": (MONITORING_BEGIN, MONITORING_END),
+    "python": (START, END),
+    "loops": (LOOPS_START, LOOPS_END),
+    "cluster": (CLUSTER_START, CLUSTER_END),
+    "crowd": (CROWD_START, CROWD_END),
+    "durable": (DURABLE_START, DURABLE_END),
+    "calls": (CALLS_START, CALLS_END),
+    "workflows": (WORKFLOWS_START, WORKFLOWS_END),
+    "goals": (GOALS_START, GOALS_END),
+    "costs": (COSTS_START, COSTS_END),
+    "jobs": (JOBS_START, JOBS_END),
+    "backlog": (BACKLOG_START, BACKLOG_END),
+    "monitoring": (MONITORING_START, MONITORING_END),
 }
 """The comments before and after the tables of each part."""
 
@@ -211,7 +211,7 @@ def as_markdown(results: Results, part: Part = "python") -> str:
 
 def between(runs: Sequence[Results]) -> str:
     """The tables of these runs, between their comments."""
-    return "\n\n".join([BEGIN, *map(as_markdown, runs), END])
+    return "\n\n".join([START, *map(as_markdown, runs), END])
 
 
 def update_page(page: Path, runs: Sequence[Results], part: Part = "python") -> None:
@@ -220,5 +220,5 @@ def update_page(page: Path, runs: Sequence[Results], part: Part = "python") -> N
     Raises:
         ValueError: one of the comments is missing.
     """
-    begin, end = COMMENTS[part]
-    write_between(page, begin, end, "\n\n".join(as_markdown(run, part) for run in runs))
+    start, end = COMMENTS[part]
+    write_between(page, start, end, "\n\n".join(as_markdown(run, part) for run in runs))

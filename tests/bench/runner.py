@@ -79,7 +79,7 @@ class Runner:
         return self._run(["-m", "tests.bench.machine"])
 
     def rounds(self, programs: Sequence[Program], count: int, seconds: float = math.inf) -> Measured:
-        """Run all programs in turns, ``count`` times each. No further round begins that would end after ``seconds``."""
+        """Run all programs in turns, ``count`` times each. No further round starts that would end after ``seconds``."""
         measured, start = Measured(figures={program: [] for program in programs}), time.monotonic()
         for number in range(1, count + 1):
             for program in programs:

@@ -9,13 +9,13 @@ import pytest
 from tests.bench import results as results_module
 from tests.bench.catalog import COMMITS, LOOPS, PROGRAMS, ROWS, Source, programs_of, select, with_baseline
 from tests.bench.report import (
-    BEGIN,
-    CLUSTER_BEGIN,
     CLUSTER_END,
-    CROWD_BEGIN,
+    CLUSTER_START,
     CROWD_END,
+    CROWD_START,
     END,
     PAGE,
+    START,
     as_markdown,
     as_text,
     between,
@@ -149,11 +149,11 @@ def test_text_lists_figures_failures_and_missed_goals(results: Results) -> None:
 
 def test_update_changes_only_the_text_between_the_comments(results: Results, tmp_path: Path) -> None:
     page = tmp_path / "page.md"
-    page.write_text(f"before\n{BEGIN}\nold\n{END}\nafter\n", encoding="utf-8")
+    page.write_text(f"before\n{START}\nold\n{END}\nafter\n", encoding="utf-8")
     for _ in range(2):  # the second update changes nothing
         update_page(page, [results, results])
         table = as_markdown(results)
-        assert page.read_text(encoding="utf-8") == f"before\n{BEGIN}\n\n{table}\n\n{table}\n\n{END}\nafter\n"
+        assert page.read_text(encoding="utf-8") == f"before\n{START}\n\n{table}\n\n{table}\n\n{END}\nafter\n"
     page.write_text("no comments", encoding="utf-8")
     with pytest.raises(ValueError, match="does not have the lines"):
         update_page(page, [results])
@@ -162,7 +162,7 @@ def test_update_changes_only_the_text_between_the_comments(results: Results, tmp
 def test_cluster_rows_have_their_own_file_and_table(
     results: Results, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """So a run of these rows alone does not replace the others."""
+    """A run of these rows alone must not replace the stored runs of other rows."""
     monkeypatch.setattr(results_module, "RUNS", tmp_path)
     row = RowResult("cluster_idle_bytes", "idle", "B/s", None, {"casty_trio": [512.4, 80.0]}, {})
     cluster = dataclasses.replace(results, rows=[row])
@@ -172,7 +172,7 @@ def test_cluster_rows_have_their_own_file_and_table(
     assert results_module.store_run(dataclasses.replace(results, rows=[*results.rows, row])) == ["python", "cluster"]
     assert stored_runs() == [results]
     page = tmp_path / "page.md"
-    page.write_text(f"before\n{CLUSTER_BEGIN}\n{CLUSTER_END}\nafter\n", encoding="utf-8")
+    page.write_text(f"before\n{CLUSTER_START}\n{CLUSTER_END}\nafter\n", encoding="utf-8")
     update_page(page, [cluster], "cluster")
     assert "| idle | 296 B/s (80.00..512) |\n\n" in page.read_text(encoding="utf-8")
 
@@ -186,7 +186,7 @@ def test_rows_of_many_clients_have_their_own_file_and_table(
     assert results_module.store_run(crowd) == ["crowd"]
     assert stored_runs("crowd") == [crowd]
     page = tmp_path / "page.md"
-    page.write_text(f"before\n{CROWD_BEGIN}\n{CROWD_END}\nafter\n", encoding="utf-8")
+    page.write_text(f"before\n{CROWD_START}\n{CROWD_END}\nafter\n", encoding="utf-8")
     update_page(page, [crowd], "crowd")
     assert "| a client | 25.00 KiB (24.00..26.00) |\n\n" in page.read_text(encoding="utf-8")
 

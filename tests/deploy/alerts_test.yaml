@@ -34,7 +34,7 @@ tests:
         expr: count by (alertname, instance, node) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="CastyNodeFrozenOrLost", instance="1", node="n1"}', value: 1 }]
 
-  - name: a late event loop fires at once, and an unreachable member after a minute
+  - name: a late event loop fires immediately, and an unreachable member after a minute
     interval: 15s
     input_series:
       - { series: 'casty_event_loop_lateness_seconds{job="a", instance="1"}', values: 6x3 0x20 }
@@ -124,7 +124,7 @@ tests:
           - { labels: '{queue="full", cause="no_free_place"}', value: 1 }
           - { labels: '{queue="paused", cause="paused_queue"}', value: 1 }
 
-  - name: a skipped run fires for a while, also if it precedes the first scrape of its node
+  - name: a skipped run fires for a while, even if it precedes the first scrape of its node
     interval: 1m
     input_series:
       - { series: 'casty_skipped_runs_total{job="a", instance="1", type="Report", reason="overlap"}', values: 0x20 1x40 }

@@ -21,7 +21,7 @@ SHORTER = {r"for: \d+m": "for: 2s", r"\[2m\]": "[3s]", r"_age_seconds > 30\b": "
 
 
 def promtool(*arguments: object, text: str = "") -> None:
-    """Run promtool with a text as its input. An error or a finding fails the test."""
+    """Run promtool with a string as its input. An error or a finding fails the test."""
     result = subprocess.run(["promtool", *map(str, arguments)], input=text, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
 

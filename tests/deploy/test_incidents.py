@@ -1,6 +1,6 @@
 """Incidents in real processes: an alert fires in Prometheus, and `top` and the dashboard name the cause.
 
-The tests share one cluster. Each begins when the cluster is healthy, and removes its own incident.
+The tests share one cluster. Each starts when the cluster is healthy, and removes its own incident.
 """
 
 import json
@@ -131,7 +131,7 @@ def test_frozen_node(cluster: WatchedCluster) -> None:
     node.send_signal(signal.SIGSTOP)
     try:
         cluster.assert_named("(silent|unreachable) node-3")  # until the others have removed it
-        assert "node-3 does not answer" in cluster.wait_for_alert("CastyNodeFrozenOrLost")["annotations"]["summary"]
+        assert "node-3 does not reply" in cluster.wait_for_alert("CastyNodeFrozenOrLost")["annotations"]["summary"]
     finally:
         node.kill()  # as the liveness probe would
         node.wait()

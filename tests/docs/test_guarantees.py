@@ -28,8 +28,8 @@ def named_guarantees(text: str) -> Iterator[tuple[str, bool]]:
 
 @pytest.fixture(scope="module")
 def tested() -> set[tuple[str, bool]]:
-    texts = [path.read_text() for path in (ROOT / "tests").rglob("test_*.py") if "_py3" not in path.name]
-    return {each for text in texts if re.search(r'"""[A-Z]\d', text) for each in named_guarantees(text)}
+    sources = [path.read_text() for path in (ROOT / "tests").rglob("test_*.py") if "_py3" not in path.name]
+    return {each for text in sources if re.search(r'"""[A-Z]\d', text) for each in named_guarantees(text)}
 
 
 def test_each_guarantee_has_a_test_in_the_usual_run(tested: set[tuple[str, bool]]) -> None:

@@ -1,4 +1,4 @@
-"""The pictures in docs/pictures/ show the present states, layers and measurements."""
+"""The pictures in docs/pictures/ show the current states, layers and measurements."""
 
 import pytest
 

@@ -65,7 +65,7 @@ class Chat:
         await self.system.settle()
         return (await self.http.get(self.path)).json()["lines"]
 
-    async def texts(self) -> list[str]:
+    async def contents(self) -> list[str]:
         return [line["content"] for line in await self.lines()]
 
     async def decide(self, line: Any, approved: bool) -> int:
@@ -110,9 +110,9 @@ async def chat(entity_system: TestSystem) -> AsyncIterator[Chat]:
         yield Chat(entity_system, http, services, fake, "/acme/chats/" + (await http.post("/acme/chats?title=first")).json())
 
 
-async def test_answer_is_stored_and_charged(chat: Chat) -> None:
+async def test_reply_is_stored_and_charged(chat: Chat) -> None:
     await chat.say("hello")
-    assert await chat.texts() == ["hello", "You said: hello"]
+    assert await chat.contents() == ["hello", "You said: hello"]
     assert await chat.account() == {"spent": 10, "chats": {chat.path.rpartition("/")[2]: "first"}}
 
 
@@ -158,7 +158,7 @@ async def test_turn_stores_no_copy_of_earlier_turns(chat: Chat) -> None:
 
 async def test_repeated_message_starts_one_turn(chat: Chat) -> None:
     assert [await chat.post("hello", "same") for _ in range(2)] == [202, 202]
-    assert await chat.texts() == ["hello", "You said: hello"]
+    assert await chat.contents() == ["hello", "You said: hello"]
 
 
 async def test_message_during_a_turn_is_refused(chat: Chat) -> None:
@@ -176,7 +176,7 @@ async def test_refund_waits_for_its_approval_also_across_a_restart(chat: Chat) -
     await chat.system.restart_entities()
     assert (question["phase"], await chat.calls("refunds")) == ("approval", [])
     assert [await chat.decide(question, approved=True) for _ in range(2)] == [200, 409]
-    assert (await chat.texts())[-1] == "The result is: refunded €19.90."
+    assert (await chat.contents())[-1] == "The result is: refunded €19.90."
     assert len(await chat.calls("refunds")) == 1
 
 
@@ -187,13 +187,13 @@ async def test_calls_of_one_response_run_one_after_the_other(chat: Chat) -> None
 
 async def test_denied_tool_is_not_called(chat: Chat) -> None:
     await chat.decide(await chat.say("refund"), approved=False)
-    assert ((await chat.texts())[-1], await chat.calls("refunds")) == ("The result is: denied.", [])
+    assert ((await chat.contents())[-1], await chat.calls("refunds")) == ("The result is: denied.", [])
 
 
 async def test_approval_after_a_day_is_refused_and_approves_no_later_call(chat: Chat) -> None:
     first = await chat.say("refund")
     await chat.system.advance(timedelta(days=1))
-    assert (await chat.texts())[-1] == "The result is: approval timed out."
+    assert (await chat.contents())[-1] == "The result is: approval timed out."
     await chat.say("refund")
     assert (await chat.decide(first, approved=True), await chat.calls("refunds")) == (409, [])
 

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(400)]
 TURNS = 12
 WORDS = 400  # 40 seconds, which is longer than the default times for a rebalance and for a leave
 QUESTION = f"count to {WORDS}"
-ANSWER = " ".join(str(number + 1) for number in range(WORDS))
+REPLY = " ".join(str(number + 1) for number in range(WORDS))
 
 
 def wait_until(condition: Callable[[], object]) -> None:
@@ -67,7 +67,7 @@ class Cluster:
     def check_that_each_turn_ends_and_is_charged_once(self) -> None:
         wait_until(lambda: all(self.http.get(chat).json().get("phase") == "idle" for chat in self.chats))
         for chat in self.chats:
-            assert [line["content"] for line in self.http.get(chat).json()["lines"]] == [QUESTION, ANSWER]
+            assert [line["content"] for line in self.http.get(chat).json()["lines"]] == [QUESTION, REPLY]
         assert self.http.get("/acme/chats").json()["spent"] == 10 * TURNS
         assert not any("Traceback" in node.log for node in self.nodes)
         print("calls of the model by node:", dict(self.calls_by_node()))
@@ -82,7 +82,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 def test_node_that_joins_repeats_no_call_of_the_model(cluster: Cluster) -> None:
     cluster.add_node()
     wait_until(lambda: cluster.runs_turns_on(4))
-    assert cluster.http.get(cluster.chats[-1]).json()["phase"] == "model"  # so shards have moved during the answers
+    assert cluster.http.get(cluster.chats[-1]).json()["phase"] == "model"  # so shards have moved during the replies
     cluster.check_that_each_turn_ends_and_is_charged_once()
     assert cluster.calls_by_node().total() == TURNS
 

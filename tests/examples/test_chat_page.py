@@ -30,7 +30,7 @@ def test_two_windows_show_tokens_a_tool_call_an_approval_and_the_deletion(page: 
         expect(page.locator("li.draft")).to_contain_text("1 2 3")
         other = page.context.new_page()
         other.goto(page.url)
-        expect(other.locator("li.draft")).to_have_text(re.compile("^1 2 3 4"))  # although it has missed the beginning
+        expect(other.locator("li.draft")).to_have_text(re.compile("^1 2 3 4"))  # although it has missed the start
         other.screenshot(path=tmp_path / "tokens.png")
         expect(page.locator("li.assistant").last).to_have_text(" ".join(map(str, range(1, 61))))
         expect(page.locator("li.draft")).to_have_count(0)

@@ -29,8 +29,8 @@ def loop_name() -> str:
 class Service:
     system: TestSystem
 
-    async def begin(self, import_id: str, tenant: str, names: list[str]) -> Progress:
-        await self.system.entity(Import, import_id).begin(tenant, names)
+    async def start(self, import_id: str, tenant: str, names: list[str]) -> Progress:
+        await self.system.entity(Import, import_id).start(tenant, names)
         return await self.progress(import_id)
 
     async def progress(self, import_id: str) -> Progress:
@@ -51,7 +51,7 @@ class Service:
         await self.system.queues.pause(Document)
         await self.system.queues.set_limits(Document, limit=1)
         for tenant, count in imports.items():
-            await self.begin(tenant, tenant, [f"{number}.txt" for number in range(count)])
+            await self.start(tenant, tenant, [f"{number}.txt" for number in range(count)])
         await self.system.queues.resume(Document)
         await self.system.settle()
         return [subject.partition("/")[0] for subject in await self.calls("download")]
@@ -72,7 +72,7 @@ async def service(entity_system: TestSystem, tmp_path: Path, monkeypatch: pytest
 
 
 async def test_each_document_gets_a_row_and_an_event(service: Service) -> None:
-    await service.begin("1", "acme", ["a.txt", "b.txt"])
+    await service.start("1", "acme", ["a.txt", "b.txt"])
     events = service.system.history(service.system.entity(Import, "1"), Progress)
     assert [(each.status, each.done) async for _, each in events] == [("running", 0), ("running", 1), ("done", 2)]
     assert await service.rows() == ["a.txt", "b.txt"]
@@ -90,18 +90,18 @@ async def test_save_that_is_repeated_after_its_commit_counts_once(service: Servi
             raise ConnectionResetError
 
     monkeypatch.setattr(team.sessions, "begin", lose_first_reply)
-    await service.begin("1", "acme", ["a.txt"])
+    await service.start("1", "acme", ["a.txt"])
     await service.system.advance(2)
     assert len(commits) == 2
     assert (await service.rows(), (await service.progress("1")).done) == (["a.txt"], 1)
 
 
 async def test_empty_import_is_done(service: Service) -> None:
-    assert (await service.begin("1", "acme", [])).status == "done"
+    assert (await service.start("1", "acme", [])).status == "done"
 
 
 async def test_documents_that_fail_hold_up_no_others(service: Service) -> None:
-    await service.begin("1", "acme", ["a.odd", "b.odd", "c.odd", "missing.txt", "d.txt"])
+    await service.start("1", "acme", ["a.odd", "b.odd", "c.odd", "missing.txt", "d.txt"])
     await service.system.advance(10)  # for the attempts of the download
     progress = await service.progress("1")
     assert (progress.status, sorted(progress.failed)) == ("failed", ["a.odd", "b.odd", "c.odd", "missing.txt"])
@@ -109,7 +109,7 @@ async def test_documents_that_fail_hold_up_no_others(service: Service) -> None:
 
 
 async def test_retry_after_a_fix_runs_only_the_failed_documents(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
-    await service.begin("1", "acme", ["a.odd", "b.txt"])
+    await service.start("1", "acme", ["a.odd", "b.txt"])
     monkeypatch.setenv("PARSER_FIXED", "1")
     await service.system.entity(Import, "1").retry()
     progress = await service.progress("1")
@@ -118,15 +118,15 @@ async def test_retry_after_a_fix_runs_only_the_failed_documents(service: Service
 
 
 async def test_cancellation_ends_running_and_queued_documents_and_frees_their_places(service: Service) -> None:
-    await service.begin("1", "acme", ["missing 1", "missing 2", "missing 3", "a.txt"])  # three wait for their next attempt
+    await service.start("1", "acme", ["missing 1", "missing 2", "missing 3", "a.txt"])  # three wait for their next attempt
     await service.system.entity(Import, "1").cancel()
     assert (await service.progress("1")).status == "cancelled"
-    assert (await service.begin("2", "acme", ["b.txt"])).status == "done"
+    assert (await service.start("2", "acme", ["b.txt"])).status == "done"
     assert await service.rows() == ["b.txt"]
 
 
 async def test_tenant_has_three_documents_in_progress(service: Service) -> None:
-    await service.begin("1", "acme", [f"missing {number}" for number in range(5)])
+    await service.start("1", "acme", [f"missing {number}" for number in range(5)])
     assert set(await service.calls("download")) == {"acme/missing 0", "acme/missing 1", "acme/missing 2"}
 
 
@@ -142,14 +142,14 @@ async def test_paying_tenant_goes_first(service: Service) -> None:
 async def test_document_waits_as_long_as_the_api_demands(service: Service) -> None:
     while (await team.http.post("/labels", content="another program")).is_success:
         pass
-    assert (await service.begin("1", "acme", ["a.txt"])).status == "running"
+    assert (await service.start("1", "acme", ["a.txt"])).status == "running"
     await service.system.advance(1.1)
     assert (await service.progress("1")).status == "done"
     assert (await service.calls("refusal")).count("acme/a.txt") == 1
 
 
 async def test_email_waits_for_its_approval_also_across_a_restart(service: Service) -> None:
-    batch = service.system.workflow(Batch, (await service.begin("1", "acme", ["a.txt", "b.txt"])).batch)
+    batch = service.system.workflow(Batch, (await service.start("1", "acme", ["a.txt", "b.txt"])).batch)
     await service.system.restart_entities()
     await service.system.advance(3600)
     assert (await batch.status(), await service.calls("email")) == ("running", [])
@@ -160,7 +160,7 @@ async def test_email_waits_for_its_approval_also_across_a_restart(service: Servi
 
 @pytest.mark.parametrize("is_denied", [True, False], ids=["denied", "no reply for a day"])
 async def test_summary_is_written_without_an_email_that_is_not_approved(service: Service, is_denied: bool) -> None:
-    batch = service.system.workflow(Batch, (await service.begin("1", "acme", ["a.txt"])).batch)
+    batch = service.system.workflow(Batch, (await service.start("1", "acme", ["a.txt"])).batch)
     await (batch.send(False) if is_denied else service.system.advance(timedelta(days=1)))
     assert await batch.result() == "Documents imported: 1. Email to the customer: not approved."
     assert await service.calls("email") == []
@@ -168,18 +168,18 @@ async def test_summary_is_written_without_an_email_that_is_not_approved(service:
 
 async def test_quota_is_for_one_tenant_and_one_month(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(team, "MONTHLY_QUOTA", 2)
-    await service.begin("1", "acme", ["a.txt"])
-    assert (await service.begin("2", "acme", ["b.txt", "c.txt"])).status == "over quota"
-    assert (await service.begin("3", "acme", ["d.txt"])).status == "done"  # the refused import has used nothing
-    assert (await service.begin("4", "globex", ["e.txt"])).status == "done"
+    await service.start("1", "acme", ["a.txt"])
+    assert (await service.start("2", "acme", ["b.txt", "c.txt"])).status == "over quota"
+    assert (await service.start("3", "acme", ["d.txt"])).status == "done"  # the refused import has used nothing
+    assert (await service.start("4", "globex", ["e.txt"])).status == "done"
     await service.system.schedules.pause("Nightly")
     await service.system.advance(timedelta(days=31))
-    assert (await service.begin("5", "acme", ["f.txt", "g.txt"])).status == "done"
+    assert (await service.start("5", "acme", ["f.txt", "g.txt"])).status == "done"
 
 
 async def test_index_is_built_once_after_the_last_change(service: Service) -> None:
     for import_id in "123":
-        await service.begin(import_id, "acme", ["a.txt"])
+        await service.start(import_id, "acme", ["a.txt"])
         await service.system.advance(2)
     assert await service.calls("reindex") == []
     await service.system.advance(3)

@@ -51,7 +51,7 @@ def follow_until(http: httpx.Client, import_id: str, **expected: object) -> Any:
     pytest.fail("the stream has ended")
 
 
-def most_in_progress(calls: list[Call], prefix: str) -> int:
+def max_in_progress(calls: list[Call], prefix: str) -> int:
     """A document is in progress from its first download to its last request for a label."""
     calls = [call for call in calls if call.subject.startswith(prefix) and call.kind in ("download", "label", "refusal")]
     starts = {call.subject: call.time for call in reversed(calls)}
@@ -60,7 +60,7 @@ def most_in_progress(calls: list[Call], prefix: str) -> int:
     return max(accumulate(change for _, change in changes))
 
 
-def most_requests(calls: list[Call], seconds: float) -> int:
+def max_requests(calls: list[Call], seconds: float) -> int:
     """The requests for labels in the busiest period of this length, including those that were refused."""
     times = [call.time for call in calls if call.kind in ("label", "refusal")]
     return max(bisect_left(times, start + seconds) - number for number, start in enumerate(times))
@@ -125,8 +125,8 @@ def test_imports_on_postgresql_keep_their_limits_while_a_worker_is_killed(tmp_pa
         assert http.post("/imports?tenant=acme", json=["late.txt"]).status_code == 202  # without any worker
 
     print(Counter(call.kind for call in calls), f"in {calls[-1].time - calls[0].time:.0f} s")
-    print("requests in the busiest second:", most_requests(calls, 1))
+    print("requests in the busiest second:", max_requests(calls, 1))
     rows = query(store, "SELECT import_id, name FROM documents")
     assert sorted(rows) == sorted((import_id, name) for import_id in ids for name in names)
-    assert max(most_in_progress(calls, f"{tenant}/") for tenant in TENANTS) == 3
-    assert most_requests(calls, 1) <= RATE
+    assert max(max_in_progress(calls, f"{tenant}/") for tenant in TENANTS) == 3
+    assert max_requests(calls, 1) <= RATE

@@ -8,7 +8,7 @@ from tests.pictures.drawing import WIDTH, Box, Drawing
 
 NAMES = {"restate": "Restate", "dbos": "DBOS", "ray": "Ray", "temporal": "Temporal"}
 NOT_DURABLE = {"ray"}
-HIDDEN = {"limit", "baseline"}  # they are no frameworks
+HIDDEN = {"limit", "baseline"}  # they are not frameworks
 STORES = "casty_trio uses PostgreSQL, and Temporal its development server."
 TOP, STEP, LEFT = 122, 34, 150
 

@@ -48,14 +48,14 @@ class Sequence(Drawing):
 
 def ask() -> Drawing:
     caller, mailbox, actor = range(3)
-    steps = Sequence("The way of an ask", ("Caller", "grey"), ("Mailbox", "amber"), ("Actor", "blue"))
+    steps = Sequence("How an ask works", ("Caller", "grey"), ("Mailbox", "amber"), ("Actor", "blue"))
     steps.message(caller, mailbox, "`await system.ask(ref, Get)`\nthe message carries a reply ref", "blue")
     steps.work(mailbox, "waits behind\nearlier messages", "amber")
     steps.message(mailbox, actor, "one message at a time", "blue")
     steps.work(actor, "the handler runs", "blue")
     steps.band("Every ask ends, in one of three ways", "grey")
     steps.message(actor, caller, "the reply\n`msg.reply_to.tell(42)`", "green")
-    steps.message(actor, caller, "an error, at once,\nif the actor fails or has stopped", "red", dashed=True)
+    steps.message(actor, caller, "an immediate error,\nif the actor fails or has stopped", "red", dashed=True)
     steps.work(caller, "`TimeoutError`\nif no reply comes", "red")
     return steps.end()
 

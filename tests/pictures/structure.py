@@ -15,7 +15,7 @@ BANDS: dict[str, tuple[str, Tone]] = {
     "leases": ("Network", "blue"),
     "failure_guards": ("Basics", "grey"),
 }
-"""A band begins with the layer that contains this module."""
+"""A band starts with the layer that contains this module."""
 
 LETTER = 7.9  # the width of a letter of code
 

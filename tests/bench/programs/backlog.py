@@ -107,7 +107,7 @@ def copied_state(state: bytes, originals: dict[str, str]) -> str:
 
 
 async def fill(store: str, count: int, *, many_keys: bool) -> None:
-    """Write a paused queue with so many workflows."""
+    """Write a paused queue with the given number of workflows."""
     async with ClusteredActorSystem("bench", store=store) as system:
         system.serve(Job)
         await system.queues.pause(Job)
@@ -161,7 +161,7 @@ class Backlog:
         self._done = 0
 
     async def work(self, jobs: int) -> float:
-        """Let the queue run for so many jobs, and return the seconds."""
+        """Let the queue run for the given number of jobs, and return the seconds."""
         numbers, start = range(self._done, self._done + jobs), time.perf_counter()
         await self._client.queues.resume(Job)
         await asyncio.gather(*(self._replace_jobs(numbers[first::CALLERS]) for first in range(CALLERS)))

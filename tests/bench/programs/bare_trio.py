@@ -1,4 +1,4 @@
-"""Common parts of the limits."""
+"""Common parts of the `limit_*` programs, which do the measured work on Trio without a framework."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ BATCH = 64
 """The number of messages that a counter handles before other tasks can run."""
 
 
-class Answer:
-    """A number for which the present task waits. The task has to call `wait` before its next checkpoint."""
+class PendingReply:
+    """A number for which the current task waits. The task has to call `wait` before its next checkpoint."""
 
     __slots__ = ("_number", "_task")
 

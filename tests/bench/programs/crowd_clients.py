@@ -22,8 +22,8 @@ from casty_trio import ActorRef, ClusterClient, ShardEnvelope
 from tests.bench.programs.counting import NUM_SHARDS, SHARD_TYPE, SYSTEM, Get, Message
 from tests.bench.programs.measuring import CROWD_ASKS, CROWD_ENTITIES, check, resident_kib
 
-AT_ONCE = 10
-"""Clients that connect at the same time. A node allows 64 handshakes at a time, and several of these processes run."""
+MAX_CONNECTING = 10
+"""Clients that connect at the same time. A node limits its open handshakes, and several of these processes run."""
 TIMEOUT = 60.0
 PERIOD = 1.0
 """Seconds between two asks of a client."""
@@ -36,7 +36,7 @@ class Crowd:
         self.durations: list[float] = []
         self.connected, self.may_ask, self.may_leave = trio.Event(), trio.Event(), trio.Event()
         self._port, self._connecting, self._asking = port, count, count
-        self._connect_limit = trio.Semaphore(AT_ONCE)
+        self._connect_limit = trio.Semaphore(MAX_CONNECTING)
         self.asked = trio.Event()
 
     async def run_client(self, number: int) -> None:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import trio
 
-from tests.bench.programs.bare_trio import BATCH, Answer
+from tests.bench.programs.bare_trio import BATCH, PendingReply
 from tests.bench.programs.measuring import (
     ASKS,
     CALLERS,
@@ -35,7 +35,7 @@ class Add:
 
 @dataclass(frozen=True)
 class Get:
-    reply_to: Answer
+    reply_to: PendingReply
 
 
 Sender = trio.MemorySendChannel[Add | Get]
@@ -69,9 +69,9 @@ def start_counter(nursery: trio.Nursery, *, is_stoppable: bool = False) -> Sende
 
 
 async def total_of(counter: Sender) -> int:
-    answer = Answer()
-    counter.send_nowait(Get(answer))
-    return await answer.wait()
+    reply = PendingReply()
+    counter.send_nowait(Get(reply))
+    return await reply.wait()
 
 
 async def messages(nursery: trio.Nursery, result: Result) -> None:

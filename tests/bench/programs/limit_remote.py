@@ -2,7 +2,7 @@
 
 python -m tests.bench.programs.limit_remote
 
-Each frame begins with its length. All frames that were queued since the last write leave in one write. The other process
+Each frame starts with its length. All frames that were queued since the last write leave in one write. The other process
 has a task of Trio and a memory channel for each counter.
 """
 
@@ -20,7 +20,7 @@ import trio
 from anyio.abc import ByteStream, SocketAttribute
 from msgspec.msgpack import Decoder, Encoder
 
-from tests.bench.programs.bare_trio import Answer
+from tests.bench.programs.bare_trio import PendingReply
 from tests.bench.programs.measuring import REMOTE_TELLS, WARM_UP, Result, check, print_result, timed
 from tests.bench.programs.remote_calls import BURST, concurrent, sequential
 from tests.bench.programs.serving import server
@@ -116,13 +116,13 @@ class Caller:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._numbers = count()
-        self._asks: dict[int, Answer] = {}
+        self._asks: dict[int, PendingReply] = {}
 
     async def ask(self, name: str) -> int:
         number = next(self._numbers)
-        answer = self._asks[number] = Answer()
+        reply = self._asks[number] = PendingReply()
         self._connection.write(name, Get(number))
-        return await answer.wait()
+        return await reply.wait()
 
     async def read_replies(self) -> None:
         while True:

@@ -88,19 +88,19 @@ async def messages(system: ActorSystem, counter: Counter, result: Result) -> Non
 async def callers(system: ActorSystem, counter: Counter, result: Result) -> None:
     """Measure asks of 64 tasks, each to its own actor."""
     refs = [system.spawn(counter()) for _ in range(CALLERS)]
-    answered = 0
+    replies = 0
 
     async def call(ref: ActorRef[Message]) -> None:
-        nonlocal answered
+        nonlocal replies
         for _ in range(CALLS):
             await system.ask(ref, Get)
-            answered += 1
+            replies += 1
 
     with timed(result, "ask_64_per_s", CALLERS * CALLS):
         async with anyio.create_task_group() as nursery:
             for ref in refs:
                 nursery.start_soon(call, ref)
-    check(answered, CALLERS * CALLS)
+    check(replies, CALLERS * CALLS)
 
 
 async def actors(system: ActorSystem, counter: Counter, result: Result) -> None:

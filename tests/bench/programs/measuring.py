@@ -37,12 +37,12 @@ CROWD_ENTITIES = 64
 CROWD_ASKS = 20
 
 DURABLE_ASKS = 1_000
-"""These asks are measured twice: the log of a new file of SQLite grows for up to 1 000 commits, which are slower."""
+"""The number of durable asks. They are measured twice, because the first 1 000 commits in a new SQLite file are slower."""
 DURABLE_CALLS = 60
 DURABLE_BUSY_CALLS = 100
 READ_TURNS = 50
 LARGE_STATE_LINES = 20_000
-"""About 1 MB."""
+"""The number of records in the large state, which then has about 1 MB."""
 LARGE_STATE_SECONDS = 1.5
 
 CALL_TURNS = 6
@@ -51,7 +51,7 @@ TURN_SECONDS = 0.1
 WORKFLOW_STEPS = 3
 WORKFLOW_WARM_UP_SECONDS = 2.0
 WORKFLOW_SECONDS = 8.0
-"""Long enough to include the work that a framework does some seconds after a workflow has ended."""
+"""Seconds for which workflows are measured. This includes the work that a framework does some seconds after their end."""
 FAN_OUTS = (100, 10_000)
 AGENT_TURNS = 200
 

@@ -2,7 +2,7 @@
 
 python -m tests.bench.programs.node [NUMBER PORT]
 
-Each further node gets its number, beginning with 2, and the port of another node. It prints its own port when all nodes have
+Each further node gets its number, starting with 2, and the port of another node. It prints its own port when all nodes have
 shards.
 """
 

@@ -74,7 +74,7 @@ async def main(entities: int, limit: int) -> None:
                     memory = max(memory, resident_kib())
         check(totals.messages, entities)
         check(totals.started, entities)
-        result["most_live"], result["most_mib"] = running, memory / 1024
+        result["max_live"], result["max_mib"] = running, memory / 1024
         if memory > MAX_KIB:
             raise AssertionError(f"{entities} entities, {limit} at a time, take {memory / 1024:.0f} MiB")
         print_result(result)

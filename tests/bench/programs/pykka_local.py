@@ -69,8 +69,8 @@ def callers(result: Result) -> None:
         return sum(ref.ask(Get()) is not None for _ in range(PEER_CALLS))
 
     with ThreadPoolExecutor(CALLERS) as threads, timed(result, "ask_64_per_s", CALLERS * PEER_CALLS):
-        answered = sum(threads.map(call, refs))
-    check(answered, CALLERS * PEER_CALLS)
+        replies = sum(threads.map(call, refs))
+    check(replies, CALLERS * PEER_CALLS)
 
 
 RUNS = {"messages": messages, "callers": callers}

@@ -38,19 +38,19 @@ async def sequential(ask: Ask, result: Result) -> None:
 
 async def concurrent(ask: Ask, result: Result) -> None:
     """Measure asks of 64 tasks, each to its own counter."""
-    answered = 0
+    replies = 0
 
     async def call(name: str) -> None:
-        nonlocal answered
+        nonlocal replies
         for _ in range(REMOTE_CALLS):
             await ask(name)
-            answered += 1
+            replies += 1
 
     with timed(result, "ask_64_per_s", CALLERS * REMOTE_CALLS):
         async with anyio.create_task_group() as tasks:
             for i in range(CALLERS):
                 tasks.start_soon(call, f"b{i}")
-    check(answered, CALLERS * REMOTE_CALLS)
+    check(replies, CALLERS * REMOTE_CALLS)
 
 
 async def tells(ask: Ask, ref: ActorRef[M], add: Callable[[], M], result: Result) -> None:

@@ -20,7 +20,7 @@ def server(*arguments: str) -> Iterator[str]:
             assert process.stdout is not None  # it is a pipe
             line = process.stdout.readline().strip()
             if not line:
-                raise RuntimeError(f"{' '.join(arguments)} ended at once")
+                raise RuntimeError(f"{' '.join(arguments)} ended immediately")
             yield line
         finally:
             process.terminate()

@@ -29,7 +29,7 @@ class Tree:
     def node(self, *widths: int) -> Behavior[int]:
         """An actor with ``widths[0]`` children, each of which has ``widths[1]`` children, and so on."""
 
-        def begin(ctx: Context) -> Behavior[int]:
+        def setup(ctx: Context) -> Behavior[int]:
             for _ in range(widths[0] if widths else 0):
                 ctx.watch(ctx.spawn(self.node(*widths[1:])))
             self.started += 1
@@ -37,7 +37,7 @@ class Tree:
                 self.complete.set()
             return Behaviors.receive(lambda ctx, message: None, on_signal=lambda ctx, signal: None)
 
-        return Behaviors.supervise(Behaviors.with_lifecycle(Behaviors.setup(begin), post_stop=self._end), self._strategy)
+        return Behaviors.supervise(Behaviors.with_lifecycle(Behaviors.setup(setup), post_stop=self._end), self._strategy)
 
     def _end(self, ctx: Context) -> None:
         self.ended += 1

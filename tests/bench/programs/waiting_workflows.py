@@ -25,7 +25,7 @@ from tests.bench.programs.serving import new_store
 WORKFLOWS = 100_000
 WOKEN_EVERY = 100
 QUIET_SECONDS = 35
-"""Longer than any timer that a node sets for a workflow that has work."""
+"""Seconds to wait. This is longer than any timer that a node sets for a workflow that has work."""
 
 
 @dataclass

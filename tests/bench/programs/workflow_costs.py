@@ -21,7 +21,7 @@ from tests.bench.programs.waiting_workflows import for_each
 from tests.bench.programs.workflows import Steps
 
 MIN_OPERATIONS = 2_000
-"""A small fan-out is repeated until it has so many operations, so that it includes checkpoints of SQLite, too."""
+"""A small fan-out is repeated until it has this many operations, so that it includes checkpoints of SQLite, too."""
 
 SHORT_WORKFLOWS = 500
 

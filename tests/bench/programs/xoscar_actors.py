@@ -73,8 +73,8 @@ async def callers(refs: list[Any], calls: int, result: Result) -> None:
         return sum([await ref.get() is not None for _ in range(calls)])
 
     with timed(result, "ask_64_per_s", CALLERS * calls):
-        answered = sum(await asyncio.gather(*map(call, refs)))
-    check(answered, CALLERS * calls)
+        replies = sum(await asyncio.gather(*map(call, refs)))
+    check(replies, CALLERS * calls)
 
 
 async def tells(ref: Any, count: int, result: Result) -> None:
