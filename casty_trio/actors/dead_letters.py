@@ -19,7 +19,7 @@ from casty_trio.model.events import DeadLetter, Event
 from casty_trio.model.failures import escaped
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.traced_message import bare_message
-from casty_trio.serialization.refs import EncodedMessage, decode_for_logs
+from casty_trio.serialization.encoded_message import EncodedMessage, decode_for_logs
 from casty_trio.transport.messages import RoomQuery, ShardQuery
 
 if TYPE_CHECKING:

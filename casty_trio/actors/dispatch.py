@@ -51,7 +51,7 @@ from casty_trio.model.behavior import STOPPED, Instruction, TaskBehavior
 from casty_trio.model.failures import describe_error, unhandled_error
 from casty_trio.model.keyed_message import KeyedMessage
 from casty_trio.model.traced_message import TraceContext, TracedMessage
-from casty_trio.serialization.refs import EncodedMessage
+from casty_trio.serialization.encoded_message import EncodedMessage
 
 if TYPE_CHECKING:
     from casty_trio.actors.actor_meter import ActorMeter

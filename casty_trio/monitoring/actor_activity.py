@@ -38,7 +38,7 @@ from casty_trio.model.traced_message import TracedMessage
 from casty_trio.monitoring.inspector_results import Activity, Failure, Top, Tree, TreeRow
 from casty_trio.monitoring.reports import is_internal_type
 from casty_trio.monitoring.stored_values import MAX_MESSAGE_LENGTH, call_text
-from casty_trio.serialization.refs import decode_for_logs
+from casty_trio.serialization.encoded_message import decode_for_logs
 from casty_trio.serialization.secret_values import masked_repr
 from casty_trio.sharding.entities import EntityChildren
 from casty_trio.sharding.held_messages import AcceptedMessage

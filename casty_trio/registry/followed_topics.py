@@ -35,7 +35,7 @@ from casty_trio.registry.feeds import Feeds
 from casty_trio.registry.followers import Followers
 from casty_trio.registry.local_followers import LocalFollower, LocalFollowers
 from casty_trio.remote.connection import PeerConnection
-from casty_trio.serialization.refs import EncodedMessage
+from casty_trio.serialization.encoded_message import EncodedMessage
 from casty_trio.transport import messages
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.messages import Follow, Following, FollowRefused, PublishedFrame, PublisherStopped, Unfollow

@@ -10,7 +10,7 @@ import anyio
 from casty_trio.actors.buffered_iterators import BufferedEvents
 from casty_trio.errors import DecodeError
 from casty_trio.remote.node import Node
-from casty_trio.serialization.refs import EncodedMessage
+from casty_trio.serialization.encoded_message import EncodedMessage
 
 
 class LocalFollower(BufferedEvents):

@@ -43,7 +43,8 @@ from casty_trio.model.ref import ActorRef
 from casty_trio.model.timeout_reason import Delay
 from casty_trio.remote.admission import AdmissionControl
 from casty_trio.serialization.codec import KEYED, TRACED, Codec
-from casty_trio.serialization.refs import REPLY, EncodedMessage, unpack_reply
+from casty_trio.serialization.encoded_message import EncodedMessage
+from casty_trio.serialization.refs import REPLY, unpack_reply
 from casty_trio.transport import messages
 from casty_trio.transport.frames import RUNNING_KINDS, FrameKind
 from casty_trio.transport.link import Link

@@ -27,8 +27,8 @@ from casty_trio.remote.client_gateway import ClientActorRef, ClientGateway
 from casty_trio.remote.connection import FrameHandler, PeerConnection, RemoteReplyRef, read_undelivered
 from casty_trio.remote.peers import Peer, Peers, RemoteRef
 from casty_trio.remote.ref_resolver import RefResolver
+from casty_trio.serialization.encoded_message import EncodedMessage
 from casty_trio.serialization.memory_limit import MemoryLimit
-from casty_trio.serialization.refs import EncodedMessage
 from casty_trio.transport import messages as wire
 from casty_trio.transport.frames import FrameKind
 

@@ -21,7 +21,7 @@ from casty_trio.remote.client_gateway import ClientActorRef, ClientGateway
 from casty_trio.remote.connection import PeerConnection, RemoteReplyRef
 from casty_trio.remote.peers import Peer, Peers
 from casty_trio.serialization import refs
-from casty_trio.serialization.refs import EncodedMessage
+from casty_trio.serialization.encoded_message import EncodedMessage
 from casty_trio.transport import messages as wire
 
 MAX_SENT_REFS: Final = 10_000

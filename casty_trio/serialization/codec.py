@@ -28,11 +28,12 @@ from casty_trio.model.keyed_message import AskKey, KeyedMessage
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.traced_message import TracedMessage, bare_message, with_context
 from casty_trio.serialization.cattrs_hooks import CattrsHooks, custom_type_test, identity
+from casty_trio.serialization.encoded_message import EncodedMessage
 from casty_trio.serialization.encoding_errors import name_of
 from casty_trio.serialization.fingerprints import fingerprint
 from casty_trio.serialization.memory_limit import MemoryLimit
 from casty_trio.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
-from casty_trio.serialization.refs import ZONED_TIME, EncodedMessage, RefReader, RefWriter
+from casty_trio.serialization.refs import ZONED_TIME, RefReader, RefWriter
 from casty_trio.serialization.type_inspection import (
     TypeInspector,
     TypeKind,

@@ -63,8 +63,8 @@ from casty_trio.model.context import Behavior, Mailbox
 from casty_trio.model.entity import EntityInfo, EntityStore, Passivation, daemon_id
 from casty_trio.model.member import MemberStatus
 from casty_trio.model.ref import ActorRef
+from casty_trio.serialization.encoded_message import EncodedMessage
 from casty_trio.serialization.memory_limit import MemoryLimit
-from casty_trio.serialization.refs import EncodedMessage
 from casty_trio.sharding.entity_mailbox import EntityActorRef, EntityMailbox, entity_bound
 from casty_trio.sharding.held_messages import (
     AcceptedMessage,

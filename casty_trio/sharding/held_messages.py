@@ -27,7 +27,7 @@ from casty_trio.actors.timeout_explainer import MOVE
 from casty_trio.cluster.service import ClusterService
 from casty_trio.errors import AskError, EncodeError, LinkClosedError, LinkFullError, NotJoinedError, WaitedFor
 from casty_trio.model.failures import ShardMovedError
-from casty_trio.serialization.refs import EncodedMessage
+from casty_trio.serialization.encoded_message import EncodedMessage
 from casty_trio.sharding.messages import Epoch, ForwardedMessage, HandOffComplete
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.messages import RoomQuery, pack

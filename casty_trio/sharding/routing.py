@@ -51,7 +51,7 @@ from casty_trio.model.entity import shard_of
 from casty_trio.model.failures import ShardMovedError
 from casty_trio.model.member import Member
 from casty_trio.remote.node import Node
-from casty_trio.serialization.refs import EncodedMessage
+from casty_trio.serialization.encoded_message import EncodedMessage
 from casty_trio.settings import ShardingSettings
 from casty_trio.sharding.coordinator import can_host
 from casty_trio.sharding.held_messages import (

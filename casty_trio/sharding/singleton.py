@@ -61,7 +61,7 @@ from casty_trio.remote.connection import PeerConnection
 from casty_trio.remote.node import Node
 from casty_trio.remote.peers import Peer
 from casty_trio.serialization import refs
-from casty_trio.serialization.refs import EncodedMessage
+from casty_trio.serialization.encoded_message import EncodedMessage
 from casty_trio.sharding.held_messages import ShardMessageBuffer, content_of, fail_if_not_joined, mailbox_item
 from casty_trio.sharding.singleton_placement import (
     SendToMember,

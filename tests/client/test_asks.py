@@ -28,7 +28,7 @@ from casty_trio.errors import RequestRefusedError, ShardCountError
 from casty_trio.events import DeadLetter, Lagged
 from casty_trio.model.address import ActorAddress
 from casty_trio.remote.connection import PeerConnection
-from casty_trio.serialization.refs import EncodedMessage
+from casty_trio.serialization.encoded_message import EncodedMessage
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.actors.supervised_actors import collect_events

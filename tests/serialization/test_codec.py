@@ -20,7 +20,7 @@ from casty_trio.model.keyed_message import AskKey, KeyedMessage
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization import type_names
 from casty_trio.serialization.codec import Codec
-from casty_trio.serialization.refs import EncodedMessage
+from casty_trio.serialization.encoded_message import EncodedMessage
 from casty_trio.serialization.type_names import message, wire_name
 from tests.serialization.converter import Wrapped, delegating_converter
 from tests.serialization.generated_messages import FakeRef, read_ref, round_trip, write_ref

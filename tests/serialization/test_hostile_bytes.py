@@ -16,7 +16,7 @@ from hypothesis import given, strategies as st
 from casty_trio.errors import DecodeError, EncodeError, UnknownTypeNameError
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.codec import Codec
-from casty_trio.serialization.refs import EncodedMessage
+from casty_trio.serialization.encoded_message import EncodedMessage
 from casty_trio.serialization.type_names import wire_name
 from tests.actors.helpers import Panic
 from tests.serialization.generated_messages import (

@@ -20,7 +20,7 @@ from casty_trio import ActorRef, Entity, message
 from casty_trio.errors import DecodeError, EncodeError
 from casty_trio.monitoring.stored_values import plain_value
 from casty_trio.serialization.codec import Codec
-from casty_trio.serialization.refs import EncodedMessage
+from casty_trio.serialization.encoded_message import EncodedMessage
 from casty_trio.testing import TestSystem
 from tests.serialization.class_versions import unnamed_version, version
 from tests.serialization.generated_messages import FakeRef, read_ref, write_ref
