@@ -1,11 +1,12 @@
 """Removes the rows of deleted actors, and lets running actors forget what an operator has deleted.
 
 **Empty rows.** The row of an actor is *empty* if the actor has its initial state: it was deleted, or it has stored only
-messages, or only a claim. Such a row still keeps out former owners, so it stays for `EntitySettings.keep_deleted`. Then any
-node removes it, also if its actor is running. So a running actor trusts its claim of an empty row for half of this time
-after its last commit. Later, it claims the row again before it handles a message.
+messages, or only a claim. Such a row still keeps out previous owners, so it stays for `EntitySettings.keep_deleted`. Then
+any node removes it, also if its actor is running: the store cannot tell a running actor from a crashed one. So a running
+actor trusts its claim of an empty row for half of this time after its last commit. Later, it claims the row again before it
+handles a message.
 
-**Deletions by an operator.** `StateStore.delete` ends the claim, but the owner would answer from its memory until its next
+**Deletions by an operator.** `StateStore.delete` ends the claim, but the owner would reply from its memory until its next
 change. So the store also keeps a `Deletion`. Each node reads these notices once a second. The owner forgets the state, and
 confirms the notice. The command ``state delete`` waits for that.
 """
@@ -24,20 +25,20 @@ from casty_trio.stores.state_store import Deletion
 if TYPE_CHECKING:
     from casty_trio.settings import Settings
 
-LEAST_KEPT: Final = 10.0
+MIN_KEPT: Final = 10.0
 """The shortest time for which an empty row stays, in seconds. A running actor needs some time to use its claim."""
 
 
 def kept_seconds(settings: Settings) -> int:
     """The time for which an empty row stays at least."""
-    return math.ceil(min(max(settings.entities.keep_deleted, LEAST_KEPT), 1e15))  # infinity does not fit into the store
+    return math.ceil(min(max(settings.entities.keep_deleted, MIN_KEPT), 1e15))  # infinity does not fit into the store
 
 
 class RunningActor(Protocol):
     """The part of `DurableActor` that `Cleanup` uses."""
 
     cell: Any
-    changes: Any  # its `ChangeQueue`
+    changes: Any  # its `PendingCommits`
 
     def forget(self) -> None: ...
 
@@ -67,7 +68,7 @@ class Cleanup:
         self._actors = actors
         self._loading = loading
         self._forget_entity = forget_entity
-        self._ended: set[tuple[str, str]] = set()  # actors that have ended since the last search began
+        self._ended: set[tuple[str, str]] = set()  # actors that have ended since the start of the last search
 
     async def remove_empty_rows(self) -> None:
         """Remove the empty rows that are old enough, and the rest of erased histories."""
@@ -83,7 +84,7 @@ class Cleanup:
         store = self._calls.store
         ended, self._ended = self._ended, set()
         found = await self._calls.retry(partial(checked_list, store.deletions, BATCH, of=Deletion))
-        loading = set(self._loading.values())  # they may have read the former state, so the next search decides
+        loading = set(self._loading.values())  # they may have read the previous state, so the next search decides
         ended |= self._ended
         forgotten = [each for each in found if (each.kind, each.entity_id) not in loading and self._forget(each, ended)]
         for deletion in forgotten:

@@ -22,7 +22,7 @@ from casty_trio.durable.actor_handle import ActorHandle
 from casty_trio.durable.cleanup import kept_seconds
 from casty_trio.durable.inbox import RETRY_ADVICE, ActorInbox
 from casty_trio.durable.outcome import Outcome
-from casty_trio.durable.pending_commits import ChangeQueue
+from casty_trio.durable.pending_commits import PendingCommits
 from casty_trio.durable.poison_messages import Attempt, Attempts
 from casty_trio.durable.runner import Runner
 from casty_trio.durable.state import DurableState
@@ -38,7 +38,7 @@ from casty_trio.stores.state_store import StoredMessage
 
 HARMED_NODE: Final = "its handler has blocked or ended a node"
 
-UNCLEAR: Final = "its node has lost the store, and its change may not be stored"
+IN_DOUBT: Final = "its node has lost the store, and its change may not be stored"
 
 
 class DurableActor:
@@ -60,7 +60,7 @@ class DurableActor:
         key: kind and id under which the state is stored.
         inbox: the messages from the store.
         running: the attempt whose method awaits now; None at other times.
-        answering: the ids of the asks whose answers are not stored yet.
+        unstored_replies: the ids of the asks whose replies are not stored yet.
         loss: the reason why its changes cannot be stored; usually None.
     """
 
@@ -69,7 +69,7 @@ class DurableActor:
         cell: ActorCell[Any],
         storage: ActorStorage,
         runner: Runner,
-        changes: ChangeQueue,
+        changes: PendingCommits,
         calls: StoreCalls,
         attempts: Attempts,
         read_messages: Callable[[tuple[Key, int]], Awaitable[list[StoredMessage]]],
@@ -81,7 +81,7 @@ class DurableActor:
         self.inbox: ActorInbox = ActorInbox(self.cell_handle, self._decode_stored, self._read_messages, on_newer)
         self.key: Key = storage.key
         self.state: DurableState = storage.state
-        self.changes: ChangeQueue = changes
+        self.changes: PendingCommits = changes
         self.runner: Runner = runner
         self.attempts: Attempts = attempts
         self.running: Attempt | None = None
@@ -91,7 +91,7 @@ class DurableActor:
         self._clock = cell.runtime.clock
         self._read_from_store = read_messages
         self._on_changed = on_changed
-        self.answering: set[str] = set()
+        self.unstored_replies: set[str] = set()
         self._context: Context = copy_context()
         self.loss: AskError | None = None
         self._waiting = ParkingLot()  # tasks that wait until changes are stored
@@ -103,7 +103,7 @@ class DurableActor:
 
     async def renew_claim(self) -> None:
         """Claim an empty row again, because it may have been removed or deleted. No changes may wait."""
-        claim, stored = replace(self.changes.claim, number=self._calls.new_number(), former=0), None
+        claim, stored = replace(self.changes.claim, number=self._calls.new_number(), previous=0), None
         with suppress(StaleOwnerError):
             stored = await self._calls.claim(self.cell_handle.path, claim)
         self._claim_expires = current_time() + self._claim_lifetime
@@ -133,8 +133,8 @@ class DurableActor:
                 outcome.method.committing.add(now - outcome.made_at)
             if outcome.held:
                 self._context.run(self.make_calls, outcome.held)
-            for answer in outcome.answers:
-                self.answering.discard(answer.ask_id)
+            for reply in outcome.replies:
+                self.unstored_replies.discard(reply.ask_id)
         if self._waiting:
             self._waiting.unpark_all()
 
@@ -168,7 +168,7 @@ class DurableActor:
             try:
                 items.append(message if commits is None else InDoubtMessage(self._codec.encode(message), *commits))
             except EncodeError as error:
-                self.cell_handle.dead_letter(message, f"{UNCLEAR}: {error}")
+                self.cell_handle.dead_letter(message, f"{IN_DOUBT}: {error}")
         return items
 
     async def set_cause_aside(self, reason: str) -> None:

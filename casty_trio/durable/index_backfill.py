@@ -1,6 +1,6 @@
 """Adds the indexed fields of a type to the rows that lack them.
 
-Such rows were stored before the program had the index, or by a node that still runs the former program. Each node that
+Such rows were stored before the program had the index, or by a node that still runs the previous program. Each node that
 serves the type searches for them regularly. It neither starts nor claims the entities: the store ignores the values for a
 row that has changed meanwhile. Other fields of a row stay, so two versions of a program do not undo each other's work.
 """
@@ -34,7 +34,7 @@ def describe_unreadable(kind: str, entity_id: str, error: Exception) -> str:
     )
 
 
-class IndexFiller:
+class IndexBackfill:
     """Fills the index of one type.
 
     Parameters:

@@ -17,10 +17,10 @@ from casty_trio.actors.idempotency_keys import keyed_ask_id
 from casty_trio.actors.mailbox_items import InDoubtMessage, MessagesWaiting, StoredItem
 from casty_trio.actors.refs import AskId, ReplySlot, format_ask_id, repeat_or_fail
 from casty_trio.actors.signals import StoredMessageFailure
-from casty_trio.durable.durable_actor import HARMED_NODE, UNCLEAR, DurableActor
+from casty_trio.durable.durable_actor import HARMED_NODE, IN_DOUBT, DurableActor
 from casty_trio.durable.outcome import Outcome
 from casty_trio.durable.poison_messages import Attempt, current_attempt
-from casty_trio.durable.store_calls import ANSWER_BATCH, StoreCalls
+from casty_trio.durable.store_calls import REPLY_BATCH, StoreCalls
 from casty_trio.durable.stored_replies import encode_reply, repeat_reply
 from casty_trio.durable.transaction import Transaction
 from casty_trio.errors import AskError, CastyError, PoisonMessageError
@@ -58,7 +58,7 @@ class MessageHandler:
         self._cell = actor.cell_handle
         self._inbox = actor.inbox
         self._storage = actor.storage
-        self._unused_keys: set[AskId] = NO_KEYS  # of asks in the mailbox; see `_read_answer`
+        self._unused_keys: set[AskId] = NO_KEYS  # of asks in the mailbox; see `_read_reply`
 
     # --- 1. Has the message had an effect already? --------------------------------------------------------------------
 
@@ -69,7 +69,7 @@ class MessageHandler:
         if self._actor.has_expired_claim:
             return self._claim_again(message)
         if type(message) is InDoubtMessage:
-            return self._handle_unclear(message)
+            return self._handle_in_doubt(message)
         item = self._inbox.current
         if item is not None and self._inbox.is_repeated(item):
             return self._repeat_stored(item)
@@ -82,9 +82,9 @@ class MessageHandler:
                 self._unused_keys.remove(ask_id)  # a second ask with this key has to find the reply to this one
                 if not slot.repeated and self._actor.loss is None:
                     return self._run(message, slot, ask_id)
-            answering = self._actor.answering
-            if slot.repeated or slot.key is not None or (answering and format_ask_id(ask_id) in answering):
-                return self._answer_again(message, slot, ask_id)
+            unstored_replies = self._actor.unstored_replies
+            if slot.repeated or slot.key is not None or (unstored_replies and format_ask_id(ask_id) in unstored_replies):
+                return self._reply_again(message, slot, ask_id)
         return self._run(message, slot, ask_id)
 
     async def _claim_again(self, message: object) -> Result:
@@ -100,22 +100,22 @@ class MessageHandler:
         await self._actor.renew_claim()
         return None if is_stored else self.handle(None, message)
 
-    def _handle_unclear(self, unclear: InDoubtMessage) -> Result:
+    def _handle_in_doubt(self, in_doubt: InDoubtMessage) -> Result:
         """Handle a message of the previous owner, unless its commit has taken effect."""
         try:
-            message = self._storage.codec.decode(unclear.message)
+            message = self._storage.codec.decode(in_doubt.message)
         except CastyError as error:
-            self._cell.dead_letter(unclear, f"{UNCLEAR}: {error}")
+            self._cell.dead_letter(in_doubt, f"{IN_DOUBT}: {error}")
             return None
-        if self._actor.changes.loaded_commit == unclear.commit_before:
+        if self._actor.changes.loaded_commit == in_doubt.commit_before:
             return self._run(message, None, None)
-        if self._actor.changes.loaded_commit != unclear.commit:  # a further owner has changed the row
-            self._cell.dead_letter(message, UNCLEAR)
+        if self._actor.changes.loaded_commit != in_doubt.commit:  # a further owner has changed the row
+            self._cell.dead_letter(message, IN_DOUBT)
         return None
 
-    async def _answer_again(self, message: object, slot: ReplySlot, ask_id: AskId) -> Result:
+    async def _reply_again(self, message: object, slot: ReplySlot, ask_id: AskId) -> Result:
         """Repeat the reply to an ask that was handled before, or handle it now."""
-        stored = await self._read_answer(ask_id)
+        stored = await self._read_reply(ask_id)
         if slot.closed:  # the asker has given up, or repeats the message once more
             return None
         if self._actor.loss is not None:
@@ -127,13 +127,13 @@ class MessageHandler:
             return self._run(message, slot, ask_id)
         return await self._repeat_ask(message, slot, ask_id)
 
-    async def _read_answer(self, ask_id: AskId) -> bytes | None:
+    async def _read_reply(self, ask_id: AskId) -> bytes | None:
         """Read the stored reply to an ask. The same read finds out which keys of the next asks are unused.
 
         Only this actor uses its keys, and all its changes are stored first. So a key stays unused until its ask is handled.
         """
         await self._actor.wait_stored()
-        waiting = {keyed_ask_id(self._actor.key, key) for key in self._cell.queued_keys(ANSWER_BATCH - 1)} - {ask_id}
+        waiting = {keyed_ask_id(self._actor.key, key) for key in self._cell.queued_keys(REPLY_BATCH - 1)} - {ask_id}
         ask_ids = [ask_id, *sorted(waiting)]
         stored, *others = await self._storage.read_replies([format_ask_id(each) for each in ask_ids])
         self._unused_keys = {each for each, found in zip(ask_ids[1:], others, strict=True) if found is None} or NO_KEYS
@@ -262,7 +262,7 @@ class MessageHandler:
                 self._inbox.succeeded(item, outcome)
         is_change = outcome.needs_commit
         if slot is not None:
-            self._add_answer(outcome, slot, transaction.ask_id if is_change else None)
+            self._add_reply(outcome, slot, transaction.ask_id if is_change else None)
         if is_change:
             self._actor.queue(outcome)
         elif not self._actor.changes:  # the handler has seen nothing that is not stored
@@ -290,7 +290,7 @@ class MessageHandler:
         if self._actor.changes.is_empty:  # otherwise, a later message has already created a new state
             self._cell.on_erased()
 
-    def _add_answer(self, outcome: Outcome, slot: ReplySlot, ask_id: AskId | None) -> None:
+    def _add_reply(self, outcome: Outcome, slot: ReplySlot, ask_id: AskId | None) -> None:
         """Store the reply to an ask under ``ask_id``, if there is one. An ask in the stash gets its reply later."""
         if outcome.is_stashed:
             if held_reply(slot, outcome.held) is None:
@@ -298,9 +298,9 @@ class MessageHandler:
             self._cell.detach_from_stash(slot)
         if ask_id is not None and slot.key is None:  # `Transaction` has stored the reply to a key
             stored_id = format_ask_id(ask_id)
-            self._actor.answering.add(stored_id)
+            self._actor.unstored_replies.add(stored_id)
             reply = encode_reply(held_reply(slot, outcome.held), self._storage.codec)
-            outcome.answers.append(StoredReply(stored_id, reply))
+            outcome.replies.append(StoredReply(stored_id, reply))
         if outcome.then is UNHANDLED:
             fail: Callable[[AskError], object] = slot.fail
             outcome.held.append(HeldCall(fail, unhandled_error(self._cell.path)))

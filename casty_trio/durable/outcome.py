@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class Outcome(msgspec.Struct, eq=False):
-    """The outcome of one message. A `Runner` returns it, and the `ChangeQueue` keeps it until it is stored.
+    """The outcome of one message. A `Runner` returns it, and the `PendingCommits` keeps it until it is stored.
 
     Attributes:
         revision: revision after the message; the previous one if neither state nor events have changed.
@@ -35,7 +35,7 @@ class Outcome(msgspec.Struct, eq=False):
         erases_until: see `StateCommit`.
         messages: new messages for other actors.
         timers: the timers that were set, each with its message, or cancelled (None).
-        answers: the replies to asks that may come again, and the records of failed attempts.
+        replies: the stored replies to asks that may be repeated, and the records of failed attempts.
         held: calls that wait for the commit, such as the reply.
 
         failure: the exception or the cancellation for which the transaction was rolled back.
@@ -68,7 +68,7 @@ class Outcome(msgspec.Struct, eq=False):
     erases_until: int = 0
     messages: list[StoredMessage] = []
     timers: dict[str, StoredMessage | None] = {}
-    answers: list[StoredReply] = []
+    replies: list[StoredReply] = []
     held: list[HeldCall] = []
     # ... and how the message has ended.
     failure: BaseException | None = None
@@ -91,7 +91,7 @@ class Outcome(msgspec.Struct, eq=False):
     def needs_commit(self) -> bool:
         """Whether anything has to be stored."""
         return self.state_revision != UNCHANGED or bool(
-            self.events or self.messages or self.timers or self.answers or self.handled or self.failed
+            self.events or self.messages or self.timers or self.replies or self.handled or self.failed
         )
 
     @property
@@ -100,8 +100,8 @@ class Outcome(msgspec.Struct, eq=False):
         size = sum(map(len, self.events))
         for stored in (*self.messages, *filter(None, self.timers.values())):
             size += len(stored.message)
-        for answer in self.answers:
-            size += len(answer.reply)
+        for each in self.replies:
+            size += len(each.reply)
         return size
 
     @property

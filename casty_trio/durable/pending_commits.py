@@ -38,12 +38,12 @@ def combine(changes: list[Outcome]) -> Outcome:
         total.timers |= change.timers
         total.handled += change.handled
         total.failed += change.failed
-        total.answers += change.answers
+        total.replies += change.replies
     total.events, total.tags, total.items = tuple(events), tuple(tags), tuple(items.items())
     return total
 
 
-class ChangeQueue(list[Outcome]):
+class PendingCommits(list[Outcome]):
     """The changes of one actor that are not stored yet, the oldest one first.
 
     It is a list, because each message needs its length. Change it only through the methods of this class.
@@ -57,17 +57,17 @@ class ChangeQueue(list[Outcome]):
         loaded_revision: revision that the claim has found.
         loaded_commit: number of the last commit that the claim has found.
         is_empty: whether the actor has its initial state after the newest change; see `StoredState.is_empty`.
-        is_unclear: whether a commit has begun, and its result is not known. If it has failed, renew the claim.
+        is_in_doubt: whether a commit has begun, and its result is not known. If it has failed, renew the claim.
         is_lost: whether another owner has claimed the actor, or the store has refused a change for good.
     """
 
     def __init__(self, claim: StateClaim, stored: StoredState) -> None:
         super().__init__()
         self.begin(claim, stored)
-        self.is_unclear: bool = False
+        self.is_in_doubt: bool = False
         self.is_lost: bool = False
-        self._number = 0  # of the present commit
-        self._sent = 0  # the number of changes in the present commit
+        self._number = 0  # of the current commit
+        self._sent = 0  # the number of changes in the current commit
         self._singles = 0  # the number of changes that get a commit of their own; see `refused`
 
     def begin(self, claim: StateClaim, stored: StoredState) -> None:
@@ -106,7 +106,7 @@ class ChangeQueue(list[Outcome]):
             if self._singles or change.erases_until or size > MAX_SHARED_BYTES:
                 break
             changes.append(change)
-        self._number, self._sent, self.is_unclear = number, len(changes), True
+        self._number, self._sent, self.is_in_doubt = number, len(changes), True
         change = combine(changes)
         return StateCommit(
             self.claim,
@@ -121,7 +121,7 @@ class ChangeQueue(list[Outcome]):
             handled=tuple(change.handled),
             failed=tuple(change.failed),
             cancelled=tuple(change.timers),
-            answers=tuple(change.answers),
+            replies=tuple(change.replies),
             last_commit=self._last_commit,
             cancels_timers=any(each.cancels_timers for each in changes),
             erases_until=change.erases_until,
@@ -134,19 +134,19 @@ class ChangeQueue(list[Outcome]):
         """The commit was accepted. Returns its changes."""
         changes = self[: self._sent]
         del self[: self._sent]
-        self._last_commit, self.is_unclear = self._number, False
+        self._last_commit, self.is_in_doubt = self._number, False
         self._singles = max(0, self._singles - 1)
         return changes
 
     def refused(self, *, was_alone: bool) -> None:
         """The commit has had no effect. If it had no other actors, its changes are committed one by one from now on."""
-        self.is_unclear = False
+        self.is_in_doubt = False
         if was_alone:
             self._singles = max(self._singles, self._sent)
 
     def renewed_claim(self) -> StateClaim:
         """The claim that finds out whether a failed commit has taken effect. It is the same for each attempt."""
-        return replace(self.claim, number=self._number, former=self.claim.number)
+        return replace(self.claim, number=self._number, previous=self.claim.number)
 
     def reclaimed(self, stored: StoredState | None) -> list[Outcome]:
         """The claim was renewed, because a commit has failed and may have taken effect.
@@ -158,7 +158,7 @@ class ChangeQueue(list[Outcome]):
             The changes of the commit if it has taken effect. Otherwise none. Then the changes have to be committed again,
             unless `is_lost` is set.
         """
-        self.claim, self.is_unclear = replace(self.claim, number=self._number), False
+        self.claim, self.is_in_doubt = replace(self.claim, number=self._number), False
         if stored is not None and stored.last_commit == self._number:
             return self.accepted()
         self.is_lost = stored is None or stored.last_commit != self._last_commit
@@ -169,9 +169,12 @@ class ChangeQueue(list[Outcome]):
         return [change.asks[0] for change in self[: self._sent] if change.is_caused_by_ask]
 
     def told(self) -> Iterator[tuple[Any, tuple[int, int] | None]]:
-        """`Outcome.told` of all changes. Those of an unclear commit come with its number, and with that of the last one."""
+        """Yield the told messages of all unstored changes, each with a pair of commit numbers or with None.
+
+        A message gets the pair if its commit is in doubt: the number of this commit, and that of the last stored commit.
+        """
         for place, change in enumerate(self):
-            commits = (self._number, self._last_commit) if self.is_unclear and place < self._sent else None
+            commits = (self._number, self._last_commit) if self.is_in_doubt and place < self._sent else None
             yield from ((message, commits) for message in change.told)
 
     def lose(self) -> list[Outcome]:

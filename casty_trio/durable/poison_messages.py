@@ -42,10 +42,10 @@ FOLLOW_UP: Final = 1.0
 
 Such work would delay all other repeated attempts. So they wait for it only in the last attempt of the message."""
 
-LONGEST_TURN: Final = 30.0
+MAX_TURN: Final = 30.0
 """Seconds for which the last attempt of a method makes other repeated attempts wait: the default time limit of methods."""
 
-LOOK_INTERVAL: Final = 0.01
+POLL_INTERVAL: Final = 0.01
 """Seconds between two checks whether that work has ended."""
 
 
@@ -54,7 +54,7 @@ class AttemptingActor(Protocol):
 
     attempts: Attempts
     cell: Any
-    changes: Any  # its `ChangeQueue`
+    changes: Any  # its `PendingCommits`
     running: Attempt | None
 
     async def wait_stored(self) -> None: ...
@@ -89,14 +89,14 @@ class Attempts:
 
     @asynccontextmanager
     async def repeat(
-        self, actor: AttemptingActor, message: int | AskId, goes_on: Callable[[], bool] = lambda: False
+        self, actor: AttemptingActor, message: int | AskId, is_working: Callable[[], bool] = lambda: False
     ) -> AsyncGenerator[bool]:
         """Record a repeated attempt for the duration of the block, after all other repeated attempts have ended.
 
         Parameters:
             actor: the actor.
             message: the position of a stored message, or the id of an ask.
-            goes_on: returns whether the work for the message continues after the block; see `FOLLOW_UP`.
+            is_working: returns whether the work for the message continues after the block; see `FOLLOW_UP`.
 
         Yields:
             Whether the handler may run. Otherwise, the message is set aside now.
@@ -116,14 +116,14 @@ class Attempts:
             try:
                 await self._record(actor, message_id, count)
                 yield True
-                if not goes_on():
+                if not is_working():
                     await actor.wait_stored()
                     await self._record(actor, message_id, 0)
                     has_ended = True
             finally:
                 if not has_ended:  # also if the handler has failed, or the actor was cancelled
                     self._ending.append((actor, message_id))
-                    self._end_later(actor, message_id, goes_on, turn.pop_all() if count == MAX_ATTEMPTS else ExitStack())
+                    self._end_later(actor, message_id, is_working, turn.pop_all() if count == MAX_ATTEMPTS else ExitStack())
 
     async def set_aside(self, actor: AttemptingActor, position: int, reason: str) -> None:
         """Set a stored message aside now. It may raise a `StoreUnavailableError`, see `StoreCalls.attempt`."""
@@ -141,7 +141,7 @@ class Attempts:
         self,
         actor: AttemptingActor,
         message_id: MessageId,
-        goes_on: Callable[[], bool],
+        is_working: Callable[[], bool],
         turn: ExitStack,
         *,
         awaits_method: bool = True,
@@ -150,12 +150,12 @@ class Attempts:
 
         async def end() -> None:
             with turn:
-                await anyio.sleep(LOOK_INTERVAL)  # a system that is cancelled, as in a simulated crash, ends before
+                await anyio.sleep(POLL_INTERVAL)  # a system that is cancelled, as in a simulated crash, ends before
                 if awaits_method:
                     await _wait_for_method(actor, message_id, turn)
                 with anyio.move_on_after(FOLLOW_UP):
-                    while goes_on():  # noqa: ASYNC110 - nothing reports the end of an ask, and this is rare
-                        await anyio.sleep(LOOK_INTERVAL)
+                    while is_working():  # noqa: ASYNC110 - nothing reports the end of an ask, and this is rare
+                        await anyio.sleep(POLL_INTERVAL)
                     await actor.wait_stored()
                 await self._record(actor, message_id, 0)
             self._ending.remove((actor, message_id))
@@ -196,15 +196,15 @@ class Attempts:
 
 async def _wait_for_method(actor: AttemptingActor, message_id: MessageId, turn: ExitStack) -> None:
     """Wait until the method of a message has ended, if one runs. Close ``turn`` before that if others may have to run."""
-    began = current_time()
+    started_at = current_time()
     asks: dict[int, tuple[float, object]] = {}  # since when each one is open; the entry keeps its `id` from being used again
     while actor.running is not None and _id_of(actor.running[1]) == message_id:
         now = current_time()
         asks = {key: asks.get(key, (now, ask)) for key, ask in actor.cell.task.asks.items()}
         asked_at = min((since for since, _ in asks.values()), default=now)
-        if now - began >= LONGEST_TURN or now - asked_at >= FOLLOW_UP:
+        if now - started_at >= MAX_TURN or now - asked_at >= FOLLOW_UP:
             turn.close()
-        await anyio.sleep(min(FOLLOW_UP, max(LOOK_INTERVAL, (now - began) / 20)))
+        await anyio.sleep(min(FOLLOW_UP, max(POLL_INTERVAL, (now - started_at) / 20)))
 
 
 def _id_of(message: int | AskId) -> MessageId:

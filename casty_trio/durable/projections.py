@@ -66,11 +66,11 @@ def projection_actor(
         while True:
             claim = StateClaim(PROJECTIONS, name, calls.new_number(), member=member())
             row = await calls.claim(f"the projection {name!r}", claim)
-            present = ProjectionRun(
+            current = ProjectionRun(
                 projection, calls, claim, row, read_after((decode_record(row, Progress) or last).position)
             )
-            await present.run()
-            last = Progress(present.position)
+            await current.run()
+            last = Progress(current.position)
             progress = decode_record(await calls.retry(partial(calls.store.read, PROJECTIONS, name)), Progress)
             if progress is None:
                 ctx.log.warning("the projection was removed while it runs, so it continues: stop it first")

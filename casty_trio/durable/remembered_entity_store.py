@@ -57,9 +57,9 @@ class DurableEntityStore(EntityStore):
             partial(checked_list, running, self._kind, shards, self._num_shards, of=list, rows=shards)
         )
 
-    async def _claim(self, claim: ShardClaim, former: int = 0) -> StateClaim:
+    async def _claim(self, claim: ShardClaim, previous: int = 0) -> StateClaim:
         key = f"{claim.shard}/{self._num_shards}"
-        row = StateClaim(self._kind, key, self._calls.new_number(), claim.cluster, claim.token, former, claim.member)
+        row = StateClaim(self._kind, key, self._calls.new_number(), claim.cluster, claim.token, previous, claim.member)
         await self._calls.claim(f"shard {claim.shard} of {self._shard_type}", row)
         self._owned[claim.shard] = claim, row
         return row

@@ -31,24 +31,24 @@ from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.durable.actor_handle import ActorHandle
 from casty_trio.durable.behavior_runner import BehaviorRunner
 from casty_trio.durable.cleanup import Cleanup
-from casty_trio.durable.durable_actor import UNCLEAR, DurableActor
+from casty_trio.durable.durable_actor import IN_DOUBT, DurableActor
 from casty_trio.durable.event_reader import EventReader, check_tag
 from casty_trio.durable.event_retention import EventRetention
 from casty_trio.durable.histories import Histories
 from casty_trio.durable.inbox import MAX_MESSAGES, ActorInbox
-from casty_trio.durable.index_backfill import IndexFiller
+from casty_trio.durable.index_backfill import IndexBackfill
 from casty_trio.durable.message_handler import MessageHandler
 from casty_trio.durable.outcome import Outcome
-from casty_trio.durable.pending_commits import ChangeQueue
+from casty_trio.durable.pending_commits import PendingCommits
 from casty_trio.durable.poison_messages import Attempts
 from casty_trio.durable.projections import list_projections, problem_of_reset, projection_actor, reset_projection
 from casty_trio.durable.runner import DurableMethods, Runner
 from casty_trio.durable.snapshot_cache import origin_of
 from casty_trio.durable.state import DurableState
 from casty_trio.durable.store_calls import (
-    ANSWER_BATCH,
     BATCH,
     EVENT_BATCH,
+    REPLY_BATCH,
     BatchedCalls,
     BatchQueue,
     RefusalError,
@@ -104,7 +104,7 @@ FAIL_EARLY: Final = 0.25
 DEADLINE_INTERVAL: Final = 0.05
 """Seconds between two checks of the deadlines of asks."""
 
-ANSWER_AGE: Final = 600.0
+MAX_REPLY_AGE: Final = 600.0
 """Seconds of the age counter for which the replies to asks are kept, in case they are repeated. Longer than `REPEAT_FOR`,
 because the last repetition may arrive late, and the counter may be one `AGE_STEP` ahead."""
 
@@ -166,7 +166,7 @@ class PersistenceService:
         self._actors: dict[Key, DurableActor] = {}
         self._wake_entity = wake_entity
         self._reads = BatchedCalls[tuple[Key, int], list[StoredMessage]](self._read_messages, lambda request: request[0])
-        self._answers = BatchedCalls[str, bytes | None](self._read_answers, lambda ask_id: ask_id, ANSWER_BATCH)
+        self._replies = BatchedCalls[str, bytes | None](self._read_replies, lambda ask_id: ask_id, REPLY_BATCH)
         self._replays = BatchedCalls[tuple[Key, int], list[StoredEvent]](self._replay, lambda request: request[0], 1)
         self._woken: set[Key] = set()  # actors that a search has woken, and that have not read their messages
         self._newer: set[int] = set()  # positions of messages that only an updated node can read
@@ -201,7 +201,7 @@ class PersistenceService:
 
     @property
     def loading_since(self) -> list[float]:
-        """For each actor that waits for its state, when it began to wait, in scheduler time."""
+        """For each actor that waits for its state, when it started to wait, in scheduler time."""
         return [cell.busy_since for cell in self._loading if cell.busy_since is not None]
 
     @property
@@ -218,8 +218,8 @@ class PersistenceService:
         return await self.calls.retry(partial(unindexed, query.kind, [field for field, _ in query.values], "", 1))
 
     def fill_index(self, kind: str, fields: Sequence[str], values_of: Callable[[bytes], IndexValues]) -> None:
-        """Add the indexed fields of a type to the rows that lack them, from now on; see `IndexFiller`."""
-        self._nursery.start_soon(IndexFiller(self.calls, self._throttled_log, kind, fields, values_of).run, "index")
+        """Add the indexed fields of a type to the rows that lack them, from now on; see `IndexBackfill`."""
+        self._nursery.start_soon(IndexBackfill(self.calls, self._throttled_log, kind, fields, values_of).run, "index")
 
     # --- Events -------------------------------------------------------------------------------------------------------
 
@@ -282,9 +282,9 @@ class PersistenceService:
         claim = StateClaim(*key, self.calls.new_number(), cluster, token, member=member)
         try:
             while actor is not None and actor.cell.ended and actor.changes:
-                await actor.wait_stored()  # the last changes of the former actor
+                await actor.wait_stored()  # the last changes of the previous actor
                 actor = self._actors.get(key)
-            began = current_time()
+            started_at = current_time()
             actor, stored = await self._claim(cell, behavior, claim)
             events = await self._recover(actor, stored)
         except Exception as error:
@@ -296,13 +296,13 @@ class PersistenceService:
             del self._loading[cell]
         self._actors[key] = cell.extras.durable = actor
         cell.ref.add_watcher(actor)
-        self._histories.wake(key)  # a commit of the former owner may have come late
+        self._histories.wake(key)  # a commit of the previous owner may have come late
         if behavior.entity_id is not None:
             self._retention.keep(*key, behavior.event_retention)
         if self._runtime.tracer is not None:
             now = self._runtime.env.wall_time()
-            cell.current.loaded = now - (current_time() - began), now
-        self._runtime.publish(StateRecovered, cell.ref, current_time() - began, events)
+            cell.current.loaded = now - (current_time() - started_at), now
+        self._runtime.publish(StateRecovered, cell.ref, current_time() - started_at, events)
         if stored.has_messages:
             actor.inbox.knows_all_timers = False
             await actor.inbox.read()
@@ -324,9 +324,9 @@ class PersistenceService:
         stored = await self.calls.claim(cell.path, claim)
         actor = DurableActor(
             cell,
-            ActorStorage(cell.path, key, state, self._message_codec, self._answers.get_all),
+            ActorStorage(cell.path, key, state, self._message_codec, self._replies.get_all),
             self._runner_for(cell, behavior),
-            ChangeQueue(claim, stored),
+            PendingCommits(claim, stored),
             self.calls,
             self.attempts,
             self._reads.get,
@@ -456,8 +456,8 @@ class PersistenceService:
         self._woken.difference_update(keys)
         return list(found.values())
 
-    async def _read_answers(self, ask_ids: list[str]) -> list[bytes | None]:
-        return await self.calls.retry(partial(checked_list, self._store.answers, ask_ids, of=bytes | None, rows=ask_ids))
+    async def _read_replies(self, ask_ids: list[str]) -> list[bytes | None]:
+        return await self.calls.retry(partial(checked_list, self._store.replies, ask_ids, of=bytes | None, rows=ask_ids))
 
     def take_messages(self, ref: LocalRef[Any]) -> Awaitable[None] | None:
         """Read the messages that wait for an actor in the store. The actor awaits the result before it handles others."""
@@ -584,7 +584,7 @@ class PersistenceService:
 
     async def _remove_old(self) -> None:
         """Delete the rows that have expired. Millions of them may take a minute, and the searches continue meanwhile."""
-        await self.calls.retry(partial(self._store.forget_replies, ANSWER_AGE))
+        await self.calls.retry(partial(self._store.forget_replies, MAX_REPLY_AGE))
         await self._cleanup.remove_empty_rows()
 
     # --- The store ----------------------------------------------------------------------------------------------------
@@ -623,12 +623,12 @@ class PersistenceService:
                 self._wakeup = anyio.Event()
 
     async def _store_changes(self, actors: list[DurableActor]) -> None:
-        """Make one call of the store for some actors: a commit, or renewed claims if a former commit has failed."""
-        unclear = [actor for actor in actors if actor.changes.is_unclear]
-        commits = [] if unclear else self._next_commits(actors)
-        called = unclear or actors[: len(commits)]
+        """Make one call of the store for some actors: a commit, or renewed claims if a previous commit has failed."""
+        in_doubt = [actor for actor in actors if actor.changes.is_in_doubt]
+        commits = [] if in_doubt else self._next_commits(actors)
+        called = in_doubt or actors[: len(commits)]
         try:
-            await (self._renew_claims(called) if unclear else self._commit(called, commits))
+            await (self._renew_claims(called) if in_doubt else self._commit(called, commits))
         except StoreUnavailableError as error:
             if len(called) == 1 and called[0].changes.drop_snapshots():  # one of them may be too large
                 self._on_snapshot_failed(called[0].cell.path, f"the commit with it has failed: {error}")
@@ -643,14 +643,14 @@ class PersistenceService:
             commit = actor.changes.next_commit(at, number)
             commits.append(commit)
             size += len(commit.state or b"") + sum(map(len, commit.events))
-            size += sum(len(each.message) for each in commit.messages) + sum(len(each.reply) for each in commit.answers)
+            size += sum(len(each.message) for each in commit.messages) + sum(len(each.reply) for each in commit.replies)
             if size >= BATCH_BYTES:
                 break
         return commits
 
     async def _commit(self, actors: list[DurableActor], commits: list[StateCommit]) -> None:
         """Try one commit, and pass the results to the actors."""
-        began = current_time()
+        started_at = current_time()
         try:
             accepted = await self.calls.attempt_commit(commits)
         except RefusalError:
@@ -658,7 +658,7 @@ class PersistenceService:
                 actor.changes.refused(was_alone=len(actors) == 1)
             raise
         self._changed.succeeded(actors)
-        self.commits.add(current_time() - began)
+        self.commits.add(current_time() - started_at)
         for actor, is_accepted in zip(actors, accepted, strict=True):
             if actor.changes.is_lost:  # it was abandoned during the call
                 continue
@@ -687,7 +687,7 @@ class PersistenceService:
     async def _check_next_claims(self) -> None:
         actors, self._unchecked = self._unchecked[:BATCH], self._unchecked[BATCH:]
         actors = [actor for actor in actors if self._is_idle(actor)]  # the others notice it at their commit
-        claims = [replace(actor.changes.claim, former=actor.changes.claim.number) for actor in actors]
+        claims = [replace(actor.changes.claim, previous=actor.changes.claim.number) for actor in actors]
         try:
             rows = await self.calls.attempt_claims(claims) if claims else []
         except RefusalError:
@@ -706,7 +706,7 @@ class PersistenceService:
         """The store keeps refusing the oldest change of an actor, or its claim. Stop the actor."""
         reason = f"the store refuses its change: {reason}"
         try:
-            if not actor.changes.is_unclear:
+            if not actor.changes.is_in_doubt:
                 await actor.set_cause_aside(reason)
         except RefusalError:
             pass  # the row of the message is damaged, too
@@ -714,7 +714,7 @@ class PersistenceService:
             return  # the next refusal leads here again
         if self._runtime.repeat_log.allows(f"refused changes of {family_of(actor.cell.path)}"):
             self._runtime.log.error("%s stops, because %s", actor.cell.path, reason)
-        error = OutcomeUnknownError if actor.changes.is_unclear else ActorFailedError
+        error = OutcomeUnknownError if actor.changes.is_in_doubt else ActorFailedError
         self._drop(actor, error(f"{actor.cell.path}: {reason}"))
 
     def _after_commit(self, actor: DurableActor, changes: list[Outcome]) -> None:
@@ -730,7 +730,7 @@ class PersistenceService:
         _allow_repetitions(actor, is_in_doubt=is_in_doubt)
         path = actor.cell.path
         reason = (
-            "another owner has loaded its state or answered an ask, this node is down, or the database has lost a change"
+            "another owner has loaded its state or replied to an ask, this node is down, or the database has lost a change"
         )
         text = "%s stops: %s. If this happens often, another system may use this database, too"
         self._throttled_log.warning(path, text, path, reason)  # thousands may lose changes after a restored backup
@@ -746,7 +746,7 @@ class PersistenceService:
             _allow_repetitions(actor, is_in_doubt=True)
             cell.ref.put_next(actor.told_messages())
             hosted.leave_queued_messages()
-            self._drop(actor, OutcomeUnknownError(f"{cell.path}: {UNCLEAR}"))
+            self._drop(actor, OutcomeUnknownError(f"{cell.path}: {IN_DOUBT}"))
 
     def _drop(self, actor: DurableActor, error: AskError) -> None:
         """Stop an actor whose changes cannot be stored."""
@@ -766,10 +766,10 @@ class PersistenceService:
             if self.calls.problem:
                 error = StoreUnavailableError(self.calls.problem)
                 cells = [*self._loading, *(actor.cell for actor in self._actors.values())]
-                present = [cell.current.slot for cell in cells if cell.busy_since is not None]  # such as a search for a key
+                current = [cell.current.slot for cell in cells if cell.busy_since is not None]  # such as a search for a key
                 cells = [cell for cell in cells if cell.mailbox.items]
                 asks = [slot for actor in self._changed for change in actor.changes for slot in change.asks]
-                asks += filter(None, present)
+                asks += filter(None, current)
                 asks += [item.slot for cell in cells for item in cell.mailbox.items if type(item) is AskedMessage]
                 for slot in asks:
                     if slot.deadline <= now + FAIL_EARLY:

@@ -50,10 +50,10 @@ QUIET_TIME: Final = 5.0
 a full disk may refuse only commits."""
 
 HANG: Final = 0.5
-"""Seconds without an answer after which `StoreCalls.problem` is set, so that asks fail with this reason."""
+"""Seconds without a reply after which `StoreCalls.problem` is set, so that asks fail with this reason."""
 
 LOGGED_HANG: Final = 2.0
-"""Seconds without an answer after which a warning is logged. The call itself fails much later."""
+"""Seconds without a reply after which a warning is logged. The call itself fails much later."""
 
 CALL_TIMEOUT: Final = 60.0
 """Seconds after which a call is cancelled. `SqliteStore` and `PostgresStore` have shorter limits of their own."""
@@ -72,7 +72,7 @@ BATCH: Final = 1_000
 CLAIM_BATCH: Final = 50
 """The largest number of actors that load their state in one call of the store."""
 
-ANSWER_BATCH: Final = 100
+REPLY_BATCH: Final = 100
 """The largest number of stored replies in one call of the store."""
 
 EVENT_BATCH: Final = 100
@@ -266,7 +266,7 @@ class StoreCalls:
         self._reported = ""  # the last reason in the log
         self._report_at = 0.0  # the earliest time for another one
         self._works_since = math.inf  # the time of the first success after the last failure; infinity before that
-        self._calls: dict[object, float] = {}  # the present calls, each with the time of its start
+        self._calls: dict[object, float] = {}  # the current calls, each with the time of its start
         self._call_started = ParkingLot()
         self._hangs_since: float | None = None  # the start of the call that has caused a warning, until all are in time
         self._is_hang_logged = False
@@ -358,7 +358,7 @@ class StoreCalls:
                 return result
         finally:
             del self._calls[key]
-        error = failures[0] if failures else TimeoutError(f"it has not answered for {CALL_TIMEOUT:g} s")
+        error = failures[0] if failures else TimeoutError(f"it has not replied for {CALL_TIMEOUT:g} s")
         self._connected = self._connected and self.store.is_refusal(error)
         if self._connected and may_refuse:
             reason = describe_error(error)
@@ -449,13 +449,13 @@ class StoreCalls:
         if self._problem and (self._failures or self._works_since > now):
             return f"{self.store!r} has failed for {now - self._failed_at:.1f} s: {self._problem}"
         waiting = now - min(self._calls.values(), default=now)
-        return f"{self.store!r} has not answered for {waiting:.1f} s{self._cause_of_delay()}" if waiting >= HANG else ""
+        return f"{self.store!r} has not replied for {waiting:.1f} s{self._cause_of_delay()}" if waiting >= HANG else ""
 
     def _cause_of_delay(self) -> str:
         return f": {cause}" if (cause := self.store.explain_delay()) else ""
 
     def log_hang(self) -> None:
-        """Log that a call has had no answer for long, and later its end. Call this regularly after `wait_in_use`."""
+        """Log that a call has had no reply for long, and later its end. Call this regularly after `wait_in_use`."""
         now = current_time()
         oldest = min(self._calls.values(), default=now)
         if self._problem:  # `_failed` has logged it, and `_succeeded` logs its end
@@ -464,11 +464,11 @@ class StoreCalls:
             self._hangs_since = oldest
             self._is_hang_logged = self._runtime.repeat_log.allows("delays of the store")
             if self._is_hang_logged:
-                text = "%r has not answered for %.0f s, so durable actors wait%s"
+                text = "%r has not replied for %.0f s, so durable actors wait%s"
                 self._runtime.log.warning(text, self.store, now - oldest, self._cause_of_delay())
         elif self._hangs_since is not None and now - oldest < LOGGED_HANG:
             if self._is_hang_logged:
-                self._runtime.log.info("%r answers again after %.1f s", self.store, now - self._hangs_since)
+                self._runtime.log.info("%r replies again after %.1f s", self.store, now - self._hangs_since)
             self._hangs_since = None
 
     async def wait_in_use(self) -> None:

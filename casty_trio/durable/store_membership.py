@@ -36,7 +36,7 @@ T = TypeVar("T")
 ROUND_TIMEOUT: Final = 10.0
 """Seconds after which the calls of one round are cancelled."""
 
-SHORTEST_PAUSE: Final = 0.01
+MIN_PAUSE: Final = 0.01
 """Seconds between two rounds, however often the table is needed."""
 
 REMOVAL_TIMEOUT: Final = 2.0
@@ -73,10 +73,10 @@ class StoreMembership:
         self._is_due = anyio.Event()
         self._watcher = self._new_watcher()
         self._uid = 0  # of the membership that `_watcher` belongs to
-        self._former_uids: set[int] = set()  # of this node, until their rows are deleted
-        self._began = -math.inf  # when this membership has read the table for the first time
+        self._previous_uids: set[int] = set()  # of this node, until their rows are deleted
+        self._first_read_at = -math.inf  # when this membership has read the table for the first time
         self._reported_at = -math.inf
-        self._former_cluster = 0  # the id that the table had before its present one
+        self._previous_cluster = 0  # the id that the table had before its current one
         self._bad_rounds = 0  # failed or slow ones in a row
         self._problem_reported_at = -math.inf
         cluster.store.request_table = lambda: self._is_due.set()
@@ -114,7 +114,7 @@ class StoreMembership:
                 if increases:
                     next_increment = current_time() + INTERVAL
                 await self._make_round(increases)
-                await anyio.sleep(SHORTEST_PAUSE)
+                await anyio.sleep(MIN_PAUSE)
                 with anyio.CancelScope(deadline=next_increment):
                     await self._is_due.wait()
             await self._remove_own_rows()
@@ -125,7 +125,7 @@ class StoreMembership:
 
     async def _make_round(self, increases: bool) -> None:
         """Read the table, and change it until nothing is left to do."""
-        began = current_time()
+        started_at = current_time()
         try:
             with anyio.fail_after(ROUND_TIMEOUT):
                 change = await self._read(increases)
@@ -134,9 +134,9 @@ class StoreMembership:
                     change = await self._read(increases=False)
         except (StoreUnavailableError, TimeoutError) as error:
             self._watcher.restart_counts()
-            self._note_problem(str(error) or f"it has not answered for {ROUND_TIMEOUT:g} s")
+            self._note_problem(str(error) or f"it has not replied for {ROUND_TIMEOUT:g} s")
             return
-        if (seconds := current_time() - began) > LATE_AFTER:
+        if (seconds := current_time() - started_at) > LATE_AFTER:
             self._note_problem(f"its calls take {seconds:.1f} s, which is too slow")
         elif increases:
             self._bad_rounds = 0
@@ -154,9 +154,9 @@ class StoreMembership:
         """Read the table, pass it to the membership, and return the next change."""
         cluster, store, now = self._cluster, self._calls.store, self._runtime.env.now
         if self._uid != self._runtime.uid:
-            self._former_uids |= {self._uid} - {0}
-            self._uid, self._watcher, self._began = self._runtime.uid, self._new_watcher(), now()
-        began, known = now(), set(cluster.by_uid)
+            self._previous_uids |= {self._uid} - {0}
+            self._uid, self._watcher, self._first_read_at = self._runtime.uid, self._new_watcher(), now()
+        started_at, known = now(), set(cluster.by_uid)
         increases = increases and self._watcher.own_row is not None
         if increases:
             await self._call(partial(store.increase_counter, self._uid))
@@ -167,11 +167,11 @@ class StoreMembership:
             self._shared.refuse_store(table.other_system)
             return None
         if self.table.cluster not in (0, table.cluster):
-            self._former_cluster = self.table.cluster
+            self._previous_cluster = self.table.cluster
         self._watcher.observe(now(), table, increased=increases)
-        self._former_uids &= {row.uid for row in table.rows}
+        self._previous_uids &= {row.uid for row in table.rows}
         cluster.node.connector.use_stored_secrets(self.table.secrets)
-        self._apply(began, known)
+        self._apply(started_at, known)
         if increases:
             cluster.store.report_still_counters([uid for uid in cluster.by_uid if self._watcher.stands_still(uid)])
         return self._next_change()
@@ -180,7 +180,7 @@ class StoreMembership:
         cluster, is_member = self._cluster, bool(self._cluster.members)
         marked = [row for row in self.table.rows if row.uid in change.removed and row.joined]
         if not await self._call(partial(self._calls.store.change_members, self._runtime.name, change)):
-            await anyio.sleep(self._runtime.env.rng.uniform(0, SHORTEST_PAUSE * len(self.table.rows)))  # nodes take turns
+            await anyio.sleep(self._runtime.env.rng.uniform(0, MIN_PAUSE * len(self.table.rows)))  # nodes take turns
         elif is_member:
             members = [m for m in cluster.members if m.uid in change.removed and m.status < MemberStatus.EXITING]
             cluster.log.downing(self._uid, members, f"the store decides: {self._why_marked(change)}")
@@ -203,7 +203,7 @@ class StoreMembership:
     async def _remove_own_rows(self) -> None:
         """Delete the rows of this node, so that the next node need not wait until their counters stand still."""
         self._scope.cancel()
-        store, name, uids = self._calls.store, self._runtime.name, {self._uid, *self._former_uids}
+        store, name, uids = self._calls.store, self._runtime.name, {self._uid, *self._previous_uids}
         deadline = current_time() + REMOVAL_TIMEOUT
         with suppress(StoreUnavailableError), anyio.CancelScope(shield=True, deadline=deadline):
             while self._uid and not self._calls.problem:
@@ -214,8 +214,8 @@ class StoreMembership:
 
     # --- From the table to the membership -----------------------------------------------------------------------------
 
-    def _apply(self, began: float, known: set[int]) -> None:
-        """Pass a new table to the membership. ``known`` are the members of the time when the read ``began``."""
+    def _apply(self, started_at: float, known: set[int]) -> None:
+        """Pass a new table to the membership. ``known`` are the members of the time when the read ``started_at``."""
         cluster, watcher = self._cluster, self._watcher
         view = cluster.gossip.view
         if cluster.gossip.ended:
@@ -227,8 +227,8 @@ class StoreMembership:
             cluster.store.downed -= gone
             if not gone <= cluster.by_uid.keys():
                 cluster.report_merge()  # the member may have changed states after its removal
-            cluster.set_table(watcher.table, began, known)
-        self._log_other_clusters(began)
+            cluster.set_table(watcher.table, started_at, known)
+        self._log_other_clusters(started_at)
 
     def _next_change(self) -> MemberChange | None:
         cluster, watcher = self._cluster, self._watcher
@@ -237,7 +237,7 @@ class StoreMembership:
             return None
         if view is not None:
             return self._change_as_member(view)
-        change = watcher.removal(self._former_uids)
+        change = watcher.removal(self._previous_uids)
         strangers = self._strangers()
         if change is None and not strangers and not self._waits_for_seeds():
             change = watcher.founding(new_cluster_id(self._runtime.env.rng))
@@ -245,7 +245,7 @@ class StoreMembership:
         return change or watcher.entry()
 
     def _change_as_member(self, view: MembershipView) -> MemberChange | None:
-        removal = self._watcher.removal(self._cluster.store.downed | self._former_uids)
+        removal = self._watcher.removal(self._cluster.store.downed | self._previous_uids)
         return removal or self._watcher.change_as_member(view, self._cluster.resolver.suspects())
 
     # --- Nodes of other clusters --------------------------------------------------------------------------------------
@@ -256,21 +256,21 @@ class StoreMembership:
         return [seed for seed in self._cluster.gossip.seeds if self._cluster.store.is_running(seed) and seed not in listed]
 
     def _waits_for_seeds(self) -> bool:
-        """Whether seeds without a row may still answer. They get the time until the first increment of this node."""
+        """Whether seeds without a row may still reply. They get the time until the first increment of this node."""
         own, listed, seeds = self._watcher.own_row, {row.address for row in self.table.rows}, self._cluster.gossip.seeds
         are_listed = bool(seeds) and listed.issuperset(seeds)
         return self._cluster.has_seeds and not are_listed and (own is None or not own.counter)
 
-    def _log_other_clusters(self, began: float) -> None:
-        own_clusters = (0, self.table.cluster, self._former_cluster)
+    def _log_other_clusters(self, started_at: float) -> None:
+        own_clusters = (0, self.table.cluster, self._previous_cluster)
         for address, survey in self._cluster.store.surveys.items():
-            if survey.cluster not in own_clusters and began - LATE_AFTER < survey.at < began:
+            if survey.cluster not in own_clusters and started_at - LATE_AFTER < survey.at < started_at:
                 text = "%s:%d is in a cluster that is not in %r, so the two never merge: give all nodes the same store"
                 self._cluster.node.throttled_log.warning(("other store", *address), text, *address, self._calls.store)
 
     def _log_waiting(self, strangers: list[Address]) -> None:
         log, members, now = self._cluster.node.cluster_log, self._watcher.members, self._runtime.env.now()
-        if now < max(self._began + REPORT_AFTER, self._reported_at + LOG_PERIOD) or not (strangers or members):
+        if now < max(self._first_read_at + REPORT_AFTER, self._reported_at + LOG_PERIOD) or not (strangers or members):
             return
         self._reported_at = now
         if strangers:
@@ -307,4 +307,4 @@ class StoreMembership:
         return self._cluster.node.peers.connection_to(row.address, row.uid) is not None
 
     def _contact_with(self, row: MemberRow) -> str:
-        return "connected" if self._is_connected(row) else self._cluster.connections.dial_error(row.address) or "no answer"
+        return "connected" if self._is_connected(row) else self._cluster.connections.dial_error(row.address) or "no reply"

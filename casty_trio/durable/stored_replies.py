@@ -1,4 +1,4 @@
-"""The replies that durable actors store, so that an ask which comes again is answered without its handler."""
+"""The replies that durable actors store, so that a repeated ask gets its reply without running the handler again."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ def encode_reply(reply: HeldCall | None, codec: StateCodec) -> bytes:
     return b""
 
 
-def keyed_answer(
+def keyed_reply(
     actor: tuple[str, str], key: AskKey, reply: HeldCall | None, codec: StateCodec, *, is_final: bool
 ) -> StoredReply:
-    """The answer to an ask with a key. ``actor`` is the kind and id of the asked actor.
+    """The reply to an ask with a key. ``actor`` is the kind and id of the asked actor.
 
-    Unless the answer ``is_final``, an ask of a later round is handled again, and replaces it.
+    Unless the reply ``is_final``, an ask of a later round is handled again, and replaces it.
 
     Raises:
         EncodeError: the reply cannot be stored.

@@ -10,7 +10,7 @@ from casty_trio.actors.mailbox_items import MESSAGES_WAITING, MessagesWaiting, S
 from casty_trio.actors.refs import AskId, ReplySlot
 from casty_trio.durable.outcome import Outcome
 from casty_trio.durable.state import DurableState, NewState
-from casty_trio.durable.stored_replies import keyed_answer
+from casty_trio.durable.stored_replies import keyed_reply
 from casty_trio.errors import UsageError
 from casty_trio.held_calls import HeldCall, HeldMessage, HeldTimer, drop_calls, held_reply
 from casty_trio.serialization.state_codec import StateCodec
@@ -30,7 +30,7 @@ class ActorStorage(NamedTuple):
     Attributes:
         path: the path of the actor, for errors.
         codec: encodes messages and replies.
-        read_replies: reads the stored answers with some ids. An id without one gets None.
+        read_replies: reads the stored replies with some ids. An id without one gets None.
     """
 
     path: str
@@ -108,7 +108,7 @@ class Transaction:
             reply = held_reply(slot, outcome.held)
             if reply is not None or not outcome.is_stashed:
                 storage = self.storage
-                outcome.answers.append(keyed_answer(storage.key, slot.key, reply, storage.codec, is_final=is_final))
+                outcome.replies.append(keyed_reply(storage.key, slot.key, reply, storage.codec, is_final=is_final))
         self._store_sends()
         if self._new_state is not None:
             self.storage.state.advance(self._new_state, outcome)

@@ -29,7 +29,7 @@ class EntityAccess(ABC):
         """Return a proxy for an entity on any node. This sends nothing, and the entity need not exist.
 
         Awaiting a method of the proxy raises the `ApplicationError` of the method, `InvalidCallError` for wrong arguments,
-        `ActorFailedError` for a bug in the method, or another `AskError` if there is no answer.
+        `ActorFailedError` for a bug in the method, or another `AskError` if there is no reply.
 
         Parameters:
             cls: the class that a node serves.

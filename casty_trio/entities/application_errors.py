@@ -74,11 +74,14 @@ class ErrorCodec:
 
 
 def application_error_in(error: BaseException) -> ApplicationError | None:
-    """The answer in an exception. A task group in the method wraps it, and its tasks may have raised several."""
+    """Return the first `ApplicationError` in an exception or an exception group; None if it contains any other error.
+
+    A task group in the method wraps the error in a group, and its tasks may have raised several.
+    """
     if isinstance(error, BaseExceptionGroup):
         group: BaseExceptionGroup[BaseException] = error  # pyright: ignore[reportUnknownVariableType] # any exceptions
-        answers = [application_error_in(each) for each in group.exceptions]
-        return None if None in answers else answers[0]
+        found = [application_error_in(each) for each in group.exceptions]
+        return None if None in found else found[0]
     return error if isinstance(error, ApplicationError) else None
 
 

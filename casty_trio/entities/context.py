@@ -83,7 +83,7 @@ class EntityContext:
         return self._actor.log
 
     def now(self) -> datetime:
-        """Return the present time in UTC. Unlike `datetime.now`, it follows the time of tests and simulations.
+        """Return the current time in UTC. Unlike `datetime.now`, it follows the time of tests and simulations.
 
         Examples:
             >>> self.state.due = self.ctx.now() + timedelta(days=14)

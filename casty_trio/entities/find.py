@@ -61,7 +61,7 @@ class FoundStates(msgspec.Struct, frozen=True):
 
 
 async def read_page(persistence: PersistenceService, kind: str, query: FindQuery) -> FoundStates:
-    """Answer a query from the store.
+    """Read the page of states that a `FindQuery` requests from the store.
 
     Raises:
         RequestRefusedError: the store could not take the query.
@@ -134,7 +134,7 @@ class FoundEntities(AsyncIterator[tuple[str, S]]):
                 f"some states of {name} were stored without an index for {', '.join(self._fields)}: try again soon. "
                 "The nodes that serve the class with this index= add it in the background"
             )
-        raise AskTimeoutError(f"find({name}) has had no answer for {PAGE_TIMEOUT:g} s: the store or a node is unavailable")
+        raise AskTimeoutError(f"find({name}) has had no reply for {PAGE_TIMEOUT:g} s: the store or a node is unavailable")
 
     def _decode(self, entity_id: str, encoded: bytes) -> S:
         try:

@@ -1,7 +1,7 @@
 """``history`` and ``follow``: iterators over the events of one entity.
 
 An iterator has only the number of its last event. It asks for the page after this number, so it can repeat each request, on
-any node. At the end of the events, a follower asks the owner of the shard, which answers after the next commit.
+any node. At the end of the events, a follower asks the owner of the shard, which replies after the next commit.
 
 The numbers skip, so they do not show that events are missing. Each page has the facts for that: see `StoredHistory`.
 """

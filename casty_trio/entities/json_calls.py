@@ -52,7 +52,7 @@ class ReplyToJson(ShardQuery, frozen=True):
 
 
 async def encode_arguments(entity_type: EntityType, entity_id: str, query: ArgumentsFromJson) -> EncodedArguments | Refused:
-    """Answer the query."""
+    """Encode the JSON arguments of a query by the annotations of its method. Returns `Refused` if they do not fit."""
     try:
         method = entity_type.method(query.method)
         values = method.convert_json(query.given())
@@ -62,7 +62,7 @@ async def encode_arguments(entity_type: EntityType, entity_id: str, query: Argum
 
 
 async def format_reply(entity_type: EntityType, errors: ErrorCodec, entity_id: str, query: ReplyToJson) -> str:
-    """Answer the query."""
+    """Decode the result or the error of a method, and return it as JSON."""
     if isinstance(query.reply, Returned):
         return to_json(entity_type.method(query.method).result.decode(query.reply.value))
     error = errors.decode(query.reply)

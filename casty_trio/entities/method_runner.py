@@ -69,7 +69,7 @@ class Invocation(msgspec.Struct):
     has_key: bool
 
 
-class EntityHost(Runner):
+class MethodRunner(Runner):
     """Runs the methods of one entity on this node.
 
     Parameters:
@@ -332,8 +332,8 @@ class EntityHost(Runner):
             record = nested.record_failure(invocation.run.error)
             if record is not None:
                 record_id = _failure_record_id(transaction.storage, nested.call_id)
-                answer = StoredReply(record_id, record, nested.keep, nested.position, replaces=True)
-                transaction.outcome.answers.append(answer)
+                reply = StoredReply(record_id, record, nested.keep, nested.position, replaces=True)
+                transaction.outcome.replies.append(reply)
 
     def _reply(self, transaction: Transaction, call: Call, reply: Reply) -> None:
         """Add the reply to the sends of a transaction, if the call has a caller."""
@@ -418,7 +418,7 @@ def _open_scope_error(title: str, raised: BaseException | None) -> UsageError:
 def sharded_behavior(
     entity_type: EntityType, object_class: ObjectClass, gateway: EntityGateway, runtime: ActorRuntime
 ) -> Sharded[Call]:
-    """Return the sharded type for an entity class; `EntityHost` describes the parameters.
+    """Return the sharded type for an entity class; `MethodRunner` describes the parameters.
 
     Raises:
         UsageError: the initial state cannot be created or stored.
@@ -429,7 +429,7 @@ def sharded_behavior(
     check_private_attributes(entity_type.initial_state())
 
     def start(actor: ActorContext[Any]) -> Behavior[Call]:
-        host = EntityHost(entity_type, object_class, actor, gateway, runtime)
+        host = MethodRunner(entity_type, object_class, actor, gateway, runtime)
         return DurableMethods(runner=host, state_type=entity_type.state_type, create_state=entity_type.initial_state)
 
     def new_entity(entity_id: str) -> Behavior[Call]:

@@ -97,12 +97,12 @@ class FailureRecord(msgspec.Struct):
 
     Attributes:
         attempts: the number of failed attempts.
-        doubt: the reason why no further attempt is safe; usually empty.
+        unsafe_reason: the reason why no further attempt is safe; usually empty.
     """
 
     attempts: int = 0
     calls: dict[CallName, EarlierCall] = {}
-    doubt: str = ""
+    unsafe_reason: str = ""
 
 
 @dataclass(eq=False, slots=True)
@@ -216,8 +216,8 @@ class NestedCalls:
             self._record = FailureRecord() if stored is None else msgspec.msgpack.decode(stored, type=FailureRecord)
             for name, earlier in self._record.calls.items():
                 self._unmatched.setdefault((name.target, earlier.fingerprint), []).append(name)
-        if self._record.doubt:
-            self._refuse(self._record.doubt, UNDO_ADVICE)
+        if self._record.unsafe_reason:
+            self._refuse(self._record.unsafe_reason, UNDO_ADVICE)
         return self._record
 
     def _key_of(self, call: NestedCall, record: FailureRecord) -> AskKey:
@@ -305,7 +305,7 @@ class NestedCalls:
         for call in sent:
             earlier = calls.get(call.name, EarlierCall())
             calls[call.name] = _update(earlier, call, last_effect, was_further, is_clean_up=id(call.handling) in causes)
-        return msgspec.msgpack.encode(FailureRecord(record.attempts + 1, calls, _find_doubt(work, clean_up)))
+        return msgspec.msgpack.encode(FailureRecord(record.attempts + 1, calls, _find_unsafe_clean_up(work, clean_up)))
 
 
 def _update(
@@ -326,7 +326,7 @@ def _update(
     return EarlierCall(call.fingerprint, has_effect, earlier.round if was_further else None, earlier.undone)
 
 
-def _find_doubt(work: list[NestedCall], clean_up: list[NestedCall]) -> str:
+def _find_unsafe_clean_up(work: list[NestedCall], clean_up: list[NestedCall]) -> str:
     """Describe a call of the clean-up that may have undone an earlier one; empty if there is none."""
     for late in clean_up:
         earlier = [call for call in work if late.has_effect and call.started < late.started and not call.is_undone]

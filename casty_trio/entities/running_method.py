@@ -14,7 +14,7 @@ from casty_trio.held_calls import HeldCall
 
 
 class RunningMethod:
-    """One attempt of a method: what it has done so far. `EntityHost` moves this into its `Transaction` if it returns.
+    """One attempt of a method: what it has done so far. `MethodRunner` moves this into its `Transaction` if it returns.
 
     Attributes:
         owner: the ``ctx`` of the entity.

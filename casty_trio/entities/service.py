@@ -36,7 +36,7 @@ class EntityService:
         codec: encodes states and events.
         spawn: spawns a sharded type under a name.
         entity_ref: returns the ref for the name of a type and an id.
-        queries: answers the queries of other nodes and clients.
+        queries: handles the queries of other nodes and clients.
 
     Attributes:
         gateway: the way from this node to entities on any node.
@@ -78,20 +78,20 @@ class EntityService:
         self._spawn(sharded_behavior(entity_type, object_class, self.gateway, self._runtime), name)
         self.served[name] = entity_type
         _count_by_method(self._runtime.meters.type_for(name, "sharded"), entity_type)
-        self.answer(name, ArgumentsFromJson, partial(encode_arguments, entity_type))
-        self.answer(name, ReplyToJson, partial(format_reply, entity_type, self.gateway.errors))
-        self.answer(name, ReadEvents, partial(self._read_events, name))
+        self.add_query_handler(name, ArgumentsFromJson, partial(encode_arguments, entity_type))
+        self.add_query_handler(name, ReplyToJson, partial(format_reply, entity_type, self.gateway.errors))
+        self.add_query_handler(name, ReadEvents, partial(self._read_events, name))
         self._serve_find(name, entity_type.index)
 
     def _serve_find(self, name: str, index: EntityIndex) -> None:
         persistence = self._persistence
         self.gateway.codec.declare(FindQuery, FoundStates)
-        self.answer(name, FindQuery, lambda _, query: read_page(persistence, name, query))
+        self.add_query_handler(name, FindQuery, lambda _, query: read_page(persistence, name, query))
         if fields := list(index.stored_names.values()):
             persistence.fill_index(name, fields, index.values_of_stored)
 
-    def answer(self, name: str, query_class: type[ShardQuery], handler: QueryHandler) -> None:
-        """Answer the queries of one class for a served type, from anywhere."""
+    def add_query_handler(self, name: str, query_class: type[ShardQuery], handler: QueryHandler) -> None:
+        """Register the handler for one class of queries about the type ``name``, for this node, other nodes and clients."""
         self.gateway.local_queries[name, query_class] = handler
         self._queries.add(name, query_class, handler)
 

@@ -18,7 +18,7 @@ import anyio
 from casty_trio.event_loop import current_time
 
 AGE_COUNTER: Final = "coalesce((SELECT seconds FROM casty_age WHERE id = 1), 0)"
-"""The present value of the counter, as an expression of SQL."""
+"""The current value of the counter, as an expression of SQL."""
 
 AGE_STEP: Final = 30
 """The largest step of the counter, in seconds. A row may be this much younger than the counter shows."""

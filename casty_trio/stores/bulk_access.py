@@ -56,7 +56,7 @@ class BulkAccess(ABC):
         """Run a statement without arguments, and return its rows."""
 
     @abstractmethod
-    def begin_snapshot(self) -> None:
+    def start_snapshot(self) -> None:
         """Let all further queries see the same state of the database."""
 
     @abstractmethod
@@ -115,7 +115,7 @@ class SqliteAccess(BulkAccess):
     def execute(self, statement: str) -> list[Row]:
         return self._database.connection.execute(statement).fetchall()
 
-    def begin_snapshot(self) -> None:
+    def start_snapshot(self) -> None:
         self.execute("BEGIN")
 
     def read(self, query: str) -> Generator[Row]:
@@ -160,7 +160,7 @@ class PostgresAccess(BulkAccess):
         cursor = self._driver.execute(self._qualify(statement), prepare=False)
         return [] if cursor.description is None else cursor.fetchall()
 
-    def begin_snapshot(self) -> None:
+    def start_snapshot(self) -> None:
         self.execute(f"BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY; {NO_LIMITS}")
 
     def read(self, query: str) -> Generator[Row]:

@@ -109,7 +109,7 @@ def copy_store(source: StateStore, target: StateStore, *, messages: bool, now: f
 
     with open_bulk_access(source, read_only=True) as reader:
         check_layout(reader.layout(), LAYOUT)
-        reader.begin_snapshot()
+        reader.start_snapshot()
         [(members,)] = reader.execute("SELECT count(*) FROM casty_member")
         with open_bulk_access(target, read_only=False) as writer:
             if writer.layout() != -LAYOUT:

@@ -41,8 +41,8 @@ def in_order(rows: Iterable[tuple[Any, ...]], limit: int) -> list[StoredMessage]
 
 def _without_jump(message: StoredMessage) -> StoredMessage:
     """Remove a delay that exists only because the clock has jumped back."""
-    longest = MAX_PAUSE if message.failures else 0.0
-    return replace(message, delay=0.0) if not message.is_future and message.delay > longest else message
+    max_delay = MAX_PAUSE if message.failures else 0.0
+    return replace(message, delay=0.0) if not message.is_future and message.delay > max_delay else message
 
 
 def _of_one_actor(rows: list[_Row], limit: int) -> list[StoredMessage]:

@@ -34,7 +34,7 @@ from casty_trio.stores.state_store import (
     MAX_FORGOTTEN,
     MAX_KEY_BYTES,
     NEXT_IN_OUTBOX,
-    OLD_ANSWERS,
+    OLD_REPLIES,
     POSTED_COLUMNS,
     REMOVE_DELETIONS,
     REMOVED_REVISION,
@@ -115,10 +115,10 @@ CREATE TABLE IF NOT EXISTS casty_outbox ( -- unlike bigserial, an identity needs
     CHECK (octet_length(kind) <= {MAX_KEY_BYTES} AND octet_length(id) <= {MAX_KEY_BYTES}) -- so that each row can be moved
 );
 CREATE INDEX IF NOT EXISTS casty_outbox_recipient ON casty_outbox (kind, id);
-CREATE TABLE IF NOT EXISTS casty_answer (
+CREATE TABLE IF NOT EXISTS casty_reply (
     ask text PRIMARY KEY, reply bytea NOT NULL, at bigint NOT NULL, message bigint NOT NULL DEFAULT 0
 );
-CREATE INDEX IF NOT EXISTS casty_answer_at ON casty_answer (at);
+CREATE INDEX IF NOT EXISTS casty_reply_at ON casty_reply (at);
 CREATE TABLE IF NOT EXISTS casty_age (id integer PRIMARY KEY, seconds bigint NOT NULL);
 CREATE TABLE IF NOT EXISTS casty_cluster (
     system text NOT NULL, version bigint NOT NULL, id bigint NOT NULL, secrets text NOT NULL,
@@ -177,7 +177,7 @@ member's row for each heartbeat, and each commit would read them all."""
 CLAIM: Final = f"""
 WITH w AS MATERIALIZED (
     SELECT * FROM unnest(?::text[], ?::text[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bigint[])
-        WITH ORDINALITY AS w(kind, id, cluster, term, number, claim, former, member, n)
+        WITH ORDINALITY AS w(kind, id, cluster, term, number, claim, previous, member, n)
     WHERE {IS_NOT_DOWN}
 ), claimed AS (
     INSERT INTO casty_entity AS e (kind, id, cluster, term, number, claim, revision, state_revision, origin, empty_since)
@@ -185,13 +185,13 @@ WITH w AS MATERIALIZED (
     FROM w LEFT JOIN LATERAL ( -- another node may remove this row meanwhile, and this statement would miss its revision
         SELECT revision, claim FROM casty_entity x WHERE (x.kind, x.id) = (w.kind, w.id) LIMIT 1
     ) AS seen ON true, greatest(seen.revision, {REMOVED_REVISION}) AS origin
-    WHERE w.former = 0 OR seen.claim IN (w.former, w.claim) ORDER BY kind, id
+    WHERE w.previous = 0 OR seen.claim IN (w.previous, w.claim) ORDER BY kind, id
     ON CONFLICT (kind, id) DO UPDATE
     SET cluster = excluded.cluster, term = excluded.term, number = excluded.number, claim = excluded.claim,
         interrupted = e.claim <> 0, empty_since = CASE WHEN e.empty_since IS NOT NULL THEN excluded.empty_since END
     WHERE (e.cluster <> excluded.cluster OR (e.term, e.number) <= (excluded.term, excluded.number))
         AND EXISTS (
-            SELECT FROM w WHERE (w.kind, w.id) = (e.kind, e.id) AND (w.former = 0 OR e.claim IN (w.former, w.claim))
+            SELECT FROM w WHERE (w.kind, w.id) = (e.kind, e.id) AND (w.previous = 0 OR e.claim IN (w.previous, w.claim))
         )
     RETURNING kind, id, revision, last_commit, state, state_revision, interrupted
 )
@@ -222,19 +222,19 @@ UPDATE casty_entity e SET claim = 0 FROM ended w WHERE (e.kind, e.id) = (w.kind,
 """
 """Skips the rows that their next owner is claiming, so that two nodes cannot wait for each other."""
 
-LIST_ANSWERS: Final = """
-WITH answered AS MATERIALIZED (
+LIST_REPLIES: Final = """
+WITH replied AS MATERIALIZED (
     SELECT * FROM unnest(?::int[], ?::text[], ?::bytea[], ?::bigint[], ?::bigint[]) AS a(n, ask, reply, keep, message)
 ), repeated AS MATERIALIZED (
-    SELECT n FROM answered a WHERE (SELECT true FROM casty_answer x WHERE x.ask = a.ask)
+    SELECT n FROM replied a WHERE (SELECT true FROM casty_reply x WHERE x.ask = a.ask)
 )
 """
 """The first part of the statement of a commit. ``n`` is the place of an actor in the batch. The second part is
 `CHANGE_ONE_ROW` or `CHANGE_ROWS`, which returns the actors that are ``accepted``. Further parts store something only for
 these actors.
 
-``repeated`` has the actors with an ask that is answered already. It is materialized, because the server would otherwise
-look up all answers of the batch again for each actor."""
+``repeated`` has the actors with an ask that has a stored reply. It is materialized, because the server would otherwise
+look up all replies of the batch again for each actor."""
 
 ROW_COLUMNS: Final = "n, kind, id, claim, revision, number, state, state_revision, last_commit, member, index_fields"
 
@@ -242,7 +242,7 @@ MAY_COMMIT: Final = f"""
 (e.kind, e.id, e.claim) = (w.kind, w.id, w.claim) AND w.last_commit IN (-1, e.last_commit) AND {IS_NOT_DOWN}
 AND NOT EXISTS (SELECT FROM repeated r WHERE r.n = w.n)
 """
-"""Whether the change ``w`` of the row ``e`` is accepted. Keep ``NOT EXISTS``, also without answers: with other
+"""Whether the change ``w`` of the row ``e`` is accepted. Keep ``NOT EXISTS``, also without replies: with other
 conditions, the server plans a join that reads all rows of ``casty_entity``."""
 
 UPDATE_ROW: Final = f"""
@@ -281,16 +281,16 @@ CHANGE_ONE_ROW: Final = f"""
 """
 """For a single actor, which is usual on a node that is not busy. It takes a fifth less time than `CHANGE_ROWS`."""
 
-ADD_ANSWERS: Final = f"""
-, stored_answers AS (
-    INSERT INTO casty_answer (ask, reply, at, message)
-    SELECT ask, reply, {AGE_COUNTER} + keep, message FROM answered JOIN accepted USING (n)
+ADD_REPLIES: Final = f"""
+, stored_replies AS (
+    INSERT INTO casty_reply (ask, reply, at, message)
+    SELECT ask, reply, {AGE_COUNTER} + keep, message FROM replied JOIN accepted USING (n)
 )
 """
 
-REPLACE_ANSWERS: Final = f"""
-, replaced_answers AS (
-    INSERT INTO casty_answer (ask, reply, at, message)
+REPLACE_REPLIES: Final = f"""
+, replaced_replies AS (
+    INSERT INTO casty_reply (ask, reply, at, message)
     SELECT ask, reply, {AGE_COUNTER} + keep, message
     FROM unnest(?::int[], ?::text[], ?::bytea[], ?::bigint[], ?::bigint[]) AS a(n, ask, reply, keep, message)
     JOIN accepted USING (n)
@@ -319,11 +319,11 @@ REMOVE_ENTRIES: Final = """
 EXTEND_INDEX: Final = f"""
 WITH locked AS MATERIALIZED (
     SELECT w.n, w.fields, e.kind, e.id
-    FROM unnest(?::int[], ?::text[], ?::bigint[], ?::text[], ?::text[]) AS w(n, id, revision, former, fields), LATERAL (
+    FROM unnest(?::int[], ?::text[], ?::bigint[], ?::text[], ?::text[]) AS w(n, id, revision, previous, fields), LATERAL (
         SELECT kind, id, revision, index_fields FROM casty_entity WHERE (kind, id) = (?::text, w.id)
         LIMIT 1 FOR UPDATE SKIP LOCKED
     ) AS e
-    WHERE (e.revision, e.index_fields) = (w.revision, w.former)
+    WHERE (e.revision, e.index_fields) = (w.revision, w.previous)
 ), accepted AS (
     UPDATE casty_entity e SET index_fields = w.fields FROM locked w WHERE (e.kind, e.id) = (w.kind, w.id)
     RETURNING w.n, e.kind, e.id
@@ -498,10 +498,10 @@ WITH deleted AS (SELECT %(kind)s::text AS kind, %(id)s::text AS id, {LAST_POSITI
     DELETE FROM casty_index WHERE (kind, id) = (%(kind)s, %(id)s)
 ), removed_items AS (
     DELETE FROM casty_item WHERE (kind, id) = (%(kind)s, %(id)s)
-), former AS (
+), previous AS (
     SELECT claim, revision, empty_since FROM casty_entity WHERE (kind, id) = (%(kind)s, %(id)s)
 ), found AS (
-    SELECT WHERE EXISTS (SELECT FROM former WHERE empty_since IS NULL) OR EXISTS (TABLE forgotten)
+    SELECT WHERE EXISTS (SELECT FROM previous WHERE empty_since IS NULL) OR EXISTS (TABLE forgotten)
         OR EXISTS (TABLE erased_messages) OR EXISTS (TABLE erased_events)
 ), emptied AS (
     UPDATE casty_entity
@@ -510,8 +510,8 @@ WITH deleted AS (SELECT %(kind)s::text AS kind, %(id)s::text AS id, {LAST_POSITI
     WHERE (kind, id) = (%(kind)s, %(id)s) AND EXISTS (TABLE found)
 ), announced AS (
     INSERT INTO casty_deletion (kind, id, revision, at)
-    SELECT kind, id, coalesce((SELECT revision + 1 FROM former), 0), {AGE_COUNTER} FROM deleted, found
-    WHERE EXISTS (SELECT FROM former WHERE claim <> 0) OR EXISTS (TABLE forgotten)
+    SELECT kind, id, coalesce((SELECT revision + 1 FROM previous), 0), {AGE_COUNTER} FROM deleted, found
+    WHERE EXISTS (SELECT FROM previous WHERE claim <> 0) OR EXISTS (TABLE forgotten)
 )
 SELECT 1 FROM found
 """
@@ -578,7 +578,7 @@ SELECT count(*) FROM removed
 
 FORGET: Final = f"""
 WITH removed AS (
-    DELETE FROM casty_answer WHERE ask = ANY(ARRAY({OLD_ANSWERS})) RETURNING 1
+    DELETE FROM casty_reply WHERE ask = ANY(ARRAY({OLD_REPLIES})) RETURNING 1
 )
 SELECT count(*) FROM removed
 """
@@ -761,7 +761,7 @@ class PostgresStore(SqlStore):
         return isinstance(error, DataError | UnicodeError) or code.startswith(REFUSALS)
 
     async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
-        given = [(c.kind, c.entity_id, c.cluster, *c.token, c.number, c.former, c.member) for c in claims]
+        given = [(c.kind, c.entity_id, c.cluster, *c.token, c.number, c.previous, c.member) for c in claims]
         rows = await self._execute(CLAIM, *_columns(8, given), CLAIM_BYTES // max(1, len(claims)))
         found: dict[int, StoredState] = {n: claimed_state(*stored) for n, _, *stored in rows}
         if large := {int(n): found.pop(n) for n, is_large, *_ in rows if is_large}:
@@ -772,12 +772,12 @@ class PostgresStore(SqlStore):
 
     async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
         changes = [(n, *_row_change(commit)) for n, commit in enumerate(commits)]
-        answers = _answer_rows(commits, replaces=False)
+        replies = _reply_rows(commits, replaces=False)
         change_rows, values = (CHANGE_ONE_ROW, changes[0]) if len(commits) == 1 else (CHANGE_ROWS, _columns(11, changes))
-        statement = LIST_ANSWERS + change_rows + (ADD_ANSWERS if answers else "")
-        arguments: list[Any] = [*_columns(5, answers), *values]
-        if replacing := _answer_rows(commits, replaces=True):
-            statement += REPLACE_ANSWERS
+        statement = LIST_REPLIES + change_rows + (ADD_REPLIES if replies else "")
+        arguments: list[Any] = [*_columns(5, replies), *values]
+        if replacing := _reply_rows(commits, replaces=True):
+            statement += REPLACE_REPLIES
             arguments += _columns(5, replacing)
         if private := _event_rows(commits, are_private=True):
             statement += ADD_PRIVATE_EVENTS
@@ -829,9 +829,9 @@ class PostgresStore(SqlStore):
         [(has_more,)] = await self._execute(MOVE_OUTBOX, limit, limit)
         return bool(has_more)
 
-    async def answers(self, ask_ids: Sequence[str]) -> list[bytes | None]:
+    async def replies(self, ask_ids: Sequence[str]) -> list[bytes | None]:
         query = (
-            "SELECT (SELECT reply FROM casty_answer WHERE ask = w.ask) "
+            "SELECT (SELECT reply FROM casty_reply WHERE ask = w.ask) "
             "FROM unnest(?::text[]) WITH ORDINALITY w(ask, place) ORDER BY place"
         )
         return [reply for (reply,) in await self._execute(query, list(ask_ids))]
@@ -908,9 +908,9 @@ def _columns(count: int, rows: Sequence[tuple[Any, ...]]) -> list[list[Any]]:
     return [[row[place] for row in rows] for place in range(count)]
 
 
-def _answer_rows(commits: Sequence[StateCommit], *, replaces: bool) -> list[tuple[Any, ...]]:
-    answers = ((n, answer) for n, commit in enumerate(commits) for answer in commit.answers if answer.replaces is replaces)
-    return [(n, answer.ask_id, answer.reply, answer.keep, answer.message) for n, answer in answers]
+def _reply_rows(commits: Sequence[StateCommit], *, replaces: bool) -> list[tuple[Any, ...]]:
+    replies = ((n, each) for n, commit in enumerate(commits) for each in commit.replies if each.replaces is replaces)
+    return [(n, each.ask_id, each.reply, each.keep, each.message) for n, each in replies]
 
 
 def _event_rows(commits: Sequence[StateCommit], *, are_private: bool) -> list[tuple[Any, ...]]:

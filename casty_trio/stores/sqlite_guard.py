@@ -100,9 +100,9 @@ class FileGuard:
             )
 
     def check_index(self) -> None:
-        """Check, inside a transaction that writes, that SQLite uses the present file ``-shm``.
+        """Check, inside a transaction that writes, that SQLite uses the current file ``-shm``.
 
-        All connections of a process share this file. So a new connection gets a deleted one while a former one is open.
+        All connections of a process share this file. So a new connection gets a deleted one while a previous one is open.
         """
         if self._locks and not self._locks[-1].is_locked(WRITING):
             raise self._stale_index()

@@ -39,7 +39,7 @@ from casty_trio.stores.state_store import (
     MAX_ERASED,
     MAX_FORGOTTEN,
     NEXT_IN_OUTBOX,
-    OLD_ANSWERS,
+    OLD_REPLIES,
     POSTED_COLUMNS,
     REMOVE_DELETIONS,
     REMOVED_REVISION,
@@ -87,7 +87,7 @@ LOG_PAGES: Final = 200
 """Pages of the log after which SQLite copies them into the database. A commit takes twice as long while the log grows."""
 
 MAX_VALUES: Final = 50
-"""Answers in one statement. Each number of them needs another statement in the cache of the connection."""
+"""The maximum number of replies in one statement. Each count needs another statement in the cache of the connection."""
 
 CALL_TIMEOUT: Final = 30.0
 """Seconds after which a call is given up, because the disk hangs."""
@@ -157,10 +157,10 @@ TABLES: Final = (
     f"CREATE INDEX IF NOT EXISTS casty_message_channel ON casty_message (channel) WHERE {IS_RETRYING}",
     OUTBOX_TABLE,
     "CREATE INDEX IF NOT EXISTS casty_outbox_recipient ON casty_outbox (kind, id)",
-    """CREATE TABLE IF NOT EXISTS casty_answer (
+    """CREATE TABLE IF NOT EXISTS casty_reply (
         ask TEXT PRIMARY KEY, reply BLOB NOT NULL, at INTEGER NOT NULL, message INTEGER NOT NULL DEFAULT 0
     ) WITHOUT ROWID""",
-    "CREATE INDEX IF NOT EXISTS casty_answer_at ON casty_answer (at)",
+    "CREATE INDEX IF NOT EXISTS casty_reply_at ON casty_reply (at)",
     "CREATE TABLE IF NOT EXISTS casty_age (id INTEGER PRIMARY KEY, seconds INTEGER NOT NULL)",
     """CREATE TABLE IF NOT EXISTS casty_cluster (
         system TEXT NOT NULL, version INTEGER NOT NULL, id INTEGER NOT NULL, secrets TEXT NOT NULL,
@@ -299,13 +299,13 @@ class SqliteTables(SqlStore):
     async def _move(self, limit: int) -> bool:
         return await self._transaction(lambda database: _move_outbox(database, limit))
 
-    async def answers(self, ask_ids: Sequence[str]) -> list[bytes | None]:
-        query = f"SELECT ask, reply FROM casty_answer WHERE ask IN ({', '.join('?' * len(ask_ids))})"
+    async def replies(self, ask_ids: Sequence[str]) -> list[bytes | None]:
+        query = f"SELECT ask, reply FROM casty_reply WHERE ask IN ({', '.join('?' * len(ask_ids))})"
         found = dict(await self._read(lambda database: database.connection.execute(query, ask_ids).fetchall()))
         return [found.get(ask_id) for ask_id in ask_ids]
 
     async def forget_replies(self, age: float) -> None:
-        forget = f"DELETE FROM casty_answer WHERE ask IN ({OLD_ANSWERS}) RETURNING 1"
+        forget = f"DELETE FROM casty_reply WHERE ask IN ({OLD_REPLIES}) RETURNING 1"
         while len(await self._execute(forget, age, MAX_FORGOTTEN)) == MAX_FORGOTTEN:
             pass
 
@@ -678,9 +678,9 @@ def _claim(database: sqlite3.Connection, claim: StateClaim) -> StoredState | Non
     if _is_down(database, claim.member):
         return None
     has_row = "SELECT 1 FROM casty_entity WHERE kind = ? AND id = ?"
-    if claim.former and not database.execute(has_row, (claim.kind, claim.entity_id)).fetchone():
+    if claim.previous and not database.execute(has_row, (claim.kind, claim.entity_id)).fetchone():
         return None
-    values = (claim.kind, claim.entity_id, claim.cluster, *claim.token, claim.number, claim.former)
+    values = (claim.kind, claim.entity_id, claim.cluster, *claim.token, claim.number, claim.previous)
     rows = database.execute(CLAIM, values).fetchall()
     return claimed_state(*rows[0]) if rows else None
 
@@ -695,24 +695,24 @@ def _release(database: sqlite3.Connection, claims: Sequence[StateClaim]) -> None
 def _commit_all(database: sqlite3.Connection, commits: Sequence[StateCommit]) -> list[bool]:
     """Store the changes that are accepted. This takes few statements, because each has to wait for Python's lock again."""
     down = {member for member in {commit.claim.member for commit in commits} if _is_down(database, member)}
-    asks = [answer.ask_id for commit in commits for answer in commit.answers]
-    answered: set[str] = set()
+    asks = [each.ask_id for commit in commits for each in commit.replies]
+    replied: set[str] = set()
     for part in _parts(asks):
-        query = f"SELECT ask FROM casty_answer WHERE ask IN ({', '.join('?' * len(part))})"
-        answered.update(ask_id for (ask_id,) in database.execute(query, part))
+        query = f"SELECT ask FROM casty_reply WHERE ask IN ({', '.join('?' * len(part))})"
+        replied.update(ask_id for (ask_id,) in database.execute(query, part))
     accepted: list[bool] = []
-    answers: list[StoredReply] = []
+    replies: list[StoredReply] = []
     for commit in commits:
-        is_repeated = any(answer.ask_id in answered and not answer.replaces for answer in commit.answers)
+        is_repeated = any(each.ask_id in replied and not each.replaces for each in commit.replies)
         accepted.append(commit.claim.member not in down and not is_repeated and _commit(database, commit))
         if accepted[-1]:
-            answers += commit.answers
-            answered.update(answer.ask_id for answer in commit.answers)
-    for rows in _parts(answers):
+            replies += commit.replies
+            replied.update(each.ask_id for each in commit.replies)
+    for rows in _parts(replies):
         marks = ", ".join(["(?, ?, ?, ?)"] * len(rows))
         values = f"SELECT column1, column2, {AGE_COUNTER} + column3, column4 FROM (VALUES {marks})"
-        arguments = [value for answer in rows for value in (answer.ask_id, answer.reply, answer.keep, answer.message)]
-        database.execute(f"INSERT OR REPLACE INTO casty_answer {values}", arguments)
+        arguments = [value for each in rows for value in (each.ask_id, each.reply, each.keep, each.message)]
+        database.execute(f"INSERT OR REPLACE INTO casty_reply {values}", arguments)
     return accepted
 
 

@@ -4,7 +4,7 @@
 field and value, followed by the id. So the actors with one value are one range of one column, in the order of their ids, and
 the planner of the database has no bad choice.
 
-``casty_entity.index_fields`` lists the fields whose entries belong to the present state; it is NULL without a state. Entries
+``casty_entity.index_fields`` lists the fields whose entries belong to the current state; it is NULL without a state. Entries
 of other fields may be left over, and mean nothing. Few different lists exist, so a query finds all of them with a few jumps
 in an index. A search reads them in the same statement as its result.
 """
@@ -201,7 +201,7 @@ async def find_unindexed(execute: Execute, kind: str, fields: Sequence[str], aft
         *(MAX_UNINDEXED_BYTES, kind, *(x for each in lists for x in (kind, each, after, limit)), limit),
     )
     return [
-        UnindexedState(entity_id, revision, tuple(present.split()), state)
-        for entity_id, revision, present, state in rows
+        UnindexedState(entity_id, revision, tuple(current.split()), state)
+        for entity_id, revision, current, state in rows
         if state is not None
     ]

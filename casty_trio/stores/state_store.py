@@ -1,6 +1,6 @@
 """The contract between durable actors and the database that keeps their state.
 
-`StateStore` is the interface. The classes before it are the rows that it reads and writes. A store contains
+`StateStore` is the interface. `stores.records` has the classes of the rows that it reads and writes. A store contains
 
 - one row for each actor,
 - one row for each event of an event-sourced actor,
@@ -8,12 +8,9 @@
 - one row for each *item* of an actor: a key with a value, for data that is too large for its state, such as a queue,
 - one row for each message that waits for an actor: from another durable actor, or from its own timer.
 
-A *claim* keeps out former owners, such as a node that was paused. Each load of an actor writes a new random number into its
-row, and every commit has to name this number. So the store refuses all commits of the former owner after another node has
-loaded the actor.
-
-`SqlStore` has the queries that are the same in SQLite and PostgreSQL. Some contain ``RETURNING``, which MySQL does not have.
-The libraries of both databases block, so `DatabaseConnection` calls them in a thread.
+A *claim* keeps out previous owners, such as a node that was paused. Each load of an actor writes a new random number into
+its row, and every commit has to name this number. So the store refuses all commits of the previous owner after another node
+has loaded the actor.
 """
 
 from __future__ import annotations
@@ -107,7 +104,7 @@ class StateClaim(msgspec.Struct, frozen=True):
         number: random number that every commit has to name.
         cluster: id of the cluster; 0 without one.
         token: fencing token of the owner, two numbers of 64 bits. In the same cluster, an earlier owner cannot claim again.
-        former: number of the claim that this one renews; 0 if the owner is new. See `StateStore.claim`.
+        previous: number of the claim that this one renews; 0 if the owner is new. See `StateStore.claim`.
         member: uid of the node that needs a row in the `MemberTable` for this claim and its commits; 0 if none does.
     """
 
@@ -116,7 +113,7 @@ class StateClaim(msgspec.Struct, frozen=True):
     number: int
     cluster: int = 0
     token: tuple[int, int] = (0, 0)
-    former: int = 0
+    previous: int = 0
     member: int = 0
 
 
@@ -130,8 +127,8 @@ class StoredState(msgspec.Struct, frozen=True):
         state: encoded state; None if there is none, or if it was deleted.
         state_revision: revision to which ``state`` belongs. Later events have to be replayed.
         has_messages: whether stored messages wait for the actor. Only `StateStore.claim` sets it.
-        interrupted: whether messages wait, and the former claim was not released. Then one of them may have ended the
-            process of the former owner. Only `StateStore.claim` sets it.
+        interrupted: whether messages wait, and the previous claim was not released. Then one of them may have ended the
+            process of the previous owner. Only `StateStore.claim` sets it.
     """
 
     revision: int = 0
@@ -248,9 +245,9 @@ class StoredReply(msgspec.Struct, frozen=True):
     Attributes:
         ask_id: id of the ask.
         reply: the encoded reply; empty if it is not known.
-        keep: seconds of the age counter after the commit at which the answer begins to age.
-        message: position of a stored message, or 0. The answer stays as long as this message, also if that is set aside.
-        replaces: whether it replaces a stored answer with this id. Otherwise, such an answer refuses the commit.
+        keep: seconds of the age counter after the commit at which the reply begins to age.
+        message: position of a stored message, or 0. The reply stays as long as this message, also if that is set aside.
+        replaces: whether it replaces a stored reply with this id. Otherwise, such a reply refuses the commit.
     """
 
     ask_id: str
@@ -275,7 +272,7 @@ class StateCommit(msgspec.Struct, frozen=True):
 
     Attributes:
         claim: right to write.
-        revision: revision after this commit. It is the former one if neither state nor events change, and always 1 for
+        revision: revision after this commit. It is the previous one if neither state nor events change, and always 1 for
             shared data.
         number: random number of the commit. The row of the actor keeps it, see `StoredState.last_commit`.
         state: new encoded state; None deletes the state, unless ``state_revision`` is -1.
@@ -287,7 +284,7 @@ class StateCommit(msgspec.Struct, frozen=True):
         handled: positions of messages for this actor that it has handled. They are deleted. Messages of other actors stay: a
             database may use positions again after it has lost some messages.
         failed: messages for this actor whose handler has failed, each at most once. They count one failure more.
-        answers: replies to asks. The commit is refused if the store already has an answer to one of these asks,
+        replies: the replies to asks. The commit is refused if the store already has a reply to one of these asks,
             unless the new one replaces it.
         cancelled: names of timers that were cancelled or set. Their messages are deleted before ``messages`` are added.
         started: ids of entities that `StateStore.running` returns from now on; only in commits of a shard, with revision 0.
@@ -296,10 +293,10 @@ class StateCommit(msgspec.Struct, frozen=True):
             commits. -1 accepts any: for shared data and the ids of a shard.
         cancels_timers: whether all timers of the actor are deleted before ``messages`` are added.
         erases_until: if it is not 0, the commit first erases the past of the actor. It deletes the events with their tags,
-            the timers, the messages that are set aside, and the other messages up to this position. Earlier answers stay,
+            the timers, the messages that are set aside, and the other messages up to this position. Earlier replies stay,
             so that their asks are not handled again. Of a long history, the commit may delete only the first 1 000 events:
             `StateStore.remove_empty` then deletes the others. The state, events and messages of the same commit are kept.
-        index: names and values of the fields by which `StateStore.find` finds ``state``. They replace all former ones,
+        index: names and values of the fields by which `StateStore.find` finds ``state``. They replace all previous ones,
             unless ``state_revision`` is -1. A name contains no white space, and a value has at most 16 bytes.
         has_private_events: whether ``events`` are *private*, as the journal of a workflow is. Private events have no tags
             and no place in the order of all events, so their commit need not wait for the commits of other actors.
@@ -319,7 +316,7 @@ class StateCommit(msgspec.Struct, frozen=True):
     handled: tuple[int, ...] = ()
     failed: tuple[FailedMessage, ...] = ()
     cancelled: tuple[str, ...] = ()
-    answers: tuple[StoredReply, ...] = ()
+    replies: tuple[StoredReply, ...] = ()
     started: tuple[str, ...] = ()
     stopped: tuple[str, ...] = ()
     last_commit: int = -1
@@ -425,7 +422,7 @@ class StateStore(MemberStore):
         """Connect, create missing tables, and return the id of the database: a random text that was stored with them.
 
         The system calls this first, and again whenever the store was unavailable. If the id has changed since, the system
-        waits until the former database is back.
+        waits until the previous database is back.
         """
 
     async def open_read_only(self) -> str:
@@ -480,7 +477,7 @@ class StateStore(MemberStore):
         A row is None if another owner has a greater token in the same cluster: then the claim was not written. Between two
         clusters, the last claim wins.
 
-        A claim with a ``former`` number is also refused if the row has neither this number nor the new one: then another
+        A claim with a ``previous`` number is also refused if the row has neither this number nor the new one: then another
         owner has claimed it. The row has the new number if the system repeats a call that has taken effect. Such a claim
         creates no row: if there is none, it is refused.
 
@@ -491,8 +488,8 @@ class StateStore(MemberStore):
     async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
         """Store changes, at most one for each actor, in one transaction. Return for each whether it was accepted.
 
-        A change is accepted if the row still has the number of its claim and its ``last_commit``, and none of its asks was
-        answered before. The others have no effect.
+        A change is accepted if the row still has the number of its claim and its ``last_commit``, and none of its asks has a
+        stored reply. The other changes have no effect.
         """
 
     @abstractmethod
@@ -586,19 +583,19 @@ class StateStore(MemberStore):
         """Return the time of the clock that counts the delays of timers, in seconds since any fixed moment."""
 
     @abstractmethod
-    async def answers(self, ask_ids: Sequence[str]) -> list[bytes | None]:
+    async def replies(self, ask_ids: Sequence[str]) -> list[bytes | None]:
         """Return the stored reply to each of up to 100 asks; None if there is none."""
 
     @abstractmethod
     async def forget_replies(self, age: float) -> None:
-        """Delete the answers, and the attempts of asks, that are more than ``age`` seconds old by the age counter.
+        """Delete the replies, and the attempts of asks, that are more than ``age`` seconds old by the age counter.
 
-        See `StoredReply` for answers that stay longer. There may be millions of them, so do not read them all.
+        See `StoredReply` for replies that stay longer. There may be millions of them, so do not read them all.
         """
 
     @abstractmethod
     async def advance_age(self, seen: int, seconds: int) -> int:
-        """Raise the age counter to ``seen + seconds``, and return its present value. It starts at 0.
+        """Raise the age counter to ``seen + seconds``, and return its current value. It starts at 0.
 
         Rows expire by this counter, because a wall clock may jump. The call changes nothing if the counter is higher
         already, or if it is lower than ``seen``, as after a restored backup.
@@ -863,10 +860,10 @@ DUE_MESSAGES: Final = literal(f"name = '' AND (failures = 0 OR due <= now() OR d
 DUE_TIMERS: Final = "name <> '' AND due <= now()"
 
 ATTEMPTS_OF: Final = "attempts/"
-"""The prefix of the rows in the table ``answer`` that contain the attempts of an ask. They expire like its reply."""
+"""The prefix of the rows in the table ``casty_reply`` that contain the attempts of an ask. They expire like its reply."""
 
 RECORD_ASK: Final = f"""
-INSERT INTO casty_answer (ask, reply, at) SELECT ?, ?, {AGE_COUNTER} WHERE {IS_OWNER}
+INSERT INTO casty_reply (ask, reply, at) SELECT ?, ?, {AGE_COUNTER} WHERE {IS_OWNER}
 ON CONFLICT (ask) DO UPDATE SET reply = excluded.reply, at = excluded.at RETURNING 1
 """
 
@@ -934,15 +931,15 @@ SELECT 1 WHERE {IS_MOVED}
 """
 """The row of the actor counts as removed, so its revisions do not repeat if a program uses its id again."""
 
-OLD_ANSWERS: Final = f"""
-SELECT ask FROM casty_answer a WHERE at < {AGE_COUNTER} - CAST(? AS bigint)
+OLD_REPLIES: Final = f"""
+SELECT ask FROM casty_reply a WHERE at < {AGE_COUNTER} - CAST(? AS bigint)
 AND (a.message = 0 OR (SELECT 1 FROM casty_message m WHERE m.position = a.message) IS NULL)
 ORDER BY at LIMIT ?
 """
-"""``at`` includes `StoredReply.keep`, so the index skips the answers that have not expired."""
+"""``at`` includes `StoredReply.keep`, so the index skips the replies that have not expired."""
 
 MAX_FORGOTTEN: Final = 10_000
-"""Old answers that one statement deletes. Millions of them would exceed its time limit."""
+"""Old replies that one statement deletes. Millions of them would exceed its time limit."""
 
 
 def claimed_state(*columns: Any) -> StoredState:
@@ -1058,12 +1055,12 @@ class SqlStore(StateStore):
     async def advance_age(self, seen: int, seconds: int) -> int:
         if seconds:
             await self._execute(ADVANCE_AGE, seconds, seen + seconds, seen, seen + seconds)
-        [(present,)] = await self._execute(f"SELECT {AGE_COUNTER}")
-        return int(present)
+        [(current,)] = await self._execute(f"SELECT {AGE_COUNTER}")
+        return int(current)
 
     async def attempts(self, message: MessageId) -> int:
         if isinstance(message, str):
-            rows = await self._execute("SELECT reply FROM casty_answer WHERE ask = ?", ATTEMPTS_OF + message)
+            rows = await self._execute("SELECT reply FROM casty_reply WHERE ask = ?", ATTEMPTS_OF + message)
         else:
             rows = await self._execute("SELECT attempts FROM casty_message WHERE position = ?", message)
         return int(rows[0][0]) if rows else 0
@@ -1299,7 +1296,7 @@ class DatabaseConnection(Generic[C]):
                 raise
 
     async def close(self) -> None:
-        """Disconnect after the present call. A cancelled caller waits, too: otherwise, the connection would stay open."""
+        """Disconnect after the current call. A cancelled caller waits, too: otherwise, the connection would stay open."""
         with anyio.CancelScope(shield=True):
             try:
                 async with self._turn():
@@ -1324,7 +1321,7 @@ class DatabaseConnection(Generic[C]):
             if self._connection is None:
                 raise ConnectionError(f"{self._name} {self._problem}")
             assert self._thread is not None  # there is a connection
-            if start is not None and not self._thread.unanswered and (sent := start(self._connection)) is not None:
+            if start is not None and not self._thread.pending and (sent := start(self._connection)) is not None:
                 return await self._in_time(self._thread.finish(sent))
             return await self._call(partial(work, self._connection))
 
@@ -1341,13 +1338,13 @@ class DatabaseConnection(Generic[C]):
     async def _in_time(self, call: Awaitable[T]) -> T:
         with anyio.move_on_after(self._timeout, shield=self._may_write):
             return await call
-        self._stop_thread(f"has not answered for {self._timeout:g} s")
+        self._stop_thread(f"has not replied for {self._timeout:g} s")
         raise TimeoutError(f"{self._name} {self._problem}")
 
     async def _disconnect(self) -> None:
         if self._thread is not None:
             try:
-                if self._may_write or not self._thread.unanswered:  # nobody has to wait for a cancelled read
+                if self._may_write or not self._thread.pending:  # nobody has to wait for a cancelled read
                     await self._call(self._thread.resources.close)
             finally:
                 self._stop_thread("is not open")
@@ -1370,13 +1367,13 @@ class DatabaseThread:
 
     Attributes:
         resources: the thread closes them at its end, also if nobody waits for it any more.
-        stop: lets the thread end after its present call. The garbage collector calls it, too.
-        unanswered: the number of calls whose end the event loop has not seen yet.
+        stop: lets the thread end after its current call. The garbage collector calls it, too.
+        pending: the number of calls whose end the event loop has not seen yet.
     """
 
     def __init__(self) -> None:
         self.resources: ExitStack = ExitStack()
-        self.unanswered: int = 0
+        self.pending: int = 0
         self._calls: SimpleQueue[ThreadCall | None] = SimpleQueue()
         self._signals, sender = socketpair()
         self.stop: Callable[[], object] = weakref.finalize(self, _stop_serving, self._calls, self._signals)
@@ -1385,9 +1382,9 @@ class DatabaseThread:
     async def call(self, function: Callable[[], T]) -> T:
         """Call a function in the thread. If the caller is cancelled, the function runs nevertheless."""
         results = self._submit(function)
-        while self.unanswered:  # the calls of cancelled callers come first
+        while self.pending:  # the calls of cancelled callers come first
             await anyio.wait_readable(self._signals)
-            self.unanswered -= len(self._signals.recv(self.unanswered))
+            self.pending -= len(self._signals.recv(self.pending))
         return results.pop().unwrap()
 
     async def finish(self, sent: SentCall[T]) -> T:
@@ -1405,7 +1402,7 @@ class DatabaseThread:
     def _submit(self, function: Callable[[], T]) -> list[Outcome[T]]:
         results: list[Outcome[T]] = []
         self._calls.put((function, results))
-        self.unanswered += 1
+        self.pending += 1
         return results
 
 

@@ -73,7 +73,7 @@ def _state(claim: StateClaim, revision: int, state: bytes | None) -> StateCommit
 
 async def _commit(store: StateStore, *commits: StateCommit) -> None:
     """Store changes with valid claims."""
-    _expect(await store.commit(commits), [True] * len(commits), "a commit with the present claim is accepted")
+    _expect(await store.commit(commits), [True] * len(commits), "a commit with the current claim is accepted")
 
 
 NEIGHBOURS: Final = (
@@ -106,12 +106,12 @@ async def _check_claims(one: StateStore, other: StateStore) -> None:
     await _commit(one, _state(first, 1, b"1"))
     second = _claim("ann", 2, token=2)
     _expect(await other.claim([second]), [StoredState(1, 101, b"1", 1)], "the next claim finds what was committed")
-    _require(await one.commit([_state(first, 2, b"2")]) == [False], "a commit with a former claim is refused")
+    _require(await one.commit([_state(first, 2, b"2")]) == [False], "a commit with a previous claim is refused")
     _require(await one.claim([_claim("ann", 3)]) == [None], "an earlier owner of the same cluster cannot claim again")
     _require(await other.commit([_state(second, 2, b"2")]) == [True], "a refused claim changes nothing")
     foreign = _claim("ann", 4, cluster=2, token=0)
     _require((await one.claim([foreign]))[0] is not None, "another cluster can claim with any token")
-    _require(await other.commit([_state(second, 3, b"x")]) == [False], "then the former cluster cannot commit")
+    _require(await other.commit([_state(second, 3, b"x")]) == [False], "then the previous cluster cannot commit")
     _require(await one.commit([_state(foreign, 3, b"3")]) == [True], "the claim of another cluster is valid")
     unused = [_claim("nobody", 5), _claim("ann", 4)]
     await one.claim(unused[:1])
@@ -123,24 +123,24 @@ async def _check_claims(one: StateStore, other: StateStore) -> None:
     await _commit(one, StateCommit(forwards, 0, 7))
     await one.release([forwards])
     _require(await one.claim([_claim("forwards", 8)]) == [None], "release() keeps rows with a commit")
-    former, present = _claim("released", 1), _claim("released", 2)
-    await one.claim([former])
-    await other.claim([present])
-    await one.release([former])
-    _require(await other.commit([_state(present, 1, b"1")]) == [True], "release() ignores claims of former owners")
+    previous, current = _claim("released", 1), _claim("released", 2)
+    await one.claim([previous])
+    await other.claim([current])
+    await one.release([previous])
+    _require(await other.commit([_state(current, 1, b"1")]) == [True], "release() ignores claims of previous owners")
 
 
 async def _check_renewals(one: StateStore, other: StateStore) -> None:
     first, second = _claim("renewed", 1), _claim("renewed", 2)
     await one.claim([first])
-    renewal = replace(first, number=3, former=1)
+    renewal = replace(first, number=3, previous=1)
     for _ in range(2):  # the system repeats a call that has failed
         found = await one.claim([renewal])
-        _require(found == [StoredState()], "a claim with the former number is written, also if it is repeated")
+        _require(found == [StoredState()], "a claim with the previous number is written, also if it is repeated")
     await other.claim([second])
     unrelated = _claim("unrelated", 5)
-    found = await one.claim([replace(renewal, number=4, former=3), unrelated])
-    _require(found == [None, StoredState()], "a claim is refused if the row does not have its former number any more")
+    found = await one.claim([replace(renewal, number=4, previous=3), unrelated])
+    _require(found == [None, StoredState()], "a claim is refused if the row does not have its previous number any more")
     _require(await other.commit([_state(second, 1, b"1")]) == [True], "a refused renewal changes nothing")
 
 
@@ -153,8 +153,8 @@ async def _check_commits(one: StateStore, other: StateStore) -> None:
     _require(accepted == [claim is not stale for claim in claims], "each change of a batch is accepted or refused by itself")
     expected = StoredState(1, 101, b"\x00" * 7, 1)
     _expect(await other.read("account", "batch-7"), expected, "states may contain any bytes")
-    for former, is_next in ((100, False), (101, True)):
-        found = await one.commit([replace(_state(claims[6], 2, b"2"), last_commit=former)])
+    for previous, is_next in ((100, False), (101, True)):
+        found = await one.commit([replace(_state(claims[6], 2, b"2"), last_commit=previous)])
         _require(found == [is_next], "a commit is accepted only if the row still has its last_commit")
 
 
@@ -200,7 +200,7 @@ async def _store_past(store: StateStore, claim: StateClaim) -> list[int]:
     messages = *(StoredMessage(*key, text) for text in (b"1", b"2", b"aside")), StoredMessage(*key, b"timer", "soon", 1e6)
     await store.claim([claim])
     commit = StateCommit(
-        claim, 1, 1, b"1", 1, (b"event",), ((name,),), messages=messages, answers=(StoredReply(name, b"reply"),)
+        claim, 1, 1, b"1", 1, (b"event",), ((name,),), messages=messages, replies=(StoredReply(name, b"reply"),)
     )
     await _commit(store, commit)
     first, second, aside = (each.position for each in await store.messages([key], 10) if not each.name)
@@ -215,9 +215,7 @@ async def _find_past(store: StateStore, claim: StateClaim) -> list[bytes]:
     messages = [each.message for each in (*await store.messages([key], 10), *aside)]
     events = [each.event for each in await store.replay(*key, 0, 10)]
     _expect([each.event for each in await store.events(name, 0, 10)], events, "tags are deleted with their events")
-    _expect(
-        await store.answers([name]), [b"reply"], "an answer stays until it expires, so that its ask is not handled again"
-    )
+    _expect(await store.replies([name]), [b"reply"], "a reply stays until it expires, so that its ask is not handled again")
     return sorted([*messages, *events])
 
 
@@ -432,7 +430,7 @@ async def _check_unindexed(one: StateStore, other: StateStore) -> None:
     _expect(rows, [UnindexedState("bob", 3, (), b"3")], "extend_index() skips a state that has changed")
     await other.extend_index("unindexed", [(rows[0], (("status", b"new"),))])
     _expect(await _find(other, "unindexed", status=b"new"), ["ann", "bob"], "extend_index() adds values")
-    _expect(await _find(other, "unindexed", status=b"old"), ["eve"], "extend_index() replaces values of former states")
+    _expect(await _find(other, "unindexed", status=b"old"), ["eve"], "extend_index() replaces values of previous states")
     lacking = [row.entity_id for row in await other.unindexed("unindexed", ["owner"], "", 10)]
     _expect(lacking, ["bob", "eve"], "extend_index() keeps the other fields")
     await _commit(one, _indexed(bob, 4))
@@ -451,8 +449,8 @@ async def _check_removal(one: StateStore, other: StateStore) -> None:
     async def remove(age: int) -> list[str]:
         while await one.remove_empty(age, 3) == 3:
             pass
-        former_owners = [replace(claim, number=2, token=(1, 0), former=0) for claim in claims.values()]
-        return [name for name, row in zip(claims, await other.claim(former_owners), strict=True) if row is not None]
+        previous_owners = [replace(claim, number=2, token=(1, 0), previous=0) for claim in claims.values()]
+        return [name for name, row in zip(claims, await other.claim(previous_owners), strict=True) if row is not None]
 
     await one.advance_age(await one.advance_age(0, 0), 100)
     await one.claim([claims["claimed"]])
@@ -461,7 +459,9 @@ async def _check_removal(one: StateStore, other: StateStore) -> None:
     while await one.remove_empty(99, 3) == 3:
         pass
     _expect(await other.deletions(10), [], "remove_empty() removes old notices")
-    _expect(await one.claim([replace(claims["crashed"], former=1)]), [None], "a claim with a former number creates no row")
+    _expect(
+        await one.claim([replace(claims["crashed"], previous=1)]), [None], "a claim with a previous number creates no row"
+    )
     _expect(await remove(99), list(names[:3]), "remove_empty() removes only old rows of actors without state and events")
     new = _claim("new", 1, kind="removed", token=2)
     _expect(await one.claim([new]), [StoredState(9_000, 0, None, 9_000)], "a new row starts at the highest removed revision")
@@ -621,51 +621,51 @@ async def _check_messages(one: StateStore, other: StateStore) -> None:
     _require(row is not None and row.has_messages, "claim() tells whether messages wait")
     failed = (FailedMessage(third, None),)
     refused = StateCommit(bob, 0, 5, handled=(second,), failed=failed, cancelled=("late",), messages=(to_bob(b"no"),))
-    _require(await one.commit([refused]) == [False], "a commit with a former claim is refused")
+    _require(await one.commit([refused]) == [False], "a commit with a previous claim is refused")
     _expect(await texts(), [b"2", b"3", b"again", b"late"], "a refused commit changes no message")
 
 
-async def _check_answers(one: StateStore, other: StateStore) -> None:
+async def _check_replies(one: StateStore, other: StateStore) -> None:
     ann, bob = _claim("ann", 1, kind="asked"), _claim("bob", 2, kind="asked")
     await one.claim([ann, bob])
     _require(
-        await one.commit([StateCommit(ann, 1, 1, answers=(StoredReply("a.0.1", b"yes"), StoredReply("a.0.2", b"")))])
+        await one.commit([StateCommit(ann, 1, 1, replies=(StoredReply("a.0.1", b"yes"), StoredReply("a.0.2", b"")))])
         == [True],
-        "answers",
+        "a commit with new replies is accepted",
     )
-    found = await other.answers(["a.0.1", "a.0.2", "a.0.3"])
-    _expect(found, [b"yes", b"", None], "answer() returns the reply to an ask")
+    found = await other.replies(["a.0.1", "a.0.2", "a.0.3"])
+    _expect(found, [b"yes", b"", None], "replies() returns the reply to an ask")
     again = [
-        StateCommit(bob, 1, 2, b"s", 1, answers=(StoredReply("a.0.3", b"3"), StoredReply("a.0.2", b"2"))),
+        StateCommit(bob, 1, 2, b"s", 1, replies=(StoredReply("a.0.3", b"3"), StoredReply("a.0.2", b"2"))),
         StateCommit(ann, 2, 2),
     ]
-    _require(await other.commit(again) == [False, True], "a commit is refused if one of its asks was answered before")
-    _require(await other.answers(["a.0.3"]) == [None], "a refused commit stores no answer")
+    _require(await other.commit(again) == [False, True], "a commit is refused if one of its asks has a stored reply")
+    _require(await other.replies(["a.0.3"]) == [None], "a refused commit stores no reply")
     replacing = StoredReply("a.0.2", b"new", replaces=True), StoredReply("a.0.4", b"4", replaces=True)
-    _require(await one.commit([StateCommit(ann, 3, 3, answers=replacing)]) == [True], "an answer may replace another one")
-    _expect(await other.answers(["a.0.2", "a.0.4"]), [b"new", b"4"], "an answer with `replaces` is stored in any case")
+    _require(await one.commit([StateCommit(ann, 3, 3, replies=replacing)]) == [True], "a reply may replace another one")
+    _expect(await other.replies(["a.0.2", "a.0.4"]), [b"new", b"4"], "a reply with `replaces` is stored in any case")
     await one.forget_replies(1e3)
-    _require(await other.answers(["a.0.1"]) == [b"yes"], "forget_replies() keeps later answers")
+    _require(await other.replies(["a.0.1"]) == [b"yes"], "forget_replies() keeps later replies")
     await one.forget_replies(-1e3)
-    _require(await other.answers(["a.0.1"]) == [None], "forget_replies() deletes old answers")
+    _require(await other.replies(["a.0.1"]) == [None], "forget_replies() deletes old replies")
 
 
-async def _check_kept_answers(one: StateStore, other: StateStore) -> None:
+async def _check_kept_replies(one: StateStore, other: StateStore) -> None:
     claim = _claim("ann", 1, kind="keyed")
     await one.claim([claim])
     await _commit(one, StateCommit(claim, 1, 1, messages=(StoredMessage("keyed", "ann", b"outer"),)))
     [outer] = await one.messages([("keyed", "ann")], 1)
-    answers = StoredReply("k.0.1", b"day", keep=100), StoredReply("k.0.2", b"nested", message=outer.position)
-    await _commit(one, StateCommit(claim, 1, 2, answers=answers))
+    replies = StoredReply("k.0.1", b"day", keep=100), StoredReply("k.0.2", b"nested", message=outer.position)
+    await _commit(one, StateCommit(claim, 1, 2, replies=replies))
     await one.record_attempts(claim, outer.position, MAX_ATTEMPTS + 1)
     await one.forget_replies(-100)
-    _expect(await other.answers(["k.0.1"]), [b"day"], "an answer begins to age after its seconds of keep")
+    _expect(await other.replies(["k.0.1"]), [b"day"], "a reply begins to age after its seconds of keep")
     await one.forget_replies(-101)
-    _expect(await other.answers(["k.0.1"]), [None], "an answer with seconds of keep expires")
-    _expect(await other.answers(["k.0.2"]), [b"nested"], "an answer stays as long as its message, also if that is set aside")
+    _expect(await other.replies(["k.0.1"]), [None], "a reply with seconds of keep expires")
+    _expect(await other.replies(["k.0.2"]), [b"nested"], "a reply stays as long as its message, also if that is set aside")
     await one.resolve(outer.position, retry=False)
     await one.forget_replies(-1)
-    _expect(await other.answers(["k.0.2"]), [None], "an answer expires when its message is gone")
+    _expect(await other.replies(["k.0.2"]), [None], "a reply expires when its message is gone")
 
 
 async def _check_age(one: StateStore, other: StateStore) -> None:
@@ -675,13 +675,13 @@ async def _check_age(one: StateStore, other: StateStore) -> None:
     _expect(await other.advance_age(seen, 10), seen + 30, "advance_age() never lowers the counter")
     _expect(await other.advance_age(seen + 100, 10), seen + 30, "advance_age() ignores a value that the counter has not had")
     await one.claim([claim])
-    await _commit(one, StateCommit(claim, 1, 1, answers=(StoredReply("d.0.1", b"yes"),)))
+    await _commit(one, StateCommit(claim, 1, 1, replies=(StoredReply("d.0.1", b"yes"),)))
     await one.record_attempts(claim, "d.0.2", 1)
     await other.advance_age(seen + 30, 20)
     for age, expected in ((20, (b"yes", 1)), (19, (None, 0))):
         await one.forget_replies(age)
-        found = *await other.answers(["d.0.1"]), await other.attempts("d.0.2")
-        _expect(found, expected, "answers and attempts age by the counter, from its value at their commit")
+        found = *await other.replies(["d.0.1"]), await other.attempts("d.0.2")
+        _expect(found, expected, "replies and attempts age by the counter, from its value at their commit")
 
 
 async def _check_refusals(one: StateStore, other: StateStore) -> None:
@@ -689,12 +689,12 @@ async def _check_refusals(one: StateStore, other: StateStore) -> None:
     claim, beside = _claim("refused", 1, kind="refusing"), _claim("beside", 2, kind="refusing")
     key = claim.kind, claim.entity_id
     await one.claim([claim, beside])
-    await _commit(one, replace(_state(claim, 1, b"1"), answers=(StoredReply("b.0.1", b""),)))
+    await _commit(one, replace(_state(claim, 1, b"1"), replies=(StoredReply("b.0.1", b""),)))
     change = StateCommit(claim, 2, 2, b"2", 2, (b"event",), ((),), messages=(StoredMessage(*key, b"letter"),))
     refused = {
         "another claim": replace(change, claim=replace(claim, number=3)),
         "another last_commit": replace(change, last_commit=100),
-        "an answered ask": replace(change, answers=(StoredReply("b.0.2", b""), StoredReply("b.0.1", b""))),
+        "a repeated ask": replace(change, replies=(StoredReply("b.0.2", b""), StoredReply("b.0.1", b""))),
     }
     for reason, commit in refused.items():
         _expect(await one.commit([commit]), [False], f"a single change with {reason} is refused")
@@ -703,7 +703,7 @@ async def _check_refusals(one: StateStore, other: StateStore) -> None:
     _expect(await other.read(*key), StoredState(1, 101, b"1", 1), "a refused change leaves the row as it is")
     _expect(await other.replay(*key, 0, 10), [], "a refused change stores no event")
     _expect(await other.messages([key], 10), [], "a refused change stores no message")
-    _expect(await other.answers(["b.0.2"]), [None], "a refused change stores no answer")
+    _expect(await other.replies(["b.0.2"]), [None], "a refused change stores no reply")
 
 
 async def _check_errors(one: StateStore, other: StateStore) -> None:
@@ -832,7 +832,7 @@ async def _check_interruptions(one: StateStore, other: StateStore) -> None:
     _require(not await is_interrupted(2), "an actor without messages is not interrupted")
     await _commit(other, StateCommit(StateClaim(*key, 2), 1, 1, b"1", 1, messages=(StoredMessage(*key, b"letter"),)))
     await one.release([StateClaim(*key, 1)])
-    _require(await is_interrupted(3), "claim() tells that messages wait, and that the former claim was not released")
+    _require(await is_interrupted(3), "claim() tells that messages wait, and that the previous claim was not released")
     await other.release([StateClaim(*key, 3)])
     _require(not await is_interrupted(4), "an actor whose claim was released is not interrupted")
 
@@ -847,9 +847,9 @@ async def _check_attempts(one: StateStore, other: StateStore) -> None:
         _expect(await other.attempts(message), 0, "a message has no attempts until its own actor records one")
         for count in (1, 0, 1, MAX_ATTEMPTS):
             await one.record_attempts(replace(bob, number=3), message, count)
-            for former in (replace(bob, token=(0, 0)), replace(bob, cluster=2)):
-                await one.record_attempts(former, message, 0 if count else 1)
-            _expect(await other.attempts(message), count, "attempts() returns the last count of the present owner")
+            for previous in (replace(bob, token=(0, 0)), replace(bob, cluster=2)):
+                await one.record_attempts(previous, message, 0 if count else 1)
+            _expect(await other.attempts(message), count, "attempts() returns the last count of the current owner")
     _expect([each.attempts for each in await other.messages([key], 1)], [MAX_ATTEMPTS], "messages() returns the attempts")
     await one.record_attempts(bob, position, MAX_ATTEMPTS + 1, "reason")
     _expect(await other.messages([key], 1), [], "a message with too many attempts is set aside")
@@ -891,7 +891,7 @@ async def _check_running(one: StateStore, other: StateStore) -> None:
     await other.claim([second])
     _require(
         await one.commit([StateCommit(first, 0, stopped=tuple(ids))]) == [False],
-        "a former owner of a shard cannot change which entities are running",
+        "a previous owner of a shard cannot change which entities are running",
     )
     _require(sorted((await one.running(first.kind, [0], 1))[0]) == expected, "a refused commit does not stop entities")
 
@@ -1022,8 +1022,8 @@ CHECKS: Final = (
     _check_private_events,
     _check_items,
     _check_lists,
-    _check_answers,
-    _check_kept_answers,
+    _check_replies,
+    _check_kept_replies,
     _check_age,
     _check_messages,
     _check_due_messages,

@@ -83,8 +83,10 @@ class WorkflowService:
         )
         self._serve_queues(workflow_type, self._calls)
         self._entities.serve(host, (served,), {}, manages_itself=True)
-        self._entities.answer(name, ReadWorkflow, results.answer)
-        self._entities.answer(name, ArgumentsFromJson, partial(_encode_json, workflow_type, gateway.type_of(host)))
+        self._entities.add_query_handler(name, ReadWorkflow, results.answer)
+        self._entities.add_query_handler(
+            name, ArgumentsFromJson, partial(_encode_json, workflow_type, gateway.type_of(host))
+        )
         self.served[name] = served
         meter = self._meters.type_for(name, "sharded")
         meter.workflows = served.meter

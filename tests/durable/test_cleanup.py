@@ -413,7 +413,7 @@ def test_number_of_rows_stops_growing_under_constant_load(
     person: Person, deletion: str, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """D15: with asks of a client, timers, and messages between entities."""
-    monkeypatch.setattr(service, "ANSWER_AGE", KEEP)
+    monkeypatch.setattr(service, "MAX_REPLY_AGE", KEEP)
 
     async def program(office: Office) -> None:
         counts: list[dict[str, int]] = []

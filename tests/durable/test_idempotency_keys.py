@@ -118,13 +118,13 @@ async def test_ask_whose_commit_has_an_unknown_result_takes_effect_once(system: 
 async def test_ask_with_a_key_names_the_outage_of_the_store(
     system: ActorSystem, store: FaultyStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def answers(ask_ids: object) -> None:
+    async def replies(ask_ids: object) -> None:
         raise ConnectionError("the database is unavailable")
 
     ann = system.spawn(account("ann"))
     await system.ask(ann, Balance)
     with monkeypatch.context() as outage:
-        outage.setattr(store, "answers", answers)
+        outage.setattr(store, "replies", replies)
         outage.setattr(store, "unavailable", True)
         with pytest.raises(StoreUnavailableError):
             await system.ask(ann, deposit(5), idempotency_key="a")

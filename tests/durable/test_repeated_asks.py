@@ -107,12 +107,12 @@ def test_ask_whose_connection_ends_while_the_entity_searches_for_a_reply_changes
 
     async def scenario(sim: Simulation) -> None:
         class SlowStore(MemoryStore):
-            async def answers(self, ask_ids: Sequence[str]) -> list[bytes | None]:
+            async def replies(self, ask_ids: Sequence[str]) -> list[bytes | None]:
                 searches.extend(ask_ids)
                 if len(searches) == 1:
                     sim.network.cut(other, bank.home)
                     await anyio.sleep(0.05)
-                return await super().answers(ask_ids)
+                return await super().replies(ask_ids)
 
         async with anyio.create_task_group() as nursery:
             bank = Bank(sim, SlowStore())
@@ -133,11 +133,11 @@ def test_ask_whose_entity_fails_while_it_searches_for_a_reply_changes_it_once() 
 
     async def scenario(sim: Simulation) -> None:
         class SlowStore(WatchedStore):
-            async def answers(self, ask_ids: Sequence[str]) -> list[bytes | None]:
+            async def replies(self, ask_ids: Sequence[str]) -> list[bytes | None]:
                 if not is_searching.is_set():
                     is_searching.set()
                     await anyio.sleep_forever()
-                return await super().answers(ask_ids)
+                return await super().replies(ask_ids)
 
         async def fail() -> None:
             await is_searching.wait()
@@ -432,8 +432,8 @@ def test_ask_of_an_id_that_the_factory_refuses_fails_at_once() -> None:
 
 
 def shorten_times(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep answers for 40 seconds instead of 10 minutes, and repeat asks for 20 seconds instead of 8 minutes."""
-    monkeypatch.setattr(service, "ANSWER_AGE", 40.0)
+    """Keep replies for 40 seconds instead of 10 minutes, and repeat asks for 20 seconds instead of 8 minutes."""
+    monkeypatch.setattr(service, "MAX_REPLY_AGE", 40.0)
     monkeypatch.setattr("casty_trio.client.asks.REPEAT_FOR", 20.0)
     monkeypatch.setattr(routing, "REPEAT_FOR", 20.0)
 
@@ -791,10 +791,10 @@ def test_repeated_ask_fails_if_a_newer_version_has_stored_the_reply(monkeypatch:
 
         return Behaviors.durable_state(initial_state=0, on_command=on_command)
 
-    async def newer_answers(store: MemoryStore, ask_ids: Sequence[str]) -> list[bytes]:
+    async def newer_replies(store: MemoryStore, ask_ids: Sequence[str]) -> list[bytes]:
         return [encode(("int", 2, 2))] * len(ask_ids)
 
-    monkeypatch.setattr(MemoryStore, "answers", newer_answers)
+    monkeypatch.setattr(MemoryStore, "replies", newer_replies)
     with pytest.raises(ExceptionGroup) as caught:
         ask_around_crash(counter, "after")
     assert caught.group_contains(ReplyNotSentError)
@@ -827,4 +827,4 @@ async def test_actor_does_not_keep_the_ids_of_answered_asks() -> None:
         await system.ask(ref, deposit_with_id)
         assert isinstance(ref, LocalRef)
         durable: Any = ref.cell.extras.durable
-        assert not durable.answering
+        assert not durable.unstored_replies

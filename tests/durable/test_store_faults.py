@@ -144,7 +144,7 @@ async def test_call_of_a_hanging_disk_times_out(tmp_path: Path, monkeypatch: pyt
         await system.ask(ann, deposit(1), timeout=30)
         with (tmp_path / "bank.db-lock").open("ab") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
-            with pytest.raises(StoreUnavailableError, match="has not answered"):
+            with pytest.raises(StoreUnavailableError, match="has not replied"):
                 await system.ask(ann, deposit(2), timeout=1)
         assert await system.ask(ann, deposit(3), timeout=30) == 6
 
@@ -164,7 +164,7 @@ async def test_calls_that_have_waited_for_a_hanging_one_fail_with_the_same_reaso
         for _ in range(2):
             nursery.start_soon(call)
     release.set()
-    assert list(map(str, failures)) == ["SlowSQL has not answered for 0.1 s"] * 2
+    assert list(map(str, failures)) == ["SlowSQL has not replied for 0.1 s"] * 2
 
 
 async def test_connection_that_is_late_is_closed() -> None:
@@ -175,7 +175,7 @@ async def test_connection_that_is_late_is_closed() -> None:
         return SimpleNamespace(close=is_closed.set)
 
     connection = DatabaseConnection[Any]("SlowSQL", connect, 0.01)
-    with pytest.raises(TimeoutError, match="SlowSQL has not answered"):
+    with pytest.raises(TimeoutError, match="SlowSQL has not replied"):
         await connection.open(lambda connected: None)
     may_connect.set()
     assert is_closed.wait(10)
@@ -227,7 +227,7 @@ async def test_call_of_a_hanging_store_is_cancelled(autojump_clock: MockClock) -
         ann = system.spawn(account("ann"))
         await system.ask(ann, deposit(1))
         store.open_gate = anyio.Event()
-        with pytest.raises(StoreUnavailableError, match="has not answered for"):
+        with pytest.raises(StoreUnavailableError, match="has not replied for"):
             await system.ask(ann, deposit(2))
         await anext(failures)  # the call was cancelled
         store.open_gate.set()

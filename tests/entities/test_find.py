@@ -170,7 +170,7 @@ async def test_iterator_continues_after_the_store_was_unavailable(autojump_clock
         system.serve(Order)
         await add_orders(system)
         found = system.find(Order, status="paid")
-        with pytest.raises(AskTimeoutError, match=r"find\(Order\) has had no answer"):
+        with pytest.raises(AskTimeoutError, match=r"find\(Order\) has had no reply"):
             await anext(found)
         store.hangs = False
         assert await ids(found) == ["acme/3"]

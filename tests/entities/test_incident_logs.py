@@ -111,9 +111,9 @@ def test_store_that_does_not_answer_is_logged_once_within_three_seconds(caplog: 
     async def incident(node: Any, store: StoppedStore) -> None:
         store.stopped_until = anyio.current_time() + 8
         await anyio.sleep(3.1)
-        assert "has not answered for 2 s, so durable actors wait" in caplog.text
+        assert "has not replied for 2 s, so durable actors wait" in caplog.text
         await anyio.sleep(6)
 
     caplog.set_level(logging.INFO, "casty_trio.actors")
     assert len(log_of(incident, caplog)) == 1
-    assert "answers again after" in caplog.text
+    assert "replies again after" in caplog.text

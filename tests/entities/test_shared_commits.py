@@ -72,9 +72,9 @@ class PipelinedProduct(Product, pipelined=True):
 class CountingStore(FaultyStore):
     reads = 0
 
-    async def answers(self, ask_ids: Sequence[str]) -> list[bytes | None]:
+    async def replies(self, ask_ids: Sequence[str]) -> list[bytes | None]:
         self.reads += 1
-        return await super().answers(ask_ids)
+        return await super().replies(ask_ids)
 
 
 Call = Callable[[], Awaitable[int]]

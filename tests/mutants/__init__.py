@@ -399,7 +399,7 @@ MUTANTS = [
         "D8-clock",
         "messages wait after the clock of the store has jumped back",
         "stores/test_message_order.py::test_jump_of_the_clock_neither_reorders_nor_delays_messages",
-        ("_without_jump", "message.delay > longest", "False"),
+        ("_without_jump", "message.delay > max_delay", "False"),
     ),
     _mutant(
         "D7-datetime",
@@ -426,10 +426,10 @@ MUTANTS = [
         ("Region._cannot_commit", "self.entities.has_durable", "False"),
     ),
     _mutant(
-        "D5-unclear",
+        "D5-in-doubt",
         "the new owner handles a told message again whose commit has taken effect",
         "durable/test_lost_store.py::test_durable_singleton_continues_elsewhere_with_all_told_messages",
-        ("MessageHandler._handle_unclear", "self._actor.changes.loaded_commit == unclear.commit_before", "True"),
+        ("MessageHandler._handle_in_doubt", "self._actor.changes.loaded_commit == in_doubt.commit_before", "True"),
     ),
     _mutant(
         "D9-crash",
@@ -453,7 +453,7 @@ MUTANTS = [
         "D10-snapshot",
         "a copy reads each table at another moment",
         "stores/test_copy.py::test_copy_is_one_snapshot_while_a_node_commits",
-        ("copy_store", "reader.begin_snapshot()", "None"),
+        ("copy_store", "reader.start_snapshot()", "None"),
     ),
     _mutant(
         "D10-incomplete",
@@ -501,7 +501,7 @@ MUTANTS = [
         "D14-timers",
         "a deletion cancels only the timers that the actor has read",
         "durable/test_cleanup.py::test_no_timer_fires_on_a_deleted_entity",
-        ("ChangeQueue.next_commit", "any(...)", "False"),
+        ("PendingCommits.next_commit", "any(...)", "False"),
     ),
     _mutant(
         "D14-erase",
@@ -958,7 +958,7 @@ MUTANTS = [
         "E1-sends",
         "the messages of a method leave before its commit",
         "entities/test_transactions.py::test_result_and_sends_wait_for_the_commit",
-        ("EntityHost._await_method", "run.is_open and running_task() is task", "False"),
+        ("MethodRunner._await_method", "run.is_open and running_task() is task", "False"),
     ),
     _mutant(
         "E1-shared",
@@ -975,7 +975,7 @@ MUTANTS = [
         "E1-await",
         "a method with await acts on a change that is not stored",
         "entities/test_shared_commits.py::test_method_with_await_waits_for_earlier_commits_unless_its_class_is_pipelined",
-        ("EntityHost.waits_for_commits", "self._needs_task(message.method)", "False"),
+        ("MethodRunner.waits_for_commits", "self._needs_task(message.method)", "False"),
     ),
     _mutant(
         "E3-together",
@@ -993,7 +993,7 @@ MUTANTS = [
         "E2-kept",
         "the result of a nested call expires while its message is set aside",
         "entities/test_keys.py::test_nested_calls_of_a_message_that_was_set_aside_for_days_take_effect_once",
-        ("keyed_answer", "key.message", "0"),
+        ("keyed_reply", "key.message", "0"),
     ),
     _mutant(
         "E2-day",
@@ -1011,7 +1011,7 @@ MUTANTS = [
         "E2-undone",
         "a retry builds on a call that the failed attempt has undone",
         "entities/test_programs.py::test_generated_programs_agree_with_the_model",
-        ("NestedCalls.record_failure", "_find_doubt(work, clean_up)", "''"),
+        ("NestedCalls.record_failure", "_find_unsafe_clean_up(work, clean_up)", "''"),
     ),
     _mutant(
         "E2-followed",
@@ -1039,19 +1039,19 @@ MUTANTS = [
         "E6-generated",
         "a generated value that a caller has seen is not stored",
         "entities/test_programs.py::test_generated_programs_agree_with_the_model",
-        ("EntityHost._store_changes", "state.generated and run.has_used_state", "False"),
+        ("MethodRunner._store_changes", "state.generated and run.has_used_state", "False"),
     ),
     _mutant(
         "E6-assigned",
         "an assigned state that equals the defaults is not stored",
         "entities/test_initial_states.py::test_assigned_state_is_stored_although_it_equals_the_defaults",
-        ("EntityHost._store_changes", "run.has_assigned_state", "False"),
+        ("MethodRunner._store_changes", "run.has_assigned_state", "False"),
     ),
     _mutant(
         "E7",
         "the entity continues with a copy of a state to which an attribute refers",
         "entities/test_kept_attributes.py::test_change_through_a_kept_object_is_stored",
-        ("EntityHost._finish", "self._object.may_refer_to_state()", "False"),
+        ("MethodRunner._finish", "self._object.may_refer_to_state()", "False"),
     ),
     _mutant(
         "E7-rollback",
@@ -1069,13 +1069,13 @@ MUTANTS = [
         "E9",
         "a method that has swallowed its cancellation is committed",
         "entities/test_isolation.py::test_method_that_swallows_its_cancellation_is_not_committed",
-        ("EntityHost._run_in_task", "task.is_cancelled", "False"),
+        ("MethodRunner._run_in_task", "task.is_cancelled", "False"),
     ),
     _mutant(
         "E3",
         "a key is forgotten after ten minutes",
         "durable/test_idempotency_keys.py::test_key_is_remembered_for_a_day",
-        ("keyed_answer", "min(key.keep, KEY_LIFETIME)", "0"),
+        ("keyed_reply", "min(key.keep, KEY_LIFETIME)", "0"),
     ),
     _mutant(
         "E3-arguments",
@@ -1093,7 +1093,7 @@ MUTANTS = [
         "E3-concurrent",
         "an ask looks for its answer before earlier changes are stored",
         "durable/test_idempotency_keys.py::test_concurrent_asks_with_one_key_take_effect_once",
-        ("MessageHandler._read_answer", "await self._actor.wait_stored()", "None"),
+        ("MessageHandler._read_reply", "await self._actor.wait_stored()", "None"),
     ),
     _mutant(
         "E3-stash",

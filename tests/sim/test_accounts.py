@@ -13,7 +13,7 @@ from casty_trio.actors.mailbox_items import StoredItem
 from casty_trio.durable import behavior_runner
 from casty_trio.durable.inbox import ActorInbox
 from casty_trio.durable.outcome import Outcome
-from casty_trio.durable.pending_commits import ChangeQueue
+from casty_trio.durable.pending_commits import PendingCommits
 from casty_trio.durable.store_calls import StoreCalls
 from casty_trio.held_calls import holding_threads
 from casty_trio.stores import StateCommit
@@ -36,8 +36,8 @@ async def _commit_of_any_owner(self: MemoryStore, commits: Sequence[StateCommit]
     return await _commit(self, [replace(commit, last_commit=-1) for commit in commits])
 
 
-def _commit_without_answers(self: ChangeQueue, at: float, number: int) -> StateCommit:
-    return replace(_next_commit(self, at, number), answers=())
+def _commit_without_replies(self: PendingCommits, at: float, number: int) -> StateCommit:
+    return replace(_next_commit(self, at, number), replies=())
 
 
 async def _delete_read_messages(self: MemoryStore, keys: Sequence[tuple[str, str]], limit: int) -> list[StoredMessage]:
@@ -56,7 +56,7 @@ def _keep_timer(self: ActorInbox, item: StoredItem, outcome: Outcome) -> None:
 
 _commit = MemoryStore.commit
 _messages = MemoryStore.messages
-_next_commit = ChangeQueue.next_commit
+_next_commit = PendingCommits.next_commit
 _succeeded = ActorInbox.succeeded
 BUGS: dict[str, tuple[int, Callable[[], Any]]] = {
     "a commit of a previous owner is accepted": (0, lambda: patch.object(MemoryStore, "commit", _commit_of_any_owner)),
@@ -65,7 +65,7 @@ BUGS: dict[str, tuple[int, Callable[[], Any]]] = {
         lambda: patch.multiple(behavior_runner, start_holding=lambda calls: None, stop_holding=lambda: None),
     ),
     "claims reuse one number": (3, lambda: patch.object(StoreCalls, "new_number", lambda self: 7)),
-    "answers are not stored": (0, lambda: patch.object(ChangeQueue, "next_commit", _commit_without_answers)),
+    "replies are not stored": (0, lambda: patch.object(PendingCommits, "next_commit", _commit_without_replies)),
     "a message is deleted before its effect is stored": (
         3,
         lambda: patch.object(MemoryStore, "messages", _delete_read_messages),

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.anyio
 async def store_with_reply() -> MemoryStore:
     store, claim = MemoryStore(), StateClaim("account", "ann", 1)
     await store.claim([claim])
-    await store.commit([StateCommit(claim, 1, 1, answers=(StoredReply("a.0.1", b"yes"),))])
+    await store.commit([StateCommit(claim, 1, 1, replies=(StoredReply("a.0.1", b"yes"),))])
     return store
 
 
@@ -26,7 +26,7 @@ async def test_reply_stays_if_the_clock_of_the_store_jumps_forward(autojump_cloc
     await anyio.sleep(86_400)  # only the clock of the store sees this day
     async with ActorSystem(store=store):
         await anyio.sleep(100)
-    assert await store.answers(["a.0.1"]) == [b"yes"]
+    assert await store.replies(["a.0.1"]) == [b"yes"]
 
 
 @pytest.mark.parametrize("nodes", [1, 4])
@@ -38,9 +38,9 @@ async def test_reply_stays_for_ten_minutes_with_any_number_of_nodes(autojump_clo
             await systems.enter_async_context(ActorSystem(store=store))
             await anyio.sleep(7)
         await anyio.sleep_until(began + 599)
-        assert await store.answers(["a.0.1"]) == [b"yes"]
+        assert await store.replies(["a.0.1"]) == [b"yes"]
         await anyio.sleep(61)
-        assert await store.answers(["a.0.1"]) == [None]
+        assert await store.replies(["a.0.1"]) == [None]
 
 
 async def test_programs_that_run_only_briefly_let_rows_age(autojump_clock: MockClock) -> None:

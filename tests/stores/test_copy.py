@@ -101,7 +101,7 @@ async def add_carts(store: StateStore, ids: list[str], state: bytes = b"\0\xff\\
                 StoredMessage("cart", claim.entity_id, b"add"),
             ),
             index=(("status", b"open"),),
-            answers=(StoredReply(f"ask of {claim.entity_id}", b"yes", 60, 1),),
+            replies=(StoredReply(f"ask of {claim.entity_id}", b"yes", 60, 1),),
         )
         for claim in claims
     ]
@@ -162,7 +162,7 @@ def test_store_reads_the_copy_like_the_source(source: str, target: str) -> None:
         assert set_aside.is_set_aside
         actors = [await store.read("cart", each) for each in ("ann", ODD_ID, "deleted")]
         others = (
-            *await store.answers(["ask of ann"]),
+            *await store.replies(["ask of ann"]),
             await store.running("cart/running", [0], 1),
             await store.advance_age(0, 0),
         )

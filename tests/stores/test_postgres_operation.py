@@ -136,7 +136,7 @@ async def test_prepared_statement_that_hangs_is_given_up(monkeypatch: pytest.Mon
         await store._execute(statement, 0.0)
         monkeypatch.setattr(store._connection, "_timeout", 0.01)
         for error in (TimeoutError, ConnectionError):  # the connection is not used again
-            with pytest.raises(error, match="PostgreSQL has not answered"):
+            with pytest.raises(error, match="PostgreSQL has not replied"):
                 await store._execute(statement, 5.0)
 
 
@@ -162,8 +162,8 @@ async def test_commit_looks_up_each_answer_once() -> None:
     async with opened(new_database()) as store:
         await store.claim(claims)
         await store._execute("BEGIN")  # the server resets the counters after a transaction
-        await store.commit([StateCommit(claim, 0, answers=(StoredReply(claim.entity_id, b"1"),)) for claim in claims])
-        assert await store._execute(lookups, "casty_answer") == [(len(claims),)]
+        await store.commit([StateCommit(claim, 0, replies=(StoredReply(claim.entity_id, b"1"),)) for claim in claims])
+        assert await store._execute(lookups, "casty_reply") == [(len(claims),)]
 
 
 async def test_commit_waits_for_the_disk_although_the_database_does_not(database: str) -> None:

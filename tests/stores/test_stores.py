@@ -528,7 +528,7 @@ async def test_postgres_takes_commits_while_all_tables_are_published() -> None:
 async def test_postgres_deletes_many_old_answers_in_several_statements() -> None:
     """One statement for millions of answers would exceed its time limit, and be repeated for ever."""
     async with postgres_store() as (store, connection):
-        connection.execute("INSERT INTO casty_answer SELECT number::text, '', 0 FROM generate_series(1, 25000) number")
+        connection.execute("INSERT INTO casty_reply SELECT number::text, '', 0 FROM generate_series(1, 25000) number")
         execute, deleted = store._execute, list[int]()
 
         async def execute_counted(statement: LiteralString, *arguments: object) -> list[Any]:
@@ -572,7 +572,7 @@ async def test_postgres_store_does_not_create_its_tables_again() -> None:
     async with postgres_store() as (store, connection):
         connection.execute(
             "DROP TABLE casty_writer, casty_cluster, casty_member, casty_store, casty_entity, casty_event, casty_tag, "
-            "casty_message, casty_answer, casty_age, casty_running, casty_head, casty_removed, casty_deletion, "
+            "casty_message, casty_reply, casty_age, casty_running, casty_head, casty_removed, casty_deletion, "
             "casty_outbox, casty_erasure, casty_index, casty_item"
         )
         with pytest.raises(StoreLayoutError, match="tables are missing or empty"):
@@ -587,7 +587,7 @@ async def test_postgres_store_can_be_used_after_its_tables_were_emptied() -> Non
     async with postgres_store() as (store, connection):
         connection.execute(
             "TRUNCATE casty_store, casty_entity, casty_event, casty_tag, casty_index, "
-            "casty_message, casty_answer, casty_age, casty_running, casty_head, casty_removed, casty_deletion, casty_erasure"
+            "casty_message, casty_reply, casty_age, casty_running, casty_head, casty_removed, casty_deletion, casty_erasure"
         )
         await store.claim([claim])
         with pytest.raises(psycopg.errors.NotNullViolation):  # the event would be lost

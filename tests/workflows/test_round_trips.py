@@ -38,9 +38,9 @@ class RecordingStore(MemoryStore):
         self.trips += ["messages" for _, entity_id in keys if entity_id == "job"]
         return await super().messages(keys, limit)
 
-    async def answers(self, ask_ids: Sequence[str]) -> list[bytes | None]:
-        self.trips.append("answers")
-        return await super().answers(ask_ids)
+    async def replies(self, ask_ids: Sequence[str]) -> list[bytes | None]:
+        self.trips.append("replies")
+        return await super().replies(ask_ids)
 
 
 @asynccontextmanager

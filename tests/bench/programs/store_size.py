@@ -62,7 +62,7 @@ async def growth(store: str, count: int, call: Callable[[int], Awaitable[None]])
     await for_each(range(count), call)
     after = await run_sync(table_sizes, store)
     added = {table: (size - before[table]) / count for table, size in after.items()}
-    replies = added.pop("casty_answer")
+    replies = added.pop("casty_reply")
     return sum(added.values()), replies
 
 

@@ -3,7 +3,7 @@ CREATE TABLE public.casty_age (
     id integer NOT NULL,
     seconds bigint NOT NULL
 );
-CREATE TABLE public.casty_answer (
+CREATE TABLE public.casty_reply (
     ask text NOT NULL COLLATE pg_catalog."C",
     reply bytea NOT NULL,
     at bigint NOT NULL,
@@ -161,7 +161,7 @@ CREATE TABLE public.casty_writer (
 ALTER TABLE ONLY public.casty_deletion ALTER COLUMN "position" SET DEFAULT nextval('public.casty_deletion_position_seq'::regclass);
 ALTER TABLE ONLY public.casty_message ALTER COLUMN "position" SET DEFAULT nextval('public.casty_message_position_seq'::regclass);
 INSERT INTO public.casty_age VALUES (1, 14);
-INSERT INTO public.casty_answer VALUES ('b8ea486c51942843.27fc56557a593653.28780b10666eb074', '\x93c41031d82f2bf85bb42cb0e2ccff008dc43bc42c93b363617374795f7472696f2e52657475726e65640182a576616c7565c40178aa6861735f656666656374c3c0', 86400, 0);
+INSERT INTO public.casty_reply VALUES ('b8ea486c51942843.27fc56557a593653.28780b10666eb074', '\x93c41031d82f2bf85bb42cb0e2ccff008dc43bc42c93b363617374795f7472696f2e52657475726e65640182a576616c7565c40178aa6861735f656666656374c3c0', 86400, 0);
 INSERT INTO public.casty_cluster VALUES ('shop', 2, 175919962122507, 'nOOigV4ATqLWWHODiy8xgRdguk4EEhbhtdltB4wCUr0', true);
 INSERT INTO public.casty_entity VALUES ('Account', 'ann', 175919962122507, 10000000001, 4, 0, 2, 8424668542856807413, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7478a6737461747573a46f70656ea56e6f74657390', 2, false, 0, NULL, 'status:1');
 INSERT INTO public.casty_entity VALUES ('/shared data', '000', 0, 0, 0, 6664011746878693769, 0, 0, NULL, 0, false, 0, 0, NULL);
@@ -261,8 +261,8 @@ SELECT pg_catalog.setval('public.casty_outbox_position_seq', 1, false);
 SELECT pg_catalog.setval('public.casty_private_position', 21, true);
 ALTER TABLE ONLY public.casty_age
     ADD CONSTRAINT casty_age_pkey PRIMARY KEY (id);
-ALTER TABLE ONLY public.casty_answer
-    ADD CONSTRAINT casty_answer_pkey PRIMARY KEY (ask);
+ALTER TABLE ONLY public.casty_reply
+    ADD CONSTRAINT casty_reply_pkey PRIMARY KEY (ask);
 ALTER TABLE ONLY public.casty_cluster
     ADD CONSTRAINT casty_cluster_pkey PRIMARY KEY (one);
 ALTER TABLE ONLY public.casty_deletion
@@ -297,7 +297,7 @@ ALTER TABLE ONLY public.casty_tag
     ADD CONSTRAINT casty_tag_pkey PRIMARY KEY (tag, "position");
 ALTER TABLE ONLY public.casty_writer
     ADD CONSTRAINT casty_writer_pkey PRIMARY KEY (uid);
-CREATE INDEX casty_answer_at ON public.casty_answer USING btree (at);
+CREATE INDEX casty_reply_at ON public.casty_reply USING btree (at);
 CREATE INDEX casty_deletion_at ON public.casty_deletion USING btree (at);
 CREATE INDEX casty_entity_empty ON public.casty_entity USING btree (empty_since) WHERE (empty_since IS NOT NULL);
 CREATE INDEX casty_entity_fields ON public.casty_entity USING btree (kind, index_fields, id) WHERE (index_fields IS NOT NULL);
