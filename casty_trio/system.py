@@ -190,7 +190,7 @@ class ActorSystem(System):
                 `Mailbox`.
         """
         if isinstance(behavior, Projection):
-            behavior = self._runtime.require_persistence().projection_actor(name, behavior)
+            behavior = self._runtime.require_persistence().events.projection_actor(name, behavior)
         return self._runtime.spawn_cell(behavior, name, mailbox=mailbox).ref
 
     @typed_as(System.ask)
@@ -395,7 +395,7 @@ class ActorSystem(System):
         check_event_classes(event_types)
         check_count("after", after, 0)
         check_flag("follow", follow)
-        return self._runtime.require_persistence().read_events(event_types, tag, after, follow)
+        return self._runtime.require_persistence().events.read_events(event_types, tag, after, follow)
 
     async def projections(self) -> tuple[ProjectionStatus, ...]:
         """Return the position and the lag of each projection in the store. This waits while the store is unavailable.
@@ -409,7 +409,7 @@ class ActorSystem(System):
             (ProjectionStatus(name='sales', position=17, lag=0.0),)
         """
         self._runtime.check_running()
-        return await self._runtime.require_persistence().projections()
+        return await self._runtime.require_persistence().events.projections()
 
     async def reset_projection(self, name: str, *, force: bool = False) -> None:
         """Let a projection start again with its ``on_reset`` and the first event; see `Behaviors.projection`.
@@ -431,7 +431,7 @@ class ActorSystem(System):
         """
         self._runtime.check_running()
         check_text("name", name)
-        await self._runtime.require_persistence().reset_projection(name, force)
+        await self._runtime.require_persistence().events.reset_projection(name, force)
 
     @property
     def event_stream(self) -> EventStream:

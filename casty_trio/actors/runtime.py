@@ -231,7 +231,7 @@ class ActorRuntime(BaseRuntime):
                 f"{ref.path} is durable: give its system a store, such as store=SqliteStore('state.db'); the actors of a "
                 "client have none"
             )
-        return self.persistence.begin(_local(ref), behavior)
+        return self.persistence.start_actor(_local(ref), behavior)
 
     def read_stored_messages(self, ref: ActorRef[Any]) -> Awaitable[None] | None:
         if self.persistence is None:

@@ -15,7 +15,8 @@ from casty_trio.errors import CastyError, SettingsError, UnknownWorkflowError
 from casty_trio.monitoring.formatting import count
 from casty_trio.monitoring.stored_workflows import StoredWorkflows
 from casty_trio.queues.records import QUEUE_TYPE, QueueState, Ticket, leave_message
-from casty_trio.stores.state_store import StateStore, StoredMessage
+from casty_trio.stores.records import StoredMessage
+from casty_trio.stores.state_store import StateStore
 from casty_trio.workflows.records import Caller, WorkflowState
 
 CALLER_ARGUMENTS: Final = {"start_child": "parent", "watch": "watcher"}

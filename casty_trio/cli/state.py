@@ -33,12 +33,13 @@ from casty_trio.model.shared_data import Entries, Entry, EntryId, ValueName
 from casty_trio.model.shared_views import ItemReader, View
 from casty_trio.monitoring.formatting import count
 from casty_trio.monitoring.stored_values import as_text, plain_value
-from casty_trio.stores import records
+from casty_trio.stores import system_records
 from casty_trio.stores.copying import copy_store
 from casty_trio.stores.member_directory import existing_table, rotate_secret
 from casty_trio.stores.postgres_store import PostgresStore
+from casty_trio.stores.records import StateSummary, StoredEvent, StoredMessage
 from casty_trio.stores.sqlite_store import SqliteStore
-from casty_trio.stores.state_store import MAX_ATTEMPTS, StateStore, StateSummary, StoredEvent, StoredMessage
+from casty_trio.stores.state_store import MAX_ATTEMPTS, StateStore
 from casty_trio.stores.store_urls import parse_store
 from casty_trio.stores.system_name import rename_system
 from casty_trio.transport.authentication import MIN_BYTES, secret_text
@@ -289,7 +290,7 @@ def show_projections(options: argparse.Namespace, env: Env) -> None:
 
     async def change(store: StateStore) -> bool:
         if options.reset is None:
-            return await store.delete(records.PROJECTIONS, options.remove)
+            return await store.delete(system_records.PROJECTIONS, options.remove)
         if not options.force and (problem := await problem_of_reset(store)):
             raise SettingsError(f"{problem}: add --force if {options.reset!r} does not need them")
         return await reset_projection(store, options.reset, env.uid())
@@ -352,7 +353,7 @@ async def _list(
         rows = await store.states(kind, after, BATCH)
         after = (rows[-1].kind, rows[-1].entity_id) if rows else None
         page = sorted(rows, key=lambda each: (each.kind, each.entity_id))  # databases may sort strings in another way
-        add([each for each in page if each.kind not in (storage.KIND, *records.KINDS)])
+        add([each for each in page if each.kind not in (storage.KIND, *system_records.KINDS)])
         shared_rows += [each for each in page if each.kind == storage.KIND and each.size]
     messages: list[StoredMessage] = []
     while more := await store.set_aside(messages[-1].position if messages else 0, BATCH):

@@ -16,7 +16,8 @@ from casty_trio.cli.state_messages import visit_actors, visit_messages
 from casty_trio.data import storage
 from casty_trio.env import Env
 from casty_trio.errors import SettingsError
-from casty_trio.stores.state_store import SqlStore, StateStore, is_storable
+from casty_trio.stores.sql_store import SqlStore
+from casty_trio.stores.state_store import StateStore, is_storable
 
 CONFIRM_TIMEOUT: Final = 5.0
 """Seconds that ``state delete`` waits for the next confirmation of an owner. Nodes search for deletions once a second."""

@@ -18,8 +18,9 @@ from casty_trio.durable.inbox import RETRY_DELAYS
 from casty_trio.env import Env
 from casty_trio.errors import SettingsError
 from casty_trio.monitoring.stored_values import as_text, plain_value
-from casty_trio.stores import records
-from casty_trio.stores.state_store import MAX_ATTEMPTS, StateStore, StateSummary, StoredMessage
+from casty_trio.stores import system_records
+from casty_trio.stores.records import StateSummary, StoredMessage
+from casty_trio.stores.state_store import MAX_ATTEMPTS, StateStore
 
 
 def add_message_commands(commands: Subcommands) -> None:
@@ -91,7 +92,7 @@ def show_statistics(options: argparse.Namespace, env: Env) -> None:
         await visit_messages(store, None, add_message)
 
     use_store(options, count)
-    types = {kind: counts[kind] for kind in sorted(counts) if kind not in (storage.KIND, *records.KINDS)}
+    types = {kind: counts[kind] for kind in sorted(counts) if kind not in (storage.KIND, *system_records.KINDS)}
     values = [{"type": kind, **msgspec.structs.asdict(own)} for kind, own in types.items()]
     rows = [
         [kind or "/", *map(str, (own.actors, own.bytes, own.timers, own.waiting, own.set_aside)), _time(own.longest_wait)]

@@ -23,7 +23,7 @@ from casty_trio.model.events import Disconnected
 from casty_trio.model.failures import describe_error
 from casty_trio.model.workflow_handle import StartKeywords
 from casty_trio.stores.member_directory import StoreDirectory
-from casty_trio.stores.state_store import StoredMessage
+from casty_trio.stores.records import StoredMessage
 from casty_trio.workflows.handle import ProxyHandle
 from casty_trio.workflows.records import WorkflowState
 

@@ -39,7 +39,7 @@ class ClusterActors:
         if issubclass(type(behavior), Sharded):
             return self._spawn_sharded(cast("Sharded[Any]", behavior), name, mailbox)
         if isinstance(behavior, Projection):
-            actor = self._runtime.require_persistence().projection_actor(name, behavior)
+            actor = self._runtime.require_persistence().events.projection_actor(name, behavior)
             singleton = Singleton(actor, behavior.role, stop_message=None, message_types=(NoneType,))  # it takes no messages
             return self._singletons.spawn(singleton, name, mailbox, needs_store=True)
         if isinstance(behavior, Broadcasted):
@@ -53,7 +53,7 @@ class ClusterActors:
             self._runtime.require_persistence()
         ref = self._sharding.spawn(sharded, name, mailbox)
         if self._runtime.persistence is not None and name is not None:
-            self._runtime.persistence.retain_events(name, sharded.event_retention)
+            self._runtime.persistence.events.retain_events(name, sharded.event_retention)
         return ref
 
     def entity_ref(self, shard_type: str, entity_id: str) -> ActorRef[Any]:

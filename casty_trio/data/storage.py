@@ -28,7 +28,7 @@ from casty_trio.errors import CastyError, ProtocolError, StoreUnavailableError, 
 from casty_trio.logs import PrefixedLog
 from casty_trio.model.shared_data import Entry, EntryId
 from casty_trio.serialization import state_codec
-from casty_trio.stores.state_store import StateClaim, StateCommit
+from casty_trio.stores.records import StateClaim, StateCommit
 
 KIND: Final = "/shared data"
 """The `StateClaim.kind` of the rows. The rows of entities have the name of their type there."""

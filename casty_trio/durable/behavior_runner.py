@@ -16,7 +16,8 @@ from casty_trio.held_calls import start_holding, stop_holding
 from casty_trio.model.behavior import ASYNC_HANDLER, DELETED, ERASED, SAME, STOPPED, UNHANDLED, DurableHandler, Persisted
 from casty_trio.model.context import Behavior
 from casty_trio.serialization.state_codec import StateCodec
-from casty_trio.stores.state_store import LAST_POSITION, check_key
+from casty_trio.stores.records import LAST_POSITION
+from casty_trio.stores.state_store import check_key
 
 
 class BehaviorRunner(Runner):

@@ -1,4 +1,4 @@
-"""Removes the rows of deleted actors, and lets running actors forget what an operator has deleted.
+"""Removes old replies and the rows of deleted actors, and lets running actors forget what an operator has deleted.
 
 **Empty rows.** The row of an actor is *empty* if the actor has its initial state: it was deleted, or it has stored only
 messages, or only a claim. Such a row still keeps out previous owners, so it stays for `EntitySettings.keep_deleted`. Then
@@ -20,13 +20,17 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from casty_trio.durable.store_calls import BATCH, StoreCalls, checked_list
 from casty_trio.stores.age import AGE_STEP
-from casty_trio.stores.state_store import Deletion
+from casty_trio.stores.records import Deletion
 
 if TYPE_CHECKING:
     from casty_trio.settings import Settings
 
 MIN_KEPT: Final = 10.0
 """The shortest time for which an empty row stays, in seconds. A running actor needs some time to use its claim."""
+
+MAX_REPLY_AGE: Final = 600.0
+"""Seconds of the age counter for which the replies to asks are kept, in case they are repeated. Longer than `REPEAT_FOR`,
+because the last repetition may arrive late, and the counter may be one `AGE_STEP` ahead."""
 
 
 def kept_seconds(settings: Settings) -> int:
@@ -69,6 +73,18 @@ class Cleanup:
         self._loading = loading
         self._forget_entity = forget_entity
         self._ended: set[tuple[str, str]] = set()  # actors that have ended since the start of the last search
+
+    async def advance_age(self, seen: int, seconds: int) -> int:
+        """Raise the age counter of the store to ``seen + seconds``, and return its value; see `stores.age`."""
+        if seconds:  # `state rename` cannot see a system without a cluster, so each system checks the name regularly
+            await self._calls.retry(self._calls.check_system)
+        advance = partial(self._calls.store.advance_age, seen, seconds)
+        return await self._calls.retry_in_background(advance, "this node cannot remove old rows from the store")
+
+    async def remove_old(self) -> None:
+        """Delete the replies and the empty rows that have expired. Millions of them may take a minute."""
+        await self._calls.retry(partial(self._calls.store.forget_replies, MAX_REPLY_AGE))
+        await self.remove_empty_rows()
 
     async def remove_empty_rows(self) -> None:
         """Remove the empty rows that are old enough, and the rest of erased histories."""

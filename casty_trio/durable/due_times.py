@@ -12,7 +12,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from casty_trio.actors.timers import DelayUntil
-from casty_trio.stores.state_store import StateCommit, StateStore, StoredMessage
+from casty_trio.stores.records import StateCommit, StoredMessage
+from casty_trio.stores.state_store import StateStore
 
 PRECISION: Final = 0.1
 """Seconds. If the store takes longer to return its time, the clocks are compared again."""

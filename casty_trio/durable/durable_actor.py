@@ -34,7 +34,7 @@ from casty_trio.held_calls import HeldCall, drop_calls
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.traced_message import bare_message
 from casty_trio.serialization.encoding_errors import name_of
-from casty_trio.stores.state_store import StoredMessage
+from casty_trio.stores.records import StoredMessage
 
 HARMED_NODE: Final = "its handler has blocked or ended a node"
 

@@ -19,8 +19,9 @@ from casty_trio.errors import DecodeError, StateVersionError, SystemClosedError
 from casty_trio.logs import ThrottledLogger
 from casty_trio.model.projection import PersistedEvent
 from casty_trio.serialization.state_codec import StateCodec, decode_row
-from casty_trio.stores.records import DELETED_EVENTS, decode_record
-from casty_trio.stores.state_store import MAX_KEY_BYTES, StateStore, StoredEvent, is_storable
+from casty_trio.stores.records import StoredEvent
+from casty_trio.stores.state_store import MAX_KEY_BYTES, StateStore, is_storable
+from casty_trio.stores.system_records import DELETED_EVENTS, decode_record
 from casty_trio.validation import refuse
 
 T = TypeVar("T")

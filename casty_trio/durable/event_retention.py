@@ -21,8 +21,8 @@ from casty_trio.durable.store_calls import BATCH, StoreCalls
 from casty_trio.failure_guards import catch_failures
 from casty_trio.logs import ThrottledLogger
 from casty_trio.model.failures import describe_error
-from casty_trio.stores.records import DELETED_EVENTS, update_record
-from casty_trio.stores.state_store import StateClaim
+from casty_trio.stores.records import StateClaim
+from casty_trio.stores.system_records import DELETED_EVENTS, update_record
 
 if TYPE_CHECKING:
     from casty_trio.actors.runtime import ActorRuntime

@@ -12,7 +12,7 @@ from typing import Final
 import anyio
 
 from casty_trio.durable.store_calls import BatchedCalls, StoreCalls
-from casty_trio.stores.state_store import StoredHistory
+from casty_trio.stores.records import StoredHistory
 
 PAGE_EVENTS: Final = 500
 """The largest number of events in one reply."""

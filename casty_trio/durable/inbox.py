@@ -17,11 +17,8 @@ from casty_trio.errors import (
 )
 from casty_trio.model.failures import describe_error, shortened
 from casty_trio.model.traced_message import bare_message, split_context
-from casty_trio.stores.state_store import (
-    MAX_RETRY_DELAY,
-    FailedMessage,
-    StoredMessage,
-)
+from casty_trio.stores.records import FailedMessage, StoredMessage
+from casty_trio.stores.state_store import MAX_RETRY_DELAY
 
 MAX_MESSAGES: Final = 100
 """The largest number of messages that an actor reads in one query."""

@@ -30,7 +30,7 @@ from casty_trio.model.behavior import SAME, UNHANDLED
 from casty_trio.model.context import Behavior
 from casty_trio.model.failures import unhandled_error
 from casty_trio.serialization.state_codec import stored_name
-from casty_trio.stores.state_store import StoredReply
+from casty_trio.stores.records import StoredReply
 
 MAX_CHANGES: Final = 256
 """Unstored changes at which an actor waits for the store. Replies of messages that change nothing have a similar limit."""

@@ -12,8 +12,8 @@ from casty_trio.actors.refs import ReplySlot
 from casty_trio.held_calls import HeldCall
 from casty_trio.model.behavior import SAME
 from casty_trio.model.context import Behavior
+from casty_trio.stores.records import UNCHANGED, FailedMessage, StoredMessage, StoredReply
 from casty_trio.stores.state_index import IndexValues
-from casty_trio.stores.state_store import UNCHANGED, FailedMessage, StoredMessage, StoredReply
 
 if TYPE_CHECKING:
     from casty_trio.actors.spans import OpenSpan

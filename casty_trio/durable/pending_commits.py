@@ -9,12 +9,7 @@ from msgspec.structs import replace
 
 from casty_trio.actors.refs import ReplySlot
 from casty_trio.durable.outcome import Outcome
-from casty_trio.stores.state_store import (
-    UNCHANGED,
-    StateClaim,
-    StateCommit,
-    StoredState,
-)
+from casty_trio.stores.records import UNCHANGED, StateClaim, StateCommit, StoredState
 
 MAX_SHARED_BYTES: Final = 8 * 1024 * 1024
 """Bytes that further changes of an actor may add to a commit. A larger commit could reach the time limit of the store in

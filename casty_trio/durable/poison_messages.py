@@ -30,7 +30,8 @@ from casty_trio.actors.refs import AskId, format_ask_id
 from casty_trio.durable.inbox import storable_error
 from casty_trio.event_loop import current_time
 from casty_trio.model.failures import describe_error
-from casty_trio.stores.state_store import MAX_ATTEMPTS, MessageId, StateClaim, StateStore
+from casty_trio.stores.records import StateClaim
+from casty_trio.stores.state_store import MAX_ATTEMPTS, MessageId, StateStore
 
 if TYPE_CHECKING:
     from casty_trio.actors.base_runtime import BaseRuntime

@@ -27,8 +27,9 @@ from casty_trio.model.behavior import Behaviors
 from casty_trio.model.context import ActorContext, Behavior
 from casty_trio.model.projection import Projection, ProjectionStatus
 from casty_trio.model.restart_strategies import OneForOneStrategy
-from casty_trio.stores.records import DELETED_EVENTS, PROJECTIONS, decode_record, record_commit, update_record
-from casty_trio.stores.state_store import StateClaim, StateStore, StoredState
+from casty_trio.stores.records import StateClaim, StoredState
+from casty_trio.stores.state_store import StateStore
+from casty_trio.stores.system_records import DELETED_EVENTS, PROJECTIONS, decode_record, record_commit, update_record
 
 SAVE_INTERVAL: Final = 1.0
 """Seconds between two commits of the position. After a crash, the events of this time are handled again."""

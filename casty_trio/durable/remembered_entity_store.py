@@ -13,7 +13,8 @@ from casty_trio.durable.store_calls import BatchedCalls, StoreCalls, checked_lis
 from casty_trio.errors import StaleOwnerError, StoreUnavailableError
 from casty_trio.logs import PrefixedLog
 from casty_trio.model.entity import EntityStore, ShardClaim
-from casty_trio.stores.state_store import MAX_KEY_BYTES, StateClaim, StateCommit, is_storable
+from casty_trio.stores.records import StateClaim, StateCommit
+from casty_trio.stores.state_store import MAX_KEY_BYTES, is_storable
 
 
 def _storable_ids(ids: Collection[str], shard_type: str, log: PrefixedLog) -> list[str]:

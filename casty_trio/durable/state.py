@@ -22,7 +22,7 @@ from casty_trio.serialization.pydantic_models import generic_origin
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_inspection import is_data, runtime_class
 from casty_trio.serialization.unknown_fields import UnknownFields, find_unknown_fields
-from casty_trio.stores.state_store import UNCHANGED
+from casty_trio.stores.records import UNCHANGED
 
 KEPT_EVENTS: Final = 64 * 1024
 """Bytes of events that are kept in memory beside an encoded state; more if the state is larger."""

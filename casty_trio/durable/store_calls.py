@@ -31,7 +31,8 @@ from casty_trio.model.events import StoreAvailable, StoreUnavailable
 from casty_trio.model.failures import describe_error
 from casty_trio.model.restart_strategies import Backoff
 from casty_trio.serialization.encoding_errors import name_of
-from casty_trio.stores.state_store import StateClaim, StateCommit, StateStore, StoredState
+from casty_trio.stores.records import StateClaim, StateCommit, StoredState
+from casty_trio.stores.state_store import StateStore
 from casty_trio.stores.system_name import wrong_store_error
 
 if TYPE_CHECKING:

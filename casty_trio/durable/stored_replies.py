@@ -10,7 +10,7 @@ import msgspec
 from casty_trio.actors.idempotency_keys import KEY_LIFETIME, AskKey, is_same_request, keyed_ask_id
 from casty_trio.actors.refs import ReplySlot, format_ask_id
 from casty_trio.errors import DecodeError, EncodeError, KeyReusedError, ReplyNotSentError, StateVersionError
-from casty_trio.stores.state_store import StoredReply
+from casty_trio.stores.records import StoredReply
 
 if TYPE_CHECKING:
     from casty_trio.held_calls import HeldCall

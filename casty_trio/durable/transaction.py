@@ -14,7 +14,8 @@ from casty_trio.durable.stored_replies import keyed_reply
 from casty_trio.errors import UsageError
 from casty_trio.held_calls import HeldCall, HeldMessage, HeldTimer, drop_calls, held_reply
 from casty_trio.serialization.state_codec import StateCodec
-from casty_trio.stores.state_store import StoredMessage, check_key
+from casty_trio.stores.records import StoredMessage
+from casty_trio.stores.state_store import check_key
 
 MAX_STARTED: Final = 1_000
 """Messages of one handler after which entities do not start immediately. Thousands would block the event loop for seconds,

@@ -18,7 +18,7 @@ from casty_trio.durable.event_classes import EventClasses
 from casty_trio.entities.messages import ReadEvents
 from casty_trio.entities.proxy import EntityTarget
 from casty_trio.errors import DecodeError, EventsDeletedError, SystemClosedError, UnknownActorError
-from casty_trio.stores.state_store import LAST_POSITION, StoredHistory
+from casty_trio.stores.records import LAST_POSITION, StoredHistory
 from casty_trio.validation import check_count, check_event_classes
 
 T = TypeVar("T")

@@ -52,7 +52,7 @@ from casty_trio.model.context import ActorContext, Behavior
 from casty_trio.model.failures import describe_error, escaped
 from casty_trio.model.restart_strategies import Directive, OneForOneStrategy
 from casty_trio.serialization.generated_defaults import check_private_attributes
-from casty_trio.stores.state_store import NO_MESSAGES, StoredReply
+from casty_trio.stores.records import NO_MESSAGES, StoredReply
 
 CONTINUE: Final = OneForOneStrategy(decider=lambda failure: Directive.resume)
 """A method that fails has changed nothing, so its entity continues."""

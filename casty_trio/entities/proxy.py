@@ -20,7 +20,8 @@ from casty_trio.errors import DecodeError, InvalidCallError, KeyReusedError, Rep
 from casty_trio.model.entity import check_entity_message
 from casty_trio.model.failures import UnstorableIdError
 from casty_trio.model.ref import ActorRef
-from casty_trio.stores.state_store import StoredMessage, check_key
+from casty_trio.stores.records import StoredMessage
+from casty_trio.stores.state_store import check_key
 from casty_trio.validation import check_seconds, check_text, refuse
 
 WAITING_TIME: Final = 5.0

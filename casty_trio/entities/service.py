@@ -98,7 +98,7 @@ class EntityService:
     async def _read_events(self, name: str, entity_id: str, query: ReadEvents) -> object:
         if not is_storable(entity_id) or not 0 <= query.after < 2**63:  # the store would fail, and all actors would wait
             raise RequestRefusedError("the id or the number of an event cannot be stored")
-        return await self._persistence.read_history(name, entity_id, query.after, query.seen)
+        return await self._persistence.events.histories.read(name, entity_id, query.after, query.seen)
 
 
 def constructor_of(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[object], None]:

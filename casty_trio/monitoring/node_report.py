@@ -170,7 +170,7 @@ def _add_region(report: TypeReport, region: Region) -> TypeReport:
 
 def _report_store(service: PersistenceService, now: float) -> StoreReport:
     calls, loading = service.calls, service.loading_since
-    queues = [actor.changes for actor in service.changed_actors if actor.changes]
+    queues = [actor.changes for actor in service.committer.changed_actors if actor.changes]
     return StoreReport(
         name=type(calls.store).__name__,
         available=not calls.problem,
@@ -180,13 +180,13 @@ def _report_store(service: PersistenceService, now: float) -> StoreReport:
         oldest_unstored=now - min((changes[0].made_at for changes in queues), default=now),
         loading=len(loading),
         oldest_loading=now - min(loading, default=now),
-        commits=_histogram(service.commits),
-        stored=service.stored,
+        commits=_histogram(service.committer.commits),
+        stored=service.committer.stored,
         poison_messages=service.attempts.poison_messages,
-        set_aside=service.set_aside,
-        retrying=service.retrying,
-        deleted_events=service.deleted_events,
-        outbox_lag=0.0 if service.outbox_emptied_at is None else now - service.outbox_emptied_at,
+        set_aside=service.messages.set_aside,
+        retrying=service.messages.retrying,
+        deleted_events=service.events.retention.deleted,
+        outbox_lag=0.0 if service.messages.outbox_emptied_at is None else now - service.messages.outbox_emptied_at,
     )
 
 

@@ -7,7 +7,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from casty_trio.durable.service import MAX_COUNTED
+from casty_trio.durable.stored_messages import MAX_COUNTED
 from casty_trio.monitoring.actor_activity import STUCK_AFTER
 from casty_trio.monitoring.formatting import count, number, spoken
 from casty_trio.monitoring.inspector_results import Activity, ClusterDetail, Top

@@ -38,7 +38,7 @@ from casty_trio.monitoring.stored_jobs import StoredJobs
 from casty_trio.monitoring.stored_values import LONGEST_STATE, bounded_value, message_detail
 from casty_trio.monitoring.stored_workflows import StoredWorkflows
 from casty_trio.queues.records import Limits
-from casty_trio.stores import records
+from casty_trio.stores import system_records
 from casty_trio.stores.state_store import StateStore, is_storable
 
 T = TypeVar("T")
@@ -156,7 +156,7 @@ class StoreView:
             return replace(detail, store_error=count.error or _timeout_text(READ_TIMEOUT))
         if not count.ended.is_set() and self._last_count is not None and not self._last_count.error:
             count = self._last_count
-        kinds = [kind for kind in sorted(count.counts) if kind not in (storage.KIND, *records.KINDS)]
+        kinds = [kind for kind in sorted(count.counts) if kind not in (storage.KIND, *system_records.KINDS)]
         types = tuple(StoredType(kind, **count.counts[kind]) for kind in kinds[:MAX_TYPES])
         return replace(detail, types=types, is_partial=not count.is_complete or len(kinds) > MAX_TYPES)
 

@@ -21,7 +21,8 @@ from casty_trio.serialization import refs, state_codec
 from casty_trio.serialization.secret_values import ENCODED_KEY, MASK, SECRET_KEY
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.serialization.zoned_times import unpack_time
-from casty_trio.stores.state_store import MAX_ATTEMPTS, StoredMessage
+from casty_trio.stores.records import StoredMessage
+from casty_trio.stores.state_store import MAX_ATTEMPTS
 
 CALL: Final = wire_name(Call)
 

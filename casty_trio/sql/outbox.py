@@ -29,8 +29,9 @@ from casty_trio.settings import Settings, SettingsSection, merge_settings
 from casty_trio.sql.drivers import Driver, async_driver, run_to_end, sync_driver
 from casty_trio.sql.outbox_table import OutboxTable, PostgresOutbox, ProcessLock, RunBlocking, SqliteOutbox
 from casty_trio.stores.postgres_store import PostgresStore
+from casty_trio.stores.records import StoredMessage
 from casty_trio.stores.sqlite_store import SqliteStore
-from casty_trio.stores.state_store import StateStore, StoredMessage
+from casty_trio.stores.state_store import StateStore
 from casty_trio.stores.store_urls import parse_store
 from casty_trio.validation import check_types, refuse
 from casty_trio.workflows.handle import ProxyHandle

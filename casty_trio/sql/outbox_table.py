@@ -21,8 +21,9 @@ from casty_trio.logs import library_logger
 from casty_trio.sql.drivers import Driver, Row
 from casty_trio.stores.layout import MIGRATE
 from casty_trio.stores.postgres_store import MIGRATIONS, PostgresStore
+from casty_trio.stores.records import StoredMessage
+from casty_trio.stores.sql_store import POSTED_COLUMNS, posted_row
 from casty_trio.stores.sqlite_store import OUTBOX_TABLE, SqliteStore
-from casty_trio.stores.state_store import POSTED_COLUMNS, StoredMessage, posted_row
 
 if TYPE_CHECKING:
     from casty_trio.stores.postgres_connection import PostgresConnection

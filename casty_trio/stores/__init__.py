@@ -5,16 +5,13 @@ A store is a subclass of `StateStore`. `casty_trio.testing.check_state_store` ch
 
 from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
 from casty_trio.stores.postgres_store import PostgresStore
-from casty_trio.stores.sqlite_store import MemoryStore, SqliteStore
-from casty_trio.stores.state_index import StatePage, StateQuery, UnindexedState
-from casty_trio.stores.state_store import (
+from casty_trio.stores.records import (
     CoveredEvent,
     Deletion,
     DueMessage,
     FailedMessage,
     StateClaim,
     StateCommit,
-    StateStore,
     StateSummary,
     StoredEvent,
     StoredHistory,
@@ -22,6 +19,9 @@ from casty_trio.stores.state_store import (
     StoredReply,
     StoredState,
 )
+from casty_trio.stores.sqlite_store import MemoryStore, SqliteStore
+from casty_trio.stores.state_index import StatePage, StateQuery, UnindexedState
+from casty_trio.stores.state_store import StateStore
 
 __all__ = [
     "CoveredEvent",

@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from casty_trio.stores.state_store import MAX_PAUSE, StoredMessage
+from casty_trio.stores.records import StoredMessage
+from casty_trio.stores.state_store import MAX_PAUSE
 
 
 class _Row(NamedTuple):

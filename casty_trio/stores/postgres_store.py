@@ -21,32 +21,32 @@ from casty_trio.errors import UsageError
 from casty_trio.model.entity import hash_of
 from casty_trio.model.member_table import MemberChange
 from casty_trio.stores.age import AGE_COUNTER
+from casty_trio.stores.database_thread import DatabaseConnection
 from casty_trio.stores.layout import check_layout
 from casty_trio.stores.message_order import in_order
-from casty_trio.stores.state_index import IndexValues, UnindexedState, entries, field_list
-from casty_trio.stores.state_store import (
-    COUNT_FAILURE,
-    FIRST_DUE,
-    IS_RETRYING,
-    IS_SET_ASIDE,
+from casty_trio.stores.records import (
     LAST_POSITION,
-    MAX_ERASED,
-    MAX_FORGOTTEN,
-    MAX_KEY_BYTES,
-    NEXT_IN_OUTBOX,
-    OLD_REPLIES,
-    POSTED_COLUMNS,
-    REMOVE_DELETIONS,
-    REMOVED_REVISION,
     UNCHANGED,
     CoveredEvent,
-    DatabaseConnection,
-    SqlStore,
     StateClaim,
     StateCommit,
     StoredEvent,
     StoredMessage,
     StoredState,
+)
+from casty_trio.stores.sql_store import (
+    COUNT_FAILURE,
+    FIRST_DUE,
+    IS_RETRYING,
+    IS_SET_ASIDE,
+    MAX_ERASED,
+    MAX_FORGOTTEN,
+    NEXT_IN_OUTBOX,
+    OLD_REPLIES,
+    POSTED_COLUMNS,
+    REMOVE_DELETIONS,
+    REMOVED_REVISION,
+    SqlStore,
     channel_of,
     claimed_state,
     cluster_values,
@@ -55,6 +55,8 @@ from casty_trio.stores.state_store import (
     member_values,
     posted_row,
 )
+from casty_trio.stores.state_index import IndexValues, UnindexedState, entries, field_list
+from casty_trio.stores.state_store import MAX_KEY_BYTES
 from casty_trio.validation import refuse
 
 if TYPE_CHECKING:

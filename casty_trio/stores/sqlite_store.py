@@ -26,16 +26,24 @@ from casty_trio.errors import SettingsError, StoreLayoutError
 from casty_trio.model.entity import hash_of
 from casty_trio.model.member_table import MemberChange
 from casty_trio.stores.age import AGE_COUNTER
+from casty_trio.stores.database_thread import DatabaseConnection
 from casty_trio.stores.layout import check_layout, refuse_unknown_layout
 from casty_trio.stores.message_order import in_order
-from casty_trio.stores.sqlite_guard import FileGuard
-from casty_trio.stores.state_index import IndexValues, UnindexedState, entries, field_list
-from casty_trio.stores.state_store import (
+from casty_trio.stores.records import (
+    LAST_POSITION,
+    UNCHANGED,
+    CoveredEvent,
+    StateClaim,
+    StateCommit,
+    StoredMessage,
+    StoredReply,
+    StoredState,
+)
+from casty_trio.stores.sql_store import (
     COUNT_FAILURE,
     FIRST_DUE,
     IS_RETRYING,
     IS_SET_ASIDE,
-    LAST_POSITION,
     MAX_ERASED,
     MAX_FORGOTTEN,
     NEXT_IN_OUTBOX,
@@ -43,15 +51,7 @@ from casty_trio.stores.state_store import (
     POSTED_COLUMNS,
     REMOVE_DELETIONS,
     REMOVED_REVISION,
-    UNCHANGED,
-    CoveredEvent,
-    DatabaseConnection,
     SqlStore,
-    StateClaim,
-    StateCommit,
-    StoredMessage,
-    StoredReply,
-    StoredState,
     channel_of,
     claimed_state,
     cluster_values,
@@ -59,6 +59,8 @@ from casty_trio.stores.state_store import (
     member_values,
     posted_row,
 )
+from casty_trio.stores.sqlite_guard import FileGuard
+from casty_trio.stores.state_index import IndexValues, UnindexedState, entries, field_list
 from casty_trio.validation import refuse
 
 try:

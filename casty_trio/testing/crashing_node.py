@@ -27,8 +27,8 @@ from casty_trio.env import Env
 from casty_trio.errors import CastyError
 from casty_trio.event_loop.worker_threads import has_worker_thread
 from casty_trio.model.workflow_handle import UNDER_WAY
+from casty_trio.stores.records import StateCommit
 from casty_trio.stores.sqlite_store import MemoryClock, MemoryStore, reach_memory_store
-from casty_trio.stores.state_store import StateCommit
 from casty_trio.testing.event_loops import wait_all_tasks_blocked
 from casty_trio.testing.step_order import SLOW_AFTER, RunningAttempts, StepOrder, TrackedAttempt
 from casty_trio.testing.system import OfflineEnv, TestSystem

@@ -10,18 +10,14 @@ from msgspec.structs import replace
 
 from casty_trio.model.entity import shard_of
 from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
-from casty_trio.stores.state_index import StatePage, StateQuery, UnindexedState
-from casty_trio.stores.state_store import (
+from casty_trio.stores.records import (
     LAST_POSITION,
-    MAX_ATTEMPTS,
     MAX_BLOCKING_FAILURES,
-    MAX_KEY_BYTES,
     NO_MESSAGES,
     CoveredEvent,
     FailedMessage,
     StateClaim,
     StateCommit,
-    StateStore,
     StateSummary,
     StoredEvent,
     StoredHistory,
@@ -29,6 +25,8 @@ from casty_trio.stores.state_store import (
     StoredReply,
     StoredState,
 )
+from casty_trio.stores.state_index import StatePage, StateQuery, UnindexedState
+from casty_trio.stores.state_store import MAX_ATTEMPTS, MAX_KEY_BYTES, StateStore
 from casty_trio.validation import MAX_DURATION
 
 

@@ -37,8 +37,8 @@ from casty_trio.serialization.state_codec import stored_name
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.settings import Settings, SettingsSection
 from casty_trio.sql.outbox import Outbox, take_rows
+from casty_trio.stores.records import DueMessage
 from casty_trio.stores.sqlite_store import MemoryClock, MemoryStore
-from casty_trio.stores.state_store import DueMessage
 from casty_trio.system import ClusteredActorSystem
 from casty_trio.testing.event_loops import is_on_real_time
 from casty_trio.testing.failures import LivelockError
@@ -205,7 +205,7 @@ class TestSystem(ClusteredActorSystem):
                     messages = await self._runtime.env.run_sync(partial(take_rows, outbox))
                     await self.store.post(messages)
                     for key in dict.fromkeys((each.kind, each.entity_id) for each in messages):
-                        self._persistence.wake_actor(*key, position=0)
+                        self._persistence.messages.wake_actor(*key, position=0)
 
     def serve(self, cls: Callable[P, Entity[Any] | Workflow[Any, Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """See `ClusteredActorSystem.serve`. A fixture that is a plain function may call it, too."""
@@ -390,7 +390,7 @@ class TestSystem(ClusteredActorSystem):
             while set(due) <= set(await self._due_messages()):
                 polls += 1
                 for message in due:  # each time, because the node may not have got its shards yet
-                    self._persistence.wake_actor(message.kind, message.entity_id, message.position)
+                    self._persistence.messages.wake_actor(message.kind, message.entity_id, message.position)
                 await _let_others_run(polls)
             return
         raise WaitTimeoutError(f"{_recipients(due)} has not handled a stored message for {STALL_TIMEOUT:g} s")

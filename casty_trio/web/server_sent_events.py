@@ -38,7 +38,7 @@ from casty_trio.errors import (
 from casty_trio.logs import Log, library_logger
 from casty_trio.model.failures import ClosedDuringAskError, describe_error
 from casty_trio.model.workflow_handle import UNDER_WAY, WorkflowHandle
-from casty_trio.stores.state_store import LAST_POSITION
+from casty_trio.stores.records import LAST_POSITION
 from casty_trio.validation import check_given, check_seconds, refuse
 from casty_trio.web.error_responses import error_json, status_of
 from casty_trio.web.json_values import to_json

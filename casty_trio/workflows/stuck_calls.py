@@ -17,7 +17,7 @@ import msgspec
 from casty_trio.durable.store_calls import BATCH, StoreCalls, checked_list
 from casty_trio.event_loop import current_time
 from casty_trio.serialization.state_codec import decode_row
-from casty_trio.stores.state_store import StoredMessage
+from casty_trio.stores.records import StoredMessage
 from casty_trio.workflows.journal import PREFIX_LENGTH
 
 LIST_AGE: Final = 2.0

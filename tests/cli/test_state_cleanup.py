@@ -18,7 +18,8 @@ from casty_trio.cli.commands import main
 from casty_trio.data import storage
 from casty_trio.serialization.state_codec import encode
 from casty_trio.stores import FailedMessage, StateStore
-from casty_trio.stores.state_store import MAX_ATTEMPTS, StateClaim, StateCommit, StoredMessage
+from casty_trio.stores.records import StateClaim, StateCommit, StoredMessage
+from casty_trio.stores.state_store import MAX_ATTEMPTS
 from casty_trio.stores.store_urls import parse_store
 from tests.durable.notes import Do, ask, with_events
 from tests.stores.postgres import new_database

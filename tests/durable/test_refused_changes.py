@@ -15,7 +15,7 @@ from casty_trio.durable.remembered_entity_store import DurableEntityStore
 from casty_trio.errors import StoreUnavailableError
 from casty_trio.model.entity import ShardClaim
 from casty_trio.stores import StateClaim, StateCommit, StoredState
-from casty_trio.stores.state_store import StoredEvent, StoredMessage
+from casty_trio.stores.records import StoredEvent, StoredMessage
 from tests.durable.accounts import Balance, Command, account, deposit
 from tests.durable.store_calls import store_calls
 from tests.internals import runtime_of

@@ -41,7 +41,8 @@ from casty_trio.events import StoreUnavailable
 from casty_trio.settings import ActorSettings, ShutdownSettings
 from casty_trio.stores import StateStore, sqlite_store
 from casty_trio.stores.age import FIRST_STEP
-from casty_trio.stores.state_store import DatabaseConnection, StateClaim, StateCommit, StoredState
+from casty_trio.stores.database_thread import DatabaseConnection
+from casty_trio.stores.records import StateClaim, StateCommit, StoredState
 from casty_trio.testing import Simulation, simulate, wait_all_tasks_blocked
 from tests.actors.helpers import Panic
 from tests.cancelled_nursery import fail_when_cancelled

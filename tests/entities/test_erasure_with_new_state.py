@@ -11,7 +11,7 @@ from casty_trio import Entity
 from casty_trio.durable.outcome import Outcome
 from casty_trio.durable.transaction import Transaction
 from casty_trio.entities.messages import Call
-from casty_trio.stores.state_store import NO_MESSAGES
+from casty_trio.stores.records import NO_MESSAGES
 from casty_trio.testing import TestSystem
 
 pytestmark = pytest.mark.anyio

@@ -465,7 +465,7 @@ MUTANTS = [
         "D11-snapshot",
         "a snapshot of another version is used",
         "durable/test_snapshots.py::test_snapshot_of_another_version_is_built_again_once",
-        ("PersistenceService._recover", "actor.state.is_outdated(stored.state)", "False"),
+        ("StateRecovery.recover", "actor.state.is_outdated(stored.state)", "False"),
     ),
     _mutant(
         "D9-methods",

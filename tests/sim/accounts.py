@@ -30,7 +30,7 @@ from casty_trio import (
     Passivation,
 )
 from casty_trio.stores import StateClaim, StateCommit, StoredState
-from casty_trio.stores.state_store import DueMessage, StoredMessage
+from casty_trio.stores.records import DueMessage, StoredMessage
 from casty_trio.testing.observer import Invariant, Life
 from casty_trio.testing.simulation import NodeProgram, SimulatedEnv
 from tests.sim.hand_offs import HandOffs

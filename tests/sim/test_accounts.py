@@ -17,8 +17,8 @@ from casty_trio.durable.pending_commits import PendingCommits
 from casty_trio.durable.store_calls import StoreCalls
 from casty_trio.held_calls import holding_threads
 from casty_trio.stores import StateCommit
+from casty_trio.stores.records import StoredMessage
 from casty_trio.stores.sqlite_store import MemoryStore
-from casty_trio.stores.state_store import StoredMessage
 from casty_trio.testing import InvariantError, Swarm, run_plan
 from tests.sim.accounts import accounts
 

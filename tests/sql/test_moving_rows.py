@@ -28,7 +28,7 @@ from casty_trio.settings import TraceSettings
 from casty_trio.sql import Outbox
 from casty_trio.sql.outbox import take_rows
 from casty_trio.stores import MemoryStore, SqliteStore, StateStore, StoredMessage, sqlite_store
-from casty_trio.stores.state_store import MAX_MOVED_BYTES, POSTED_COLUMNS, SqlStore, posted_row
+from casty_trio.stores.sql_store import MAX_MOVED_BYTES, POSTED_COLUMNS, SqlStore, posted_row
 from casty_trio.stores.store_urls import parse_store
 from casty_trio.testing import TestSystem
 from tests.sql.sessions import new_database, query

@@ -34,7 +34,8 @@ from casty_trio.stores import (
 )
 from casty_trio.stores.bulk_access import open_bulk_access
 from casty_trio.stores.copying import CLAIM_COLUMNS, NOT_COPIED, Progress, copied_tables, copy_store
-from casty_trio.stores.state_store import MAX_ATTEMPTS, MAX_ERASED, SqlStore
+from casty_trio.stores.sql_store import MAX_ERASED, SqlStore
+from casty_trio.stores.state_store import MAX_ATTEMPTS
 from casty_trio.stores.store_urls import parse_store
 from tests.stores.postgres import new_database
 

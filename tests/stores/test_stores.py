@@ -26,13 +26,14 @@ from casty_trio.stores import (
     StateQuery,
     StoredState,
     UnindexedState,
+    sql_store,
     sqlite_store,
-    state_store as store_module,
 )
 from casty_trio.stores.postgres_store import DELETE
+from casty_trio.stores.records import StoredEvent, StoredMessage
+from casty_trio.stores.sql_store import SqlStore
 from casty_trio.stores.sqlite_store import Database
 from casty_trio.stores.state_index import entries
-from casty_trio.stores.state_store import SqlStore, StoredEvent, StoredMessage
 from casty_trio.testing import check_state_store
 from tests.event_loops import run
 from tests.stores.postgres import new_database
@@ -451,7 +452,7 @@ async def test_deletion_in_postgres_does_not_read_the_tags_of_other_events() -> 
 
 async def test_remembered_ids_are_read_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     """Between two pages, the store answers other calls."""
-    monkeypatch.setattr(store_module, "MAX_IDS", 10)
+    monkeypatch.setattr(sql_store, "MAX_IDS", 10)
     store, claim = MemoryStore(), StateClaim("cart/running", "0/1", 1)
     execute, pages = store._execute, list[int]()
 

@@ -1,0 +1,50 @@
+"""Releases the claims of durable actors that have stopped.
+
+A claim that was not released is the sign of a crash. The next owner then treats the first stored messages of the actor as
+repeated attempts; see `durable.poison_messages`.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+
+from casty_trio.durable.durable_actor import DurableActor
+from casty_trio.durable.store_calls import (
+    BATCH,
+    StoreCalls,
+)
+from casty_trio.durable.transaction import Key
+from casty_trio.errors import (
+    StoreUnavailableError,
+)
+from casty_trio.stores.records import (
+    StateClaim,
+)
+
+
+class EndedClaims:
+    """The claims of the stopped actors of one system, until they are released in the store."""
+
+    def __init__(self, calls: StoreCalls) -> None:
+        self._calls = calls
+        self._claims: dict[Key, StateClaim] = {}
+
+    def add(self, actor: DurableActor) -> None:
+        """Keep the claim of a stopped actor for the next `release`."""
+        if not actor.inbox.has_repeats:  # otherwise, the next owner still has to suspect its messages of the last crash
+            self._claims[actor.key] = actor.changes.claim
+
+    def discard(self, key: Key) -> bool:
+        """Cancel the release for an actor that starts again. Returns whether its claim was waiting here."""
+        return self._claims.pop(key, None) is not None
+
+    async def release(self) -> None:
+        """Release the waiting claims. If that fails, empty rows stay, and some attempts are recorded in vain."""
+        while self._claims:
+            claims = [self._claims.pop(key) for key in list(islice(self._claims, BATCH))]
+            with suppress(StoreUnavailableError):
+                await self._calls.attempt("release", partial(self._calls.store.release, claims))
+            if len(claims) < BATCH:
+                break

@@ -1,0 +1,54 @@
+"""Small values of the library that are kept in the rows of actors, so that stores need no tables for them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+import anyio
+import msgspec
+
+from casty_trio.errors import StaleOwnerError
+from casty_trio.serialization.state_codec import decode_row, encode
+from casty_trio.stores.records import StateClaim, StateCommit, StoredState
+from casty_trio.stores.state_store import StateStore
+
+T = TypeVar("T")
+
+PROJECTIONS: Final = "named projection"
+"""The `StateClaim.kind` of the rows with the progress of projections. The name of a sharded type cannot contain a space."""
+
+DELETED_EVENTS: Final = ("event retention", "deleted")
+"""Kind and id of the row that contains, for each kind of actors, the highest position that its retention has deleted."""
+
+KINDS: Final = (PROJECTIONS, DELETED_EVENTS[0])
+
+MAX_CLAIMS: Final = 10
+"""How often `update_record` claims a row that others claim, too."""
+
+FIRST_PAUSE: Final = 0.02
+"""The longest pause before the second claim, in seconds. It doubles, because nodes that claim in turns all fail."""
+
+
+def decode_record(row: StoredState | None, cls: type[T]) -> T | None:
+    """Return the value in a row; None if there is none."""
+    return None if row is None or row.state is None else msgspec.msgpack.decode(decode_row(row.state)[2], type=cls)
+
+
+def record_commit(claim: StateClaim, row: StoredState, value: object) -> StateCommit:
+    """Return the commit that writes a value into a claimed row. It may take effect several times."""
+    return StateCommit(claim, row.revision + 1, claim.number, encode((claim.kind, 1, value)), row.revision + 1)
+
+
+async def update_record(store: StateStore, claim: StateClaim, cls: type[T], update: Callable[[T | None], T]) -> None:
+    """Claim a row, and replace its value by the result of a function.
+
+    Raises:
+        StaleOwnerError: others keep claiming the row.
+    """
+    for attempt in range(MAX_CLAIMS):
+        [row] = await store.claim([claim])
+        if row is not None and all(await store.commit([record_commit(claim, row, update(decode_record(row, cls)))])):
+            return
+        await anyio.sleep(FIRST_PAUSE * 2**attempt * (claim.number % 1_001) / 1_001)  # the number is random
+    raise StaleOwnerError(f"the {claim.kind} {claim.entity_id!r} cannot be changed, because others keep changing it")
