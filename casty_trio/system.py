@@ -48,7 +48,7 @@ from casty_trio.model.statistics import (
     RegionState,
 )
 from casty_trio.monitoring.inspector import Inspector
-from casty_trio.monitoring.node_report import report_node, report_system
+from casty_trio.monitoring.report_builder import report_node, report_system
 from casty_trio.monitoring.reports import NodeReport
 from casty_trio.monitoring.requests import GetWorkers, unpack
 from casty_trio.monitoring.service import InspectionService
@@ -848,14 +848,14 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
         Examples:
             >>> print((await system.inspector.entity("Account", "ann")).state)
         """
-        return Inspector(self._inspection.answer)
+        return Inspector(self._inspection.handle)
 
     async def _reports_of_workers(self, host: str, port: int | None) -> list[NodeReport]:
         """The report of this node, and those of the other workers of the web server that listens at an address."""
         reports = [self.report()]
         if self._runtime.running and self.health in ("ready", "leaving"):  # otherwise, it has no members to ask
             request = GetWorkers(self._runtime.env.host_name(), host, port)
-            reports += unpack(await self._inspection.answer(request), list[NodeReport])
+            reports += unpack(await self._inspection.handle(request), list[NodeReport])
         return reports
 
     def client_receptionist(self, name: str = "receptionist") -> ClientReceptionist:

@@ -7,8 +7,8 @@
 | `MethodMeter` | one method of an entity class, or one class of messages |
 | `WorkflowMeter` | the workflows of one type, with a `StepMeter` for each step |
 
-`actors.actor_meter` measures the calls of one actor. `monitoring.node_report` reads the meters. All tables have a limit, and
-no name comes from the content of a message.
+`actors.actor_meter` measures the calls of one actor. `monitoring.report_builder` reads the meters. All tables have a limit,
+and no name comes from the content of a message.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from casty_trio.stores.state_store import StateStore
 from casty_trio.workflows.records import Caller, WorkflowState
 
 CALLER_ARGUMENTS: Final = {"start_child": "parent", "watch": "watcher"}
-"""The methods of `WorkflowHost` whose callers wait for the outcome, and the parameters that name them."""
+"""The methods of `WorkflowEntity` whose callers wait for the outcome, and the parameters that name them."""
 
 
 class NotifyingDeletion:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from itertools import accumulate
 from typing import Final
 
-from casty_trio.monitoring.formatting import spoken
+from casty_trio.monitoring.formatting import duration_text
 
 GAP: Final = "  "
 
@@ -115,4 +115,4 @@ def _prefix(text: str, width: int) -> str:
 
 def duration(seconds: float | None) -> str:
     """A duration with its unit; a dash for None and for 0."""
-    return spoken(seconds) if seconds else "-"
+    return duration_text(seconds) if seconds else "-"

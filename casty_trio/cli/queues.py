@@ -13,7 +13,7 @@ from casty_trio.cli.output import duration, terminal_width, wrapped_lines, write
 from casty_trio.env import Env
 from casty_trio.errors import SettingsError, StoreUnavailableError
 from casty_trio.monitoring.inspector import Inspector
-from casty_trio.monitoring.problems import problem_of_queue, status_of_queue
+from casty_trio.monitoring.problem_detection import problem_of_queue, status_of_queue
 from casty_trio.monitoring.reports import QueueReport
 
 

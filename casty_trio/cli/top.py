@@ -31,7 +31,7 @@ from casty_trio.errors import AskError, RequestRefusedError
 from casty_trio.monitoring.formatting import count, number
 from casty_trio.monitoring.inspector import Inspector
 from casty_trio.monitoring.inspector_results import ClusterDetail, History, Point, Top
-from casty_trio.monitoring.problems import Problem, find_problems, queues_of
+from casty_trio.monitoring.problem_detection import Problem, find_problems, queues_of
 from casty_trio.monitoring.reports import TypeReport, is_internal_type
 
 REFRESH: Final = 2.0

@@ -45,7 +45,7 @@ from casty_trio.sharding.held_messages import AcceptedMessage
 
 Cell: TypeAlias = ActorCell[Any]
 
-CELLS_AT_ONCE: Final = 10_000
+CELLS_PER_BATCH: Final = 10_000
 """The number of actors that are examined in one turn of the event loop. This takes a few milliseconds."""
 
 ALWAYS_MARKED: Final = 20_000
@@ -54,7 +54,7 @@ ALWAYS_MARKED: Final = 20_000
 MARKED_FOR: Final = 60.0
 """Seconds after a question for which a node with more actors takes marks."""
 
-SHORTEST_WINDOW: Final = 0.1
+MIN_WINDOW: Final = 0.1
 """The shortest time over which a rate is measured, in seconds."""
 
 STUCK_AFTER: Final = 1.0
@@ -115,9 +115,9 @@ class Activities:
         root = self._runtime.top_level
         start = root if top_level is None else getattr(root.cells.get(top_level), "children", None)
         cells = iter(()) if start is None else start.descendants()
-        while portion := list(islice(cells, CELLS_AT_ONCE)):
+        while portion := list(islice(cells, CELLS_PER_BATCH)):
             yield portion
-            if len(portion) == CELLS_AT_ONCE:
+            if len(portion) == CELLS_PER_BATCH:
                 await checkpoint()
 
     def _rate(self, cell: Cell) -> float:
@@ -125,7 +125,7 @@ class Activities:
             return 0.0
         since, counts = self._marks[0]
         handled = cell.handled - counts.get(cell.ref.incarnation, 0)
-        return handled / max(self._runtime.clock() - since, SHORTEST_WINDOW)
+        return handled / max(self._runtime.clock() - since, MIN_WINDOW)
 
     # --- Many actors --------------------------------------------------------------------------------------------------
 
@@ -134,7 +134,7 @@ class Activities:
         self._asked_at = self._runtime.clock()
         if not self._marks:
             await self._take_marks()
-            await anyio.sleep(SHORTEST_WINDOW)
+            await anyio.sleep(MIN_WINDOW)
         counts = self._marks[0][1] if self._marks else {}
         failures = self._runtime.recent_problems.failures()
         found: tuple[list[Cell], ...] = [], [], []

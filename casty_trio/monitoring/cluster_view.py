@@ -83,7 +83,7 @@ class ClusterView:
         self._own = own
         self._store = store
 
-    async def answer(self, request: requests.Question) -> object:  # noqa: C901 - one case for each question
+    async def query(self, request: requests.Question) -> object:  # noqa: C901 - one case for each question
         """Return the record for a question.
 
         Raises:

@@ -29,7 +29,7 @@ def in_unit(value: float, units: Units) -> tuple[str, str]:
     return number(value / size), name
 
 
-def spoken(seconds: float) -> str:
+def duration_text(seconds: float) -> str:
     """A duration with its unit: ``250 ms``, ``1.5 min``."""
     return " ".join(in_unit(seconds, DURATIONS))
 

@@ -15,7 +15,7 @@ from casty_trio.monitoring.actor_activity import Activities, first_messages, mes
 from casty_trio.monitoring.inspector_results import Activity, DeadLetterDetail, Value
 from casty_trio.monitoring.metric_history import STEP, Sample, Samples
 from casty_trio.monitoring.reports import NodeReport, is_internal_type
-from casty_trio.monitoring.stored_values import LONGEST_STATE, bounded_value
+from casty_trio.monitoring.stored_values import MAX_STATE_LENGTH, bounded_value
 from casty_trio.open_sockets import sockets_at
 
 
@@ -139,7 +139,7 @@ class NodeView:
             message=message_text(cell.current.message) if activity.message else "",
             stack=stack_of(cell),
             mailbox=first_messages(cell.mailbox.items),
-            state=None if state is None else bounded_value(state, LONGEST_STATE),
+            state=None if state is None else bounded_value(state, MAX_STATE_LENGTH),
             revision=durable.changes.revision if isinstance(durable, DurableActor) else 0,
         )
 

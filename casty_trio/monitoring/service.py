@@ -78,7 +78,7 @@ class InspectionService:
             for name, served in self._workflows.served.items():
                 self._node.nursery.start_soon(partial(count, self._store, name, served.meter), "counts paused workflows")
 
-    async def answer(self, request: Request, asker: str = "the program") -> bytes:
+    async def handle(self, request: Request, asker: str = "the program") -> bytes:
         """Answer for the whole cluster; see `Inspector`. ``asker`` is for the log."""
         self._runtime.check_running()
         self._runtime.check_loop()
@@ -90,7 +90,7 @@ class InspectionService:
         if isinstance(request, requests.Action):
             await self._view.act(request, asker)
             return requests.pack(None)
-        return requests.pack(await self._view.answer(request))
+        return requests.pack(await self._view.query(request))
 
     def _receive(self, connection: PeerConnection, message: object, slot: RemoteReplyRef) -> None:
         try:
@@ -133,7 +133,7 @@ class InspectionService:
             elif is_part:
                 reply = requests.pack(await self._own.part(request))
             else:
-                reply = await self.answer(request, f"the client {slot.connection.link.peer_name}")
+                reply = await self.handle(request, f"the client {slot.connection.link.peer_name}")
             if not slot.closed:
                 with suppress(UsageError):  # the reply is too large, and the ask has failed
                     slot.tell(reply)

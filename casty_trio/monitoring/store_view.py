@@ -35,7 +35,7 @@ from casty_trio.monitoring.inspector_results import (
 )
 from casty_trio.monitoring.requests import GetFailedMessages, GetSchedules, GetWorkflows
 from casty_trio.monitoring.stored_jobs import StoredJobs
-from casty_trio.monitoring.stored_values import LONGEST_STATE, bounded_value, message_detail
+from casty_trio.monitoring.stored_values import MAX_STATE_LENGTH, bounded_value, message_detail
 from casty_trio.monitoring.stored_workflows import StoredWorkflows
 from casty_trio.queues.records import Limits
 from casty_trio.stores import system_records
@@ -55,7 +55,7 @@ QUICK_COUNT: Final = 0.1
 COUNTING_SHARE: Final = 0.05
 """The largest share of its time that the store spends on counting. In between, the last counts are shown."""
 
-LONGEST_EVENT: Final = 2_000
+MAX_EVENT_LENGTH: Final = 2_000
 MAX_EVENTS: Final = 20
 MAX_MESSAGES: Final = 20
 MAX_TYPES: Final = 200
@@ -96,10 +96,12 @@ class StoreView:
         return EntityDetail(
             kind,
             entity_id,
-            state=None if row is None or row.state is None else bounded_value(row.state, LONGEST_STATE),
+            state=None if row is None or row.state is None else bounded_value(row.state, MAX_STATE_LENGTH),
             revision=0 if row is None else row.revision,
             state_revision=0 if row is None else row.state_revision,
-            events=tuple(EventDetail(each.revision, each.at, bounded_value(each.event, LONGEST_EVENT)) for each in events),
+            events=tuple(
+                EventDetail(each.revision, each.at, bounded_value(each.event, MAX_EVENT_LENGTH)) for each in events
+            ),
             timers=tuple(map(message_detail, timers[:MAX_MESSAGES])),
             messages=tuple(map(message_detail, messages[:MAX_MESSAGES])),
         )

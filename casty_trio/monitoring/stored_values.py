@@ -29,7 +29,7 @@ CALL: Final = wire_name(Call)
 MAX_DECODED: Final = 8
 """A value is not decoded if its bytes are this many times the characters that may be shown. That would block the loop."""
 
-LONGEST_STATE: Final = 32_000
+MAX_STATE_LENGTH: Final = 32_000
 """Characters of JSON."""
 
 MAX_MESSAGE_LENGTH: Final = 500
@@ -64,22 +64,22 @@ def as_text(value: dict[str, Any]) -> str:
     return f"{value['class']}{version} {json.dumps(value['value'], ensure_ascii=False)}"
 
 
-def bounded_value(stored: bytes, longest: int) -> Value:
-    """A stored state or event whose JSON has at most ``longest`` characters."""
+def bounded_value(stored: bytes, max_length: int) -> Value:
+    """A stored state or event whose JSON has at most ``max_length`` characters."""
     name = shortened(state_codec.stored_name(stored))
-    if len(stored) > MAX_DECODED * longest:
+    if len(stored) > MAX_DECODED * max_length:
         return Value(name, f"({len(stored)} bytes)", is_cut=True)
     try:
         value = plain_value(stored)["value"]
     except DecodeError as error:
         return Value(name, shortened(f"({error})"), is_cut=True)
-    return limited_value(name, value, longest)
+    return limited_value(name, value, max_length)
 
 
-def limited_value(name: str, value: object, longest: int) -> Value:
-    """A plain value, which is cut if its JSON has more than ``longest`` characters."""
+def limited_value(name: str, value: object, max_length: int) -> Value:
+    """A plain value, which is cut if its JSON has more than ``max_length`` characters."""
     text = json.dumps(value, ensure_ascii=False)
-    return Value(name, value) if len(text) <= longest else Value(name, shortened(text, longest), is_cut=True)
+    return Value(name, value) if len(text) <= max_length else Value(name, shortened(text, max_length), is_cut=True)
 
 
 def message_detail(stored: StoredMessage) -> MessageDetail:

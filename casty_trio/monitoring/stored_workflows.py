@@ -16,7 +16,7 @@ from casty_trio.model.failures import shortened
 from casty_trio.monitoring.agent_steps import AgentSteps
 from casty_trio.monitoring.inspector_results import OperationDetail, Value, WorkflowDetail, WorkflowRow, Workflows
 from casty_trio.monitoring.requests import GetWorkflows
-from casty_trio.monitoring.stored_values import LONGEST_STATE, MAX_MESSAGE_LENGTH, bounded_value
+from casty_trio.monitoring.stored_values import MAX_MESSAGE_LENGTH, MAX_STATE_LENGTH, bounded_value
 from casty_trio.serialization.state_codec import encode, stored_name
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.stores.state_index import StatePage, StateQuery
@@ -33,7 +33,7 @@ from casty_trio.workflows.records import (
     WorkflowState,
 )
 from casty_trio.workflows.transaction import STEP_REMEDY
-from casty_trio.workflows.workflow_entity import WorkflowHost
+from casty_trio.workflows.workflow_entity import WorkflowEntity
 
 MAX_ENTRIES: Final = 50
 MAX_OPEN: Final = 20
@@ -96,7 +96,7 @@ class StoredWorkflows:
                         yield workflow_id, state
 
     async def _find(self, kind: str, status: str | None, after: str, limit: int) -> StatePage | None:
-        values = self._gateway.type_of(WorkflowHost).index.wanted_values({} if status is None else {"status": status})
+        values = self._gateway.type_of(WorkflowEntity).index.wanted_values({} if status is None else {"status": status})
         return await self._store.find(StateQuery(kind, values, after=after, limit=limit))
 
     async def journal(self, kind: str, workflow_id: str, state: WorkflowState) -> list[JournalEntry] | None:
@@ -133,8 +133,8 @@ class StoredWorkflows:
         argument = state.pending.argument if state.pending else first[0].value if first else None
         return WorkflowDetail(
             _row(workflow_id, state),
-            argument=None if argument is None else _value(argument, LONGEST_STATE),
-            result=_value(state.outcome.value, LONGEST_STATE) if isinstance(state.outcome, Returned) else None,
+            argument=None if argument is None else _value(argument, MAX_STATE_LENGTH),
+            result=_value(state.outcome.value, MAX_STATE_LENGTH) if isinstance(state.outcome, Returned) else None,
             journal=journal,
             omitted=omitted,
             open=tuple(still_open),
@@ -241,9 +241,9 @@ def _entry_details(
             yield agents.describe(detail, entry.value)
 
 
-def _value(encoded: bytes, longest: int) -> Value:
+def _value(encoded: bytes, max_length: int) -> Value:
     """An argument or a result. They are stored without the name of their class."""
-    return bounded_value(encode(("", 1, msgspec.Raw(encoded))), longest)
+    return bounded_value(encode(("", 1, msgspec.Raw(encoded))), max_length)
 
 
 def _error_text(error: Raised) -> str:

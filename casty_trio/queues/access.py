@@ -12,7 +12,7 @@ from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.proxy import new_proxy
 from casty_trio.errors import UsageError
 from casty_trio.model.workflow_handle import WorkflowShape
-from casty_trio.queues.queue_entity import QueueHost
+from casty_trio.queues.queue_entity import QueueEntity
 from casty_trio.queues.queue_options import Queue, QueueInfo, check_limit, check_stored_text
 from casty_trio.queues.records import Limits, QueueState
 
@@ -42,7 +42,7 @@ class Queues:
 
     async def list(self) -> builtins.list[QueueInfo]:
         """Return all queues that have been used, in the order of their names."""
-        return [state.info(name) async for name, state in FoundEntities[QueueState](self._gateway, QueueHost, "", "", {})]
+        return [state.info(name) async for name, state in FoundEntities[QueueState](self._gateway, QueueEntity, "", "", {})]
 
     async def pause(self, queue: str | type[WorkflowShape[Any, Any]], /) -> None:
         """Admit no workflows until `resume`. Those that have a place continue, and starts are still accepted."""
@@ -87,10 +87,10 @@ class Queues:
         host, default = self._host(queue)
         await host.override(None, default)
 
-    def _host(self, queue: str | type[WorkflowShape[Any, Any]]) -> tuple[QueueHost, Limits | None]:
+    def _host(self, queue: str | type[WorkflowShape[Any, Any]]) -> tuple[QueueEntity, Limits | None]:
         if isinstance(queue, str):
             check_stored_text("the name of a queue", queue)
-            return new_proxy(self._gateway, QueueHost, queue, None, None), None
+            return new_proxy(self._gateway, QueueEntity, queue, None, None), None
         if (declared := self._queue_of(queue)) is None or declared.name is None:
             raise UsageError(f"{queue.__name__} has no queue: add queue=Queue(limit=...) to the keywords of its class")
-        return new_proxy(self._gateway, QueueHost, declared.name, None, None), Limits.of(declared)
+        return new_proxy(self._gateway, QueueEntity, declared.name, None, None), Limits.of(declared)

@@ -27,7 +27,7 @@ from msgspec.msgpack import decode, encode
 
 from casty_trio.errors import CastyError
 from casty_trio.queues.records import MAX_PRIORITY, QueueState, Ticket, end_of_delay
-from casty_trio.queues.row_cache import READ_AHEAD, Items
+from casty_trio.queues.row_cache import READ_AHEAD, RowCache
 
 T = TypeVar("T")
 
@@ -40,7 +40,7 @@ TURNS: Final = b"t"
 RETURNS: Final = b"r"
 
 
-class Standing(Enum):
+class TicketStatus(Enum):
     """The states of a ticket; `casty_trio.queues.records` has the transitions."""
 
     WAITING = 0
@@ -54,12 +54,12 @@ class TicketRow(msgspec.Struct, array_like=True):
     """A ticket in its queue.
 
     Attributes:
-        since: the time at which it has got its standing; while it is delayed, the end of the delay.
-        sequence: its number in its lane, among the `RETURNS`, or among the `ENDS`, according to its standing.
+        since: the time at which it has got its status; while it is delayed, the end of the delay.
+        sequence: its number in its lane, among the `RETURNS`, or among the `ENDS`, according to its status.
     """
 
     ticket: Ticket
-    standing: Standing
+    status: TicketStatus
     since: float
     sequence: int
 
@@ -78,10 +78,10 @@ class _InLane(msgspec.Struct, array_like=True):
     priority: int
 
 
-class Line:
+class DequeueOrder:
     """One transaction of a queue. It changes the state and the items. ``now`` is in seconds since 1970."""
 
-    def __init__(self, state: QueueState, items: Items, now: float) -> None:
+    def __init__(self, state: QueueState, items: RowCache, now: float) -> None:
         self._state = state
         self._items = items
         self._now = now
@@ -92,7 +92,7 @@ class Line:
         Each read waits behind the commits of the node. One for each message would let the jobs pass one by one, and they
         could no longer share their commits.
         """
-        if not self._items.knows(_lane_key(ticket)):
+        if not self._items.is_cached(_lane_key(ticket)):
             await self._items.prefetch(map(_lane_key, [ticket, *following()]))
 
     async def enqueue(self, ticket: Ticket) -> None:
@@ -111,24 +111,24 @@ class Line:
         else:
             await self._join_lane(ticket, self._now)
 
-    async def end_delays(self, until: float, most: int) -> float | None:
+    async def end_delays(self, until: float, max_count: int) -> float | None:
         """Move at most so many tickets that are due into their lanes. Returns the time at which the next one is due."""
         while self._state.delayed:
             if (item := await self._items.first(ENDS)) is None:
                 raise _changed_elsewhere()
             entry = await self._require(DELAYED + item[1], TicketRow)
-            if entry.since > until or not most:
+            if entry.since > until or not max_count:
                 return entry.since
             self._remove_delayed(entry)
             await self._join_lane(entry.ticket, min(entry.since, self._now))
-            most -= 1
+            max_count -= 1
         return None
 
     async def leave(self, ticket_id: str) -> None:
-        """Remove a ticket with any standing."""
+        """Remove a ticket with any status."""
         if (entry := await self._find(ticket_id)) is None:
             return
-        if entry.standing is Standing.DELAYED:
+        if entry.status is TicketStatus.DELAYED:
             self._remove_delayed(entry)
         else:
             name = _lane_key(entry.ticket)
@@ -138,20 +138,20 @@ class Line:
 
     async def give_way(self, ticket: Ticket) -> None:
         """The workflow is paused. It keeps only the place of its key."""
-        if (entry := await self._find(ticket.id)) is not None and entry.standing is Standing.RUNNING:
-            await self._change(entry, Standing.PAUSED, ticket)
+        if (entry := await self._find(ticket.id)) is not None and entry.status is TicketStatus.RUNNING:
+            await self._change(entry, TicketStatus.PAUSED, ticket)
 
     async def come_back(self, ticket: Ticket) -> None:
         """The paused workflow needs a place again."""
         if (entry := await self._find(ticket.id)) is None:  # an operator has deleted the queue
             await self._join_lane(ticket, self._now)
-        elif entry.standing not in (Standing.WAITING, Standing.DELAYED):
-            await self._change(entry, Standing.RETURNING, ticket)
+        elif entry.status not in (TicketStatus.WAITING, TicketStatus.DELAYED):
+            await self._change(entry, TicketStatus.RETURNING, ticket)
 
-    async def admit(self, most: int) -> tuple[list[Ticket], bool]:
-        """Give the free places to the next tickets. Returns them, and whether it has stopped after ``most`` turns."""
+    async def admit(self, max_count: int) -> tuple[list[Ticket], bool]:
+        """Give the free places to the next tickets. Returns them, and whether it has stopped after ``max_count`` turns."""
         state, limit, admitted = self._state, self._state.limits.limit, list[Ticket]()
-        for _ in range(most):
+        for _ in range(max_count):
             if state.is_paused or state.declared is None or not state.queued or (limit and state.running >= limit):
                 return admitted, False
             if (returning := await self._items.first(RETURNS)) is not None:
@@ -162,14 +162,16 @@ class Line:
                 entry = first
             else:
                 continue
-            await self._change(entry, Standing.RUNNING, entry.ticket)
+            await self._change(entry, TicketStatus.RUNNING, entry.ticket)
             state.admitted, state.last_admitted = state.admitted + 1, self._now
             admitted.append(entry.ticket)
         return admitted, True
 
-    async def holders(self, after: str, most: int) -> list[TicketRow]:
+    async def holders(self, after: str, max_count: int) -> list[TicketRow]:
         """Return the next tickets after an id that hold the place of their key."""
-        return [decode(value, type=TicketRow) for _, value in await self._range(HOLDING, HOLDING + after.encode(), most)]
+        return [
+            decode(value, type=TicketRow) for _, value in await self._range(HOLDING, HOLDING + after.encode(), max_count)
+        ]
 
     async def refresh_lane(self, ticket: Ticket) -> None:
         """Give the lane of a ticket a turn, if a higher limit allows that."""
@@ -191,7 +193,7 @@ class Line:
     # --- Lanes --------------------------------------------------------------------------------------------------------
 
     async def _join_lane(self, ticket: Ticket, since: float) -> None:
-        entry, name = TicketRow(ticket, Standing.WAITING, since, self._next_number()), _lane_key(ticket)
+        entry, name = TicketRow(ticket, TicketStatus.WAITING, since, self._next_number()), _lane_key(ticket)
         lane = await self._get(name, _Lane) or _Lane(bool(ticket.key))
         self._items.put(name + _sortable(entry.sequence), encode(_InLane(ticket.id, ticket.priority)))
         self._add(entry, lane)
@@ -199,7 +201,7 @@ class Line:
 
     async def _take_turn(self, turn: bytes, name: bytes) -> TicketRow | None:
         """End the turn of a lane, and return its first ticket. None if the limit was lowered since it got the turn."""
-        if not self._items.knows(name):  # see `prefetch`
+        if not self._items.is_cached(name):  # see `prefetch`
             await self._items.prefetch([name, *(lane for _, lane in await self._range(TURNS, turn, READ_AHEAD))])
         lane = await self._require(name, _Lane)
         self._items.delete(lane.turn)
@@ -235,29 +237,29 @@ class Line:
 
     # --- Entries ------------------------------------------------------------------------------------------------------
 
-    async def _change(self, entry: TicketRow, standing: Standing, ticket: Ticket) -> None:
+    async def _change(self, entry: TicketRow, status: TicketStatus, ticket: Ticket) -> None:
         name = _lane_key(entry.ticket)
         lane = await self._require(name, _Lane)
         self._remove(entry, lane)
-        self._add(TicketRow(ticket, standing, self._now, self._next_number()), lane)
+        self._add(TicketRow(ticket, status, self._now, self._next_number()), lane)
         await self._store_lane(name, lane)
 
     def _add(self, entry: TicketRow, lane: _Lane) -> None:
-        self._count(entry.standing, lane, 1)
+        self._count(entry.status, lane, 1)
         self._items.put(_entry_key(entry), encode(entry))
-        if entry.standing is Standing.RETURNING:
+        if entry.status is TicketStatus.RETURNING:
             self._items.put(RETURNS + _sortable(entry.sequence), entry.ticket.id.encode())
 
     def _remove(self, entry: TicketRow, lane: _Lane) -> None:
-        self._count(entry.standing, lane, -1)
+        self._count(entry.status, lane, -1)
         self._items.delete(_entry_key(entry))
-        if entry.standing is Standing.RETURNING:
+        if entry.status is TicketStatus.RETURNING:
             self._items.delete(RETURNS + _sortable(entry.sequence))
-        elif entry.standing is Standing.WAITING:
+        elif entry.status is TicketStatus.WAITING:
             self._items.delete(_lane_key(entry.ticket) + _sortable(entry.sequence))
 
     def _add_delayed(self, ticket: Ticket, due: float) -> None:
-        entry = TicketRow(ticket, Standing.DELAYED, due, self._next_number())
+        entry = TicketRow(ticket, TicketStatus.DELAYED, due, self._next_number())
         self._items.put(DELAYED + ticket.id.encode(), encode(entry))
         self._items.put(_end_key(entry), ticket.id.encode())
         self._state.delayed += 1
@@ -267,14 +269,14 @@ class Line:
         self._items.delete(_end_key(entry))
         self._state.delayed -= 1
 
-    def _count(self, standing: Standing, lane: _Lane, change: int) -> None:
-        if standing is Standing.WAITING:
+    def _count(self, status: TicketStatus, lane: _Lane, change: int) -> None:
+        if status is TicketStatus.WAITING:
             lane.waiting += change
         else:
             lane.holding += change
-        if standing is Standing.RUNNING:
+        if status is TicketStatus.RUNNING:
             self._state.running += change
-        elif standing is Standing.PAUSED:
+        elif status is TicketStatus.PAUSED:
             self._state.paused += change
         else:
             self._state.queued += change
@@ -289,9 +291,9 @@ class Line:
                 return entry
         return None
 
-    async def _range(self, prefix: bytes, after: bytes, most: int) -> list[tuple[bytes, bytes]]:
+    async def _range(self, prefix: bytes, after: bytes, max_count: int) -> list[tuple[bytes, bytes]]:
         found: list[tuple[bytes, bytes]] = []
-        while len(found) < most and (item := await self._items.first(prefix, found[-1][0] if found else after)):
+        while len(found) < max_count and (item := await self._items.first(prefix, found[-1][0] if found else after)):
             found.append(item)
         return found
 
@@ -306,7 +308,7 @@ class Line:
 
 
 def _entry_key(entry: TicketRow) -> bytes:
-    return (WAITING if entry.standing is Standing.WAITING else HOLDING) + entry.ticket.id.encode()
+    return (WAITING if entry.status is TicketStatus.WAITING else HOLDING) + entry.ticket.id.encode()
 
 
 def _end_key(entry: TicketRow) -> bytes:

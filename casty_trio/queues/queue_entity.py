@@ -1,6 +1,6 @@
 """The entity of a queue. It alone hands out places, so no limit can be exceeded (J1).
 
-Each method changes the `Line`, and ends with `_commit`, which admits the next workflows. The cache of the items is ahead of
+Each method changes the `DequeueOrder`, and ends with `_commit`, which admits the next workflows. The cache of the items is ahead of
 the store. After a method that has failed, it no longer matches `QueueState.turn`, and is replaced.
 """
 
@@ -21,10 +21,10 @@ from casty_trio.entities.running_method import running_method
 from casty_trio.errors import UnknownQueueError
 from casty_trio.held_calls import hold
 from casty_trio.model.ref import ActorRef
-from casty_trio.queues.dequeue_order import Line, Standing
+from casty_trio.queues.dequeue_order import DequeueOrder, TicketStatus
 from casty_trio.queues.queue_options import QueueInfo
 from casty_trio.queues.records import QUEUE_TYPE, Limits, QueueState, Ticket, ticket_message, ticket_of
-from casty_trio.queues.row_cache import Items
+from casty_trio.queues.row_cache import RowCache
 
 BATCH: Final = 100
 """The tickets that one method admits or examines. A timer continues with the others."""
@@ -42,100 +42,100 @@ REVIEW_PAUSE: Final = 1.0
 """Seconds between two batches of one review."""
 
 
-class QueueSurroundings(NamedTuple):
+class QueueDependencies(NamedTuple):
     """The parts of a node that its queues use.
 
     Attributes:
         declared: the queues of the classes that this node serves, by name.
         entity_ref: returns the ref for the name of a type and an id, also while no node serves the type.
-        knows_ticket: whether the workflow of a ticket uses it. None if it does not, but has messages to handle.
+        uses_ticket: whether the workflow of a ticket uses it. None if it does not, but has messages to handle.
         max_review_delay: see `MAX_REVIEW_DELAY`.
     """
 
     declared: dict[str, Limits]
     calls: StoreCalls
     entity_ref: Callable[[str, str], ActorRef[Any]]
-    knows_ticket: Callable[[Ticket], Awaitable[bool | None]]
+    uses_ticket: Callable[[Ticket], Awaitable[bool | None]]
     max_review_delay: float
 
 
-class QueueHost(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
+class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
     """Keeps the tickets of one queue. `casty_trio.queues.records` describes the messages of its workflows."""
 
-    def __init__(self, outside: QueueSurroundings) -> None:
+    def __init__(self, node: QueueDependencies) -> None:
         task = running_task()
         assert task is not None  # the actor calls the constructor
-        self._outside = outside
+        self._node = node
         self._cell = cast("ActorCell[Any]", task.cell)
-        self._items = Items(self._read_items)
+        self._items = RowCache(self._read_items)
         self._turn = -1  # the `QueueState.turn` that the cache matches
 
     # --- For workflows ------------------------------------------------------------------------------------------------
 
     async def enqueue(self, ticket: Ticket, declared: Limits | None = None) -> None:
-        line = await self._begin(declared)
-        await line.prefetch(ticket, self._waiting_tickets)
-        await line.enqueue(ticket)
-        await self._commit(line)
+        order = await self._start_transaction(declared)
+        await order.prefetch(ticket, self._waiting_tickets)
+        await order.enqueue(ticket)
+        await self._commit(order)
 
     async def give_way(self, ticket: Ticket, declared: Limits | None = None) -> None:
-        line, had_too_many = await self._begin(declared), self.state.has_too_many_paused
-        await line.give_way(ticket)
+        order, had_too_many = await self._start_transaction(declared), self.state.has_too_many_paused
+        await order.give_way(ticket)
         if self.state.has_too_many_paused and not had_too_many:
             text = "the queue admits no new workflows, because %d are paused: correct the cause, and resume or cancel them"
             hold(self.ctx.log.warning, text, self.state.paused)
-        await self._commit(line)
+        await self._commit(order)
 
     async def come_back(self, ticket: Ticket, declared: Limits | None = None) -> None:
-        line = await self._begin(declared)
-        await line.come_back(ticket)
-        await self._commit(line)
+        order = await self._start_transaction(declared)
+        await order.come_back(ticket)
+        await self._commit(order)
 
     async def leave(self, ticket: Ticket, declared: Limits | None = None) -> None:
-        line = await self._begin(declared)
-        await line.prefetch(ticket, self._waiting_tickets)
-        await line.leave(ticket.id)
-        await self._commit(line)
+        order = await self._start_transaction(declared)
+        await order.prefetch(ticket, self._waiting_tickets)
+        await order.leave(ticket.id)
+        await self._commit(order)
 
     # --- For `Queues`. ``default`` has the limits of the caller's class, for a queue that was never used ---------------
 
     async def info(self, default: Limits | None) -> QueueInfo:
         if (declared := self._known_limits(default)) != self.state.declared:
-            await self._commit(await self._begin(declared))
+            await self._commit(await self._start_transaction(declared))
         return self.state.info(self.ctx.id)
 
     async def set_paused(self, is_paused: bool, default: Limits | None) -> None:
-        line = await self._begin(self._known_limits(default))
+        order = await self._start_transaction(self._known_limits(default))
         self.state.is_paused = is_paused
-        await self._commit(line)
+        await self._commit(order)
 
     async def override(self, limits: dict[str, int | None] | None, default: Limits | None) -> None:
         """Set some limits. None returns to the declared ones."""
-        line, before = await self._begin(self._known_limits(default)), self.state.limits
+        order, before = await self._start_transaction(self._known_limits(default)), self.state.limits
         self.state.overrides = {} if limits is None else self.state.overrides | limits
         self._on_new_limits(before)
-        await self._commit(line)
+        await self._commit(order)
 
     # --- Timers -------------------------------------------------------------------------------------------------------
 
     async def admit_more(self) -> None:
-        await self._commit(await self._begin(None))
+        await self._commit(await self._start_transaction(None))
 
     async def end_delays(self, due: float) -> None:
         """Only this timer ends delays, and only up to its own time: starts from before may wait in the store (J2)."""
-        line = await self._begin(self._outside.declared.get(self.ctx.id))
+        order = await self._start_transaction(self._node.declared.get(self.ctx.id))
         self.state.next_due = None
-        await self._commit(line, due)
+        await self._commit(order, due)
 
     async def refresh_lanes(self, after: str) -> None:
         """The limit for each key was raised. Only lanes with a holder can have been blocked by it."""
-        line = await self._begin(None)
-        holders = await line.holders(after, BATCH)
+        order = await self._start_transaction(None)
+        holders = await order.holders(after, BATCH)
         for entry in holders:
-            await line.refresh_lane(entry.ticket)
+            await order.refresh_lane(entry.ticket)
         if len(holders) == BATCH:
             self.ctx.schedule("refresh", 0, self.refresh_lanes, holders[-1].ticket.id)
-        await self._commit(line)
+        await self._commit(order)
 
     async def review(self, after: str) -> None:
         """Free the places of deleted workflows that have sent no ``leave`` (J3). It runs only while somebody waits.
@@ -143,37 +143,37 @@ class QueueHost(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         The store may be behind, so the workflow decides. It gets its ``admit`` again, and leaves unless it has the ticket.
         """
         state, now = self.state, self._now()
-        line = await self._begin(self._outside.declared.get(self.ctx.id))
-        holders = await line.holders(after, BATCH) if state.queued else []
+        order = await self._start_transaction(self._node.declared.get(self.ctx.id))
+        holders = await order.holders(after, BATCH) if state.queued else []
         for entry in holders:
-            is_settled = entry.standing is not Standing.RETURNING and abs(now - entry.since) >= FIRST_REVIEW
-            knows_ticket = await self._outside.knows_ticket(entry.ticket) if is_settled else True
-            if knows_ticket is None:
+            is_settled = entry.status is not TicketStatus.RETURNING and abs(now - entry.since) >= FIRST_REVIEW
+            uses_ticket = await self._node.uses_ticket(entry.ticket) if is_settled else True
+            if uses_ticket is None:
                 self._report_unused_place(entry.ticket, now - entry.since)
-            elif not knows_ticket:
+            elif not uses_ticket:
                 self._admit(entry.ticket)
         state.has_review = len(holders) == BATCH
         if state.has_review:
             self.ctx.schedule("review", REVIEW_PAUSE, self.review, holders[-1].ticket.id)
-        await self._commit(line)
+        await self._commit(order)
 
     # --- Transactions -------------------------------------------------------------------------------------------------
 
-    async def _begin(self, declared: Limits | None) -> Line:
+    async def _start_transaction(self, declared: Limits | None) -> DequeueOrder:
         state = self.state
         if self._turn != state.turn or self._items.is_full:
             await self._durable().wait_stored()
-            self._items = Items(self._read_items)
+            self._items = RowCache(self._read_items)
         self._turn = -1
         if declared is not None and declared != state.declared:
             self._declare(declared)
-        return Line(state, self._items, self._now())
+        return DequeueOrder(state, self._items, self._now())
 
-    async def _commit(self, line: Line, due: float = 0.0) -> None:
+    async def _commit(self, order: DequeueOrder, due: float = 0.0) -> None:
         state, now = self.state, self._now()
-        next_due = await line.end_delays(due, BATCH)
-        admitted, has_more = await line.admit(BATCH)
-        state.oldest = await line.oldest()
+        next_due = await order.end_delays(due, BATCH)
+        admitted, has_more = await order.admit(BATCH)
+        state.oldest = await order.oldest()
         for ticket in admitted:
             self._admit(ticket)
         with untraced():
@@ -187,7 +187,7 @@ class QueueHost(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
             state.next_due = next_due
             if state.queued and not state.has_review:
                 idle = now - max(state.last_admitted or 0.0, state.oldest or 0.0)
-                delay = min(max(FIRST_REVIEW, idle), self._outside.max_review_delay)
+                delay = min(max(FIRST_REVIEW, idle), self._node.max_review_delay)
                 self.ctx.schedule("review", delay, self.review, "")
                 state.has_review = True
         running_method(self.ctx, type(self), "items").items = self._items.take_changes()
@@ -195,7 +195,7 @@ class QueueHost(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
 
     def _admit(self, ticket: Ticket) -> None:
         with untraced():  # the cause is another workflow
-            self._outside.entity_ref(ticket.type_name, ticket.workflow_id).tell(ticket_message("admit", ticket))
+            self._node.entity_ref(ticket.type_name, ticket.workflow_id).tell(ticket_message("admit", ticket))
 
     def _report_unused_place(self, ticket: Ticket, seconds: float) -> None:
         if seconds >= LONG_ADMISSION and self._cell.runtime.repeat_log.allows(f"unused places of the queue {self.ctx.id}"):
@@ -206,8 +206,8 @@ class QueueHost(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
             hold(self.ctx.log.warning, text, ticket.type_name, ticket.workflow_id, seconds)
 
     def _known_limits(self, default: Limits | None) -> Limits:
-        if (declared := self._outside.declared.get(self.ctx.id) or self.state.declared or default) is None:
-            known = ", ".join(sorted(self._outside.declared)) or "none"
+        if (declared := self._node.declared.get(self.ctx.id) or self.state.declared or default) is None:
+            known = ", ".join(sorted(self._node.declared)) or "none"
             raise UnknownQueueError(f"there is no queue {self.ctx.id!r}: pass its name or its class (known here: {known})")
         return declared
 
@@ -237,5 +237,5 @@ class QueueHost(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         return self._cell.runtime.env.wall_time()
 
     async def _read_items(self, starts: list[bytes], limit: int) -> list[list[tuple[bytes, bytes]]]:
-        calls = self._outside.calls
+        calls = self._node.calls
         return await calls.retry(partial(calls.store.items, QUEUE_TYPE, self.ctx.id, starts, limit))

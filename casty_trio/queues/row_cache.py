@@ -26,7 +26,7 @@ ReadItems: TypeAlias = Callable[[list[bytes], int], Awaitable[list[list[tuple[by
 """`StateStore.items` for one actor."""
 
 
-class Items:
+class RowCache:
     """A sorted map. Replace it only when all its changes are stored."""
 
     def __init__(self, read: ReadItems) -> None:
@@ -41,17 +41,17 @@ class Items:
     def is_full(self) -> bool:
         return len(self._values) + len(self._written) + len(self._bounds) > MAX_CACHED
 
-    def knows(self, key: bytes) -> bool:
+    def is_cached(self, key: bytes) -> bool:
         """Whether `get` needs no read."""
         return key in self._written or self._known_until(key) is not None
 
     async def prefetch(self, keys: Iterable[bytes]) -> None:
         """Read the unknown ones among some keys with one call of the store."""
-        if missing := sorted({key for key in keys if not self.knows(key)}):
+        if missing := sorted({key for key in keys if not self.is_cached(key)}):
             await self._load(missing, LOOK_AROUND)
 
     async def get(self, key: bytes) -> bytes | None:
-        if not self.knows(key):
+        if not self.is_cached(key):
             await self._load([key], READ_AHEAD)
         return self._values.get(key)
 

@@ -15,7 +15,7 @@ from casty_trio.model.cron_and_intervals import Cron, Every, check_recurrence
 from casty_trio.model.schedule_info import ScheduleInfo
 from casty_trio.model.workflow_handle import WorkflowShape
 from casty_trio.schedules.records import Definition, ScheduleState
-from casty_trio.schedules.schedule_entity import Schedule
+from casty_trio.schedules.schedule_entity import ScheduleEntity
 from casty_trio.stores.state_store import is_storable
 from casty_trio.validation import refuse
 from casty_trio.workflows.access import WorkflowAccess
@@ -106,7 +106,7 @@ class Schedules:
         Examples:
             >>> names = [each.name async for each in client.schedules.list(prefix="digest/")]
         """
-        states = FoundEntities[ScheduleState](self._gateway, Schedule, prefix, after, {})
+        states = FoundEntities[ScheduleState](self._gateway, ScheduleEntity, prefix, after, {})
         return _FoundSchedules(states, self._wait_declared or checkpoint)
 
     async def pause(self, name: str, /) -> None:
@@ -150,12 +150,12 @@ class Schedules:
         """
         return await self._call(name, lambda schedule: schedule.delete())
 
-    async def _call(self, name: str, call: Callable[[Schedule], Awaitable[T]]) -> T:
+    async def _call(self, name: str, call: Callable[[ScheduleEntity], Awaitable[T]]) -> T:
         _check_name(name)
         if self._wait_declared is not None:
             await self._wait_declared()
         try:
-            return await call(new_proxy(self._gateway, Schedule, name, None, None))
+            return await call(new_proxy(self._gateway, ScheduleEntity, name, None, None))
         except UnknownActorError:
             raise UnknownActorError(NOT_SERVED) from None
 

@@ -1,4 +1,4 @@
-"""The entity of a schedule. Its recurring timer calls `Schedule.fire`, whose commit stores the start of a workflow.
+"""The entity of a schedule. Its recurring timer calls `ScheduleEntity.fire`, whose commit stores the start of a workflow.
 
 The same commit moves `ScheduleState.next_run`, so each planned time is started or counted exactly once, however often a
 call fails. The node needs no class of the program: the entity of the workflow completes the start.
@@ -46,7 +46,7 @@ MAX_RUNS: Final = 20
 """The workflows that a schedule remembers. If more are paused, a forgotten one is no overlap after its resume."""
 
 
-class NodeParts(NamedTuple):
+class ScheduleDependencies(NamedTuple):
     """The parts of a node that schedules use.
 
     Attributes:
@@ -66,10 +66,10 @@ class NodeParts(NamedTuple):
         return None if stored is None or stored.state is None else self.codec.decode(stored.state)
 
 
-class Schedule(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Passivation(idle=5.0)):
+class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Passivation(idle=5.0)):
     """Starts one workflow for each planned time. `Schedules` describes the methods for programs."""
 
-    def __init__(self, node: NodeParts) -> None:
+    def __init__(self, node: ScheduleDependencies) -> None:
         self._node = node
 
     # --- For programs and operators -----------------------------------------------------------------------------------

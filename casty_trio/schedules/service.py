@@ -18,7 +18,7 @@ from casty_trio.model.cron_and_intervals import Recurrence
 from casty_trio.model.member import MemberStatus
 from casty_trio.model.ref import ActorRef
 from casty_trio.schedules.records import SCHEDULE_TYPE, ScheduleState
-from casty_trio.schedules.schedule_entity import NodeParts, Schedule
+from casty_trio.schedules.schedule_entity import ScheduleDependencies, ScheduleEntity
 from casty_trio.workflows.workflow import options_of
 
 CHECK_INTERVAL: Final = 60.0
@@ -53,7 +53,7 @@ class ScheduleService:
         self._runtime = runtime = entities.gateway.runtime
         self._entities = entities
         codec = entities.gateway.codec
-        self._node = None if calls is None else NodeParts(runtime, calls, codec, entity_ref, self._is_member)
+        self._node = None if calls is None else ScheduleDependencies(runtime, calls, codec, entity_ref, self._is_member)
         self._nursery = ServiceNursery(runtime.name)
         self._rules: dict[str, Recurrence | None] = {}
         self._starting: set[str] = set()  # the classes whose first check has not succeeded yet
@@ -69,7 +69,7 @@ class ScheduleService:
     def serve(self, cls: Any) -> None:
         """This node has begun to serve a workflow class."""
         if not self._rules:
-            self._entities.serve(Schedule, (self._node,), {})
+            self._entities.serve(ScheduleEntity, (self._node,), {})
             self._nursery.start_soon(self._report_regularly, "schedules")
         options = options_of(cls)
         self._rules[options.name] = options.schedule
@@ -114,7 +114,7 @@ class ScheduleService:
             known = state.declarations if isinstance(state, ScheduleState) else None
             is_missing = when is not None if known is None else all(each.uid != uid for each in known.reports)
             if is_missing:
-                schedule: Schedule = new_proxy(self._entities.gateway, Schedule, name, None, None)
+                schedule: ScheduleEntity = new_proxy(self._entities.gateway, ScheduleEntity, name, None, None)
                 await schedule.declare(uid, when, name in self._starting)
         except CastyError as error:
             if self._runtime.running and self._runtime.repeat_log.allows("declarations of schedules", once_for=name):

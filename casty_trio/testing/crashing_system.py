@@ -24,7 +24,7 @@ from casty_trio.testing.system import EndCheck, TestSystem
 from casty_trio.transport.messages import ShardQuery
 from casty_trio.validation import check_callable, check_seconds
 from casty_trio.workflows.access import WorkflowAccess
-from casty_trio.workflows.results import ReadWorkflow, WorkflowReply
+from casty_trio.workflows.result_queries import ReadWorkflow, WorkflowReply
 from casty_trio.workflows.step_decorator import as_seconds
 from casty_trio.workflows.workflow import Workflow, is_workflow, options_of
 

@@ -46,7 +46,7 @@ from casty_trio.validation import check_callable, check_instance, check_seconds,
 from casty_trio.workflows.handle import ProxyHandle
 from casty_trio.workflows.rate_waiters import RateLine
 from casty_trio.workflows.records import WorkflowState
-from casty_trio.workflows.results import WorkflowReply
+from casty_trio.workflows.result_queries import WorkflowReply
 from casty_trio.workflows.workflow import Workflow
 from casty_trio.workflows.workflow_entity import ALARM
 

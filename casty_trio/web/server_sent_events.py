@@ -42,7 +42,7 @@ from casty_trio.stores.records import LAST_POSITION
 from casty_trio.validation import check_given, check_seconds, refuse
 from casty_trio.web.error_responses import error_json, status_of
 from casty_trio.web.json_values import to_json
-from casty_trio.web.listener import listener_of
+from casty_trio.web.listening_socket import listener_of
 
 log: Log = library_logger("web")
 

@@ -20,7 +20,7 @@ drive. Steps are background tasks of the entity.
 | `limits` | the limits for which an attempt waits |
 | `rates` | the steps of a node that wait for a rate |
 | `rate_limiter` | the entity that lends the permits of a rate |
-| `ledger` | one transaction: entries, cancellations, messages and retries |
+| `transaction` | one transaction: entries, cancellations, messages and retries |
 | `host` | the entity: its methods, phases and timers |
 | `queue_place` | the messages of a workflow to its queue |
 | `stuck_calls` | finds the calls of workflows among the messages that are set aside |

@@ -85,7 +85,7 @@ def current_workflow(default: Any = _REQUIRED, /) -> Any:
     return default if ctx is None else ctx
 
 
-class Surroundings(NamedTuple):
+class ContextDependencies(NamedTuple):
     """The parts of a node or of a check that the context of one workflow uses.
 
     Attributes:
@@ -123,12 +123,12 @@ class WorkflowContext:
     `record_usage` belong to steps. A mistake in their use pauses the workflow with a reason that says what to do.
     """
 
-    __slots__ = ("__weakref__", "_calls", "_draws", "_execution", "_functions", "_outside")
+    __slots__ = ("__weakref__", "_calls", "_draws", "_execution", "_functions", "_node")
 
-    def __init__(self, execution: Execution, outside: Surroundings) -> None:
+    def __init__(self, execution: Execution, node: ContextDependencies) -> None:
         self._execution = execution
-        self._outside = outside
-        self._calls = WorkflowCalls(execution, outside.gateway, (outside.type_name, outside.workflow_id))
+        self._node = node
+        self._calls = WorkflowCalls(execution, node.gateway, (node.type_name, node.workflow_id))
         self._draws: Counter[str] = Counter()
         self._functions: dict[str, object] = {}
         current_context.set(self)  # for the task of `run`, and all that it starts
@@ -145,7 +145,7 @@ class WorkflowContext:
     @property
     def id(self) -> str:
         """The id of this workflow."""
-        return self._outside.workflow_id
+        return self._node.workflow_id
 
     @property
     def planned_time(self) -> datetime | None:
@@ -202,19 +202,17 @@ class WorkflowContext:
     @property
     def system(self) -> System:
         """The node on which the workflow runs, for example for ``system.pubsub.publish`` or ``system.history`` in a step."""
-        return self._outside.system()
+        return self._node.system()
 
     @property
     def log(self) -> logging.LoggerAdapter[logging.Logger]:
         """A logger that adds the type and the id of the workflow. A replay does not repeat the lines of ``run``."""
-        return ReplayLog(self._outside.log, self._execution)
+        return ReplayLog(self._node.log, self._execution)
 
     def now(self) -> datetime:
         """Return the current time in UTC. In ``run``, it is the time of the last input, so each replay gets the same."""
         is_step = current_step.get() is not None
-        return datetime.fromtimestamp(
-            self._outside.gateway.runtime.env.wall_time() if is_step else anyio.current_time(), UTC
-        )
+        return datetime.fromtimestamp(self._node.gateway.runtime.env.wall_time() if is_step else anyio.current_time(), UTC)
 
     def random(self) -> float:
         """Return a random number from 0 to less than 1. In ``run``, each replay gets the same one. It is no secret."""
@@ -226,7 +224,7 @@ class WorkflowContext:
 
     def _draw(self, kind: str) -> bytes:
         if current_step.get() is not None:
-            return self._outside.gateway.runtime.env.token(16)
+            return self._node.gateway.runtime.env.token(16)
         self._draws[kind] += 1
         return sha256(f"{kind} {self._draws[kind]} {self._execution.journal.run_id}".encode()).digest()[:16]
 
@@ -252,7 +250,7 @@ class WorkflowContext:
         Examples:
             >>> await self.ctx.entity(Stock, "tea").reserve(3)
         """
-        proxy: E = new_proxy(self._outside.gateway, cls, id, None, None)
+        proxy: E = new_proxy(self._node.gateway, cls, id, None, None)
         return proxy
 
     def workflow(self, cls: type[WorkflowShape[A, R]], id: str, /) -> WorkflowHandle[A, R]:  # noqa: A002 - the usual name
@@ -263,7 +261,7 @@ class WorkflowContext:
             >>> await shipment.start(order)
             >>> await shipment.result()
         """
-        return self._outside.handle(cls, id)
+        return self._node.handle(cls, id)
 
     @overload
     def child(
@@ -308,7 +306,7 @@ class WorkflowContext:
             >>> tracking = await self.ctx.child(Delivery, parcel)
         """
         with self._in_run("self.ctx.child"):
-            handle: Any = self._outside.handle(cls, "child" if id is None else id)
+            handle: Any = self._node.handle(cls, "child" if id is None else id)
             return self._calls.child(handle.as_child(), argument, id or "", key, priority)
 
     @overload
@@ -354,14 +352,14 @@ class WorkflowContext:
                 given: Any = function
                 annotated = given.func if issubclass(type(function), partial) else given
                 [returns] = resolved_annotation(annotated, "return") or [Any]
-            result = self._outside.steps.result_of(returns)
+            result = self._node.steps.result_of(returns)
             work = StepWork(name, function, is_async(function), StepOptions.of(options), result, copy_context())
             request = Request("step", name, _key_arguments(key), work)
         return self._calls.perform(name, request, result.decode)
 
     def _call_step(self, step: StepDefinition, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, Any]:
         with self._in_run(f"the step {step.name}"):
-            method, own = self._outside.steps.method_of(step), args[: bool(step.owner)]
+            method, own = self._node.steps.method_of(step), args[: bool(step.owner)]
             if not own and self._functions.setdefault(step.name, method) is not method:
                 raise UsageError(f"run uses two steps with the name {step.name!r}: give one another name=")
             values = method.bind(args[len(own) :], kwargs)
@@ -419,7 +417,7 @@ class WorkflowContext:
             >>> answer = await self.ctx.receive(Approval, Rejection, timeout=timedelta(days=1))
             >>> approval = await self.ctx.receive(Approval, where={"order": order.id})
         """
-        codec = self._outside.gateway.codec
+        codec = self._node.gateway.codec
         with self._in_run("self.ctx.receive"):
             types = _message_classes(classes)
             selects = EventClasses(codec, types).selects

@@ -9,9 +9,9 @@ from typing import Any, NoReturn
 
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.errors import UsageError
+from casty_trio.workflows.execution_factory import ExecutionFactory
 from casty_trio.workflows.handle import ProxyHandle
 from casty_trio.workflows.journal import Journal
-from casty_trio.workflows.program import Program
 from casty_trio.workflows.records import JournalEntry, WorkflowState
 from casty_trio.workflows.workflow import Workflow
 from casty_trio.workflows.workflow_type import WorkflowType
@@ -26,7 +26,7 @@ def pause_after_replay(
     entries: Iterable[JournalEntry],
 ) -> str:
     """Replay a journal, and return the reason why the workflow would pause; empty if it would continue."""
-    program = Program(workflow_type, construct, gateway, partial(ProxyHandle[Any, Any], gateway, timeout=None))
+    program = ExecutionFactory(workflow_type, construct, gateway, partial(ProxyHandle[Any, Any], gateway, timeout=None))
     silent = logging.LoggerAdapter(logging.Logger(__name__, logging.CRITICAL + 1))  # noqa: LOG001 - it has no handlers
     journal = Journal(state.run_id, entries)
     execution = program.new_execution(workflow_id, journal, silent, _no_system)

@@ -24,16 +24,16 @@ from casty_trio.errors import (
     WorkflowPausedError,
 )
 from casty_trio.model.workflow_handle import StartKeywords, WorkflowHandle, WorkflowInfo
-from casty_trio.queues.queue_entity import QueueHost
+from casty_trio.queues.queue_entity import QueueEntity
 from casty_trio.validation import check_flag
 from casty_trio.workflows.child_and_entity_calls import ChildType
 from casty_trio.workflows.queue_place import new_ticket, start_options
 from casty_trio.workflows.records import PLAIN_START, JournalEntry, WorkflowState, decode_error
-from casty_trio.workflows.results import ReadWorkflow, WorkflowReply, unknown_workflow
+from casty_trio.workflows.result_queries import ReadWorkflow, WorkflowReply, unknown_workflow
 from casty_trio.workflows.step_attempts import current_step
 from casty_trio.workflows.step_decorator import check_size
 from casty_trio.workflows.workflow import options_of
-from casty_trio.workflows.workflow_entity import WorkflowHost
+from casty_trio.workflows.workflow_entity import WorkflowEntity
 from casty_trio.workflows.workflow_type import WorkflowType
 
 A = TypeVar("A")
@@ -44,7 +44,7 @@ class HostedType(NamedTuple):
     """A workflow class, and the class of its entities."""
 
     workflow: WorkflowType
-    host: type[WorkflowHost]
+    host: type[WorkflowEntity]
 
 
 def hosted_type(gateway: EntityGateway, cls: Any) -> HostedType:
@@ -57,7 +57,9 @@ def hosted_type(gateway: EntityGateway, cls: Any) -> HostedType:
     if cls not in gateway.wrapped_types:
         gateway.codec.declare(WorkflowState, JournalEntry, ReadWorkflow, WorkflowReply)
         keywords = {"name": options.name, "num_shards": options.num_shards, "role": options.role}
-        host = new_class(cls.__name__, (WorkflowHost,), keywords, lambda members: members.update(__module__=cls.__module__))
+        host = new_class(
+            cls.__name__, (WorkflowEntity,), keywords, lambda members: members.update(__module__=cls.__module__)
+        )
         gateway.wrapped_types[cls] = HostedType(WorkflowType(cls, gateway.codec), host)
     return cast("HostedType", gateway.wrapped_types[cls])
 
@@ -136,7 +138,7 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
         return f"{self._target.type.name}/{self._target.id}"
 
     def _start_arguments(self, argument: object, keywords: Mapping[str, Any]) -> dict[str, Any]:
-        """The arguments of `WorkflowHost.start`, without those that have their defaults."""
+        """The arguments of `WorkflowEntity.start`, without those that have their defaults."""
         for name in keywords.keys() - StartKeywords.__annotations__:
             raise InvalidCallError(f"start has no option {name}=: it has {', '.join(StartKeywords.__annotations__)}")
         check_flag("reuse_id", keywords.get("reuse_id", False))
@@ -152,7 +154,7 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
         if queue is None:
             return [(self._proxy.start, values)]
         ticket = new_ticket(target.gateway.runtime.env, queue, target.type.name, target.id, options)
-        enqueue = new_proxy(target.gateway, QueueHost, ticket.queue, None, None).enqueue
+        enqueue = new_proxy(target.gateway, QueueEntity, ticket.queue, None, None).enqueue
         return [(self._proxy.start, values | {"options": replace(options, ticket=ticket)}), (enqueue, {"ticket": ticket})]
 
     def _send(self, message: object) -> ToldCall:

@@ -55,8 +55,8 @@ def new_ticket(env: Env, queue: Queue, type_name: str, workflow_id: str, start: 
     return Ticket(name, ticket_id, type_name, workflow_id, start.key, start.priority, delay=delay, not_before=not_before)
 
 
-async def knows_ticket(calls: StoreCalls, codec: StateCodec, ticket: Ticket) -> bool | None:
-    """See `QueueSurroundings`. It reads the store, so it starts no workflow."""
+async def uses_ticket(calls: StoreCalls, codec: StateCodec, ticket: Ticket) -> bool | None:
+    """See `QueueDependencies`. It reads the store, so it starts no workflow."""
     key = ticket.type_name, ticket.workflow_id
     stored = await calls.retry(partial(calls.store.read, *key))
     try:

@@ -15,13 +15,13 @@ from casty_trio.entities.messages import Refused
 from casty_trio.entities.service import EntityService, constructor_of
 from casty_trio.errors import InvalidCallError, SettingsError, UsageError
 from casty_trio.model.ref import ActorRef
-from casty_trio.queues.queue_entity import MAX_REVIEW_DELAY, QueueHost, QueueSurroundings
+from casty_trio.queues.queue_entity import MAX_REVIEW_DELAY, QueueDependencies, QueueEntity
 from casty_trio.queues.records import QUEUE_TYPE, Limits
+from casty_trio.workflows.execution_factory import ExecutionFactory
 from casty_trio.workflows.handle import ProxyHandle, hosted_type
-from casty_trio.workflows.program import Program
-from casty_trio.workflows.queue_place import QueuePlaces, knows_ticket
+from casty_trio.workflows.queue_place import QueuePlaces, uses_ticket
 from casty_trio.workflows.rate_waiters import NodeRates
-from casty_trio.workflows.results import ReadWorkflow, WorkflowResults
+from casty_trio.workflows.result_queries import ReadWorkflow, WorkflowResults
 from casty_trio.workflows.step_limits import NodeLimits
 from casty_trio.workflows.stuck_calls import SetAsideCalls
 from casty_trio.workflows.workflow_entity import INTERNAL_METHODS, ServedType
@@ -75,7 +75,7 @@ class WorkflowService:
         results = WorkflowResults(name, self._calls, gateway.codec)
         construct = constructor_of(cls, args, kwargs)
         handle = partial(ProxyHandle[Any, Any], gateway, timeout=None)
-        program = Program(workflow_type, construct, gateway, handle)
+        program = ExecutionFactory(workflow_type, construct, gateway, handle)
         places = QueuePlaces(workflow_type.options, self._entity_ref)
         queue = "" if workflow_type.options.queue is None else workflow_type.options.queue.name or name
         served = ServedType(
@@ -104,9 +104,9 @@ class WorkflowService:
                     f"{other}: give both classes the same Queue object, or use two names"
                 )
         if QUEUE_TYPE not in self._entities.served:
-            knows = partial(knows_ticket, calls, self._entities.gateway.codec)
-            surroundings = QueueSurroundings(self.queues, calls, self._entity_ref, knows, self.max_review_delay)
-            self._entities.serve(QueueHost, (surroundings,), {}, manages_itself=True)
+            knows = partial(uses_ticket, calls, self._entities.gateway.codec)
+            surroundings = QueueDependencies(self.queues, calls, self._entity_ref, knows, self.max_review_delay)
+            self._entities.serve(QueueEntity, (surroundings,), {}, manages_itself=True)
 
 
 async def _encode_json(

@@ -41,8 +41,8 @@ from casty_trio.model.traced_message import TraceContext
 from casty_trio.serialization.annotation_codec import AnnotationCodec
 from casty_trio.workflows.step_decorator import StepOptions, encode_error, encode_result
 from casty_trio.workflows.step_limits import GROUP_SIZES, Admission, NodeLimits
+from casty_trio.workflows.step_usage import Usage, UsageRecorder
 from casty_trio.workflows.telemetry import count_attempt, step_meter, step_span
-from casty_trio.workflows.usage import Usage, UsageRecorder
 
 THREAD_INTERVAL: Final = 0.1
 """Seconds between two searches for the threads of an attempt that has ended."""

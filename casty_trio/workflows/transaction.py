@@ -22,7 +22,7 @@ from casty_trio.workflows.execution import ENDED, RUNNING, Execution, PauseReaso
 from casty_trio.workflows.journal import REPLIED, Journal
 from casty_trio.workflows.records import JournalEntry, OpenOperation, Operation, StepFailure, WorkflowState, short_text
 from casty_trio.workflows.step_attempts import Attempt, Failed, StepAttempts, StepWork
-from casty_trio.workflows.usage import Usage, UsageRecorder, add_usage
+from casty_trio.workflows.step_usage import Usage, UsageRecorder, add_usage
 
 OPENED_PER_ENTRY: Final = 100
 
@@ -85,7 +85,7 @@ class Effects(NamedTuple):
     report_pause: Callable[[PauseReason], None]
 
 
-class Ledger:
+class WorkflowTransaction:
     """See the module.
 
     Attributes:

@@ -1,6 +1,6 @@
 """The entity of a workflow. Each workflow class gets a subclass with its name.
 
-Each method is one transaction: it loads the run if it needs it, makes its change in a `Ledger`, and ends with `_commit`. The
+Each method is one transaction: it loads the run if it needs it, makes its change in a `WorkflowTransaction`, and ends with `_commit`. The
 memory is ahead of the store. After a method that has failed, it no longer matches `WorkflowState.turn`, and is loaded again.
 
 The commit that opens a step also stores the timer ``review``; see `Phase`. So a workflow continues after a crash without any
@@ -38,8 +38,8 @@ from casty_trio.queues.records import LAST_TIME, Ticket, end_of_delay
 from casty_trio.serialization.state_codec import encode
 from casty_trio.workflows.child_and_entity_calls import CallWork
 from casty_trio.workflows.execution import ENDED, End, Execution, PauseReason, Request
+from casty_trio.workflows.execution_factory import ExecutionFactory
 from casty_trio.workflows.journal import Journal, call_prefix
-from casty_trio.workflows.program import Program
 from casty_trio.workflows.queue_place import QueuePlaces, new_ticket
 from casty_trio.workflows.records import (
     MAX_BYTES,
@@ -58,12 +58,12 @@ from casty_trio.workflows.records import (
     cancelled,
     short_text,
 )
-from casty_trio.workflows.results import WorkflowResults, unknown_workflow
+from casty_trio.workflows.result_queries import WorkflowResults, unknown_workflow
 from casty_trio.workflows.step_attempts import HARMLESS_CRASHES, Attempt, StepAttempts
 from casty_trio.workflows.step_limits import GROUP_SIZES, NodeLimits
 from casty_trio.workflows.stuck_calls import SetAsideCalls
 from casty_trio.workflows.telemetry import trace_of_start
-from casty_trio.workflows.transaction import Effects, Ledger, LoadedRun
+from casty_trio.workflows.transaction import Effects, LoadedRun, WorkflowTransaction
 from casty_trio.workflows.workflow_type import WorkflowType
 
 REVIEW: Final = "review"
@@ -99,7 +99,7 @@ ENTRIES_PER_TURN: Final = 20
 """Entries that a replay applies before it lets other tasks run."""
 
 BY_FORCE: Final = -1
-"""The count in `WorkflowHost.cancel_child` for ``cancel(force=True)``."""
+"""The count in `WorkflowEntity.cancel_child` for ``cancel(force=True)``."""
 
 INTERNAL_METHODS: Final = (
     "watch",
@@ -129,7 +129,7 @@ class ServedType(NamedTuple):
     """
 
     type: WorkflowType
-    program: Program
+    program: ExecutionFactory
     entity_ref: Callable[[str, str], ActorRef[Any]]
     results: WorkflowResults
     set_aside: SetAsideCalls
@@ -138,7 +138,7 @@ class ServedType(NamedTuple):
     places: QueuePlaces
 
 
-class WorkflowHost(Entity[WorkflowState], index=["status"]):
+class WorkflowEntity(Entity[WorkflowState], index=["status"]):
     """Stores the inputs of one workflow, and performs its operations."""
 
     def __init__(self, served: ServedType) -> None:
@@ -235,27 +235,29 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         if state.has_ended:
             self._on_unchanged()
         elif state.pending is not None:
-            ledger = self._new_ledger(LoadedRun(Journal(state.run_id)))
-            ledger.append(state.pending.entry(ledger.now))  # so that the dashboard shows its argument
+            transaction = self._new_transaction(LoadedRun(Journal(state.run_id)))
+            transaction.append(state.pending.entry(transaction.now))  # so that the dashboard shows its argument
             state.cancels, state.pending = 1, None
             self._commit(
-                ledger, End("cancelled", cancelled(f"{self._served.type.cls.__name__} was cancelled before it ran"))
+                transaction, End("cancelled", cancelled(f"{self._served.type.cls.__name__} was cancelled before it ran"))
             )
         elif force:
-            ledger = await self._begin(replays=False)
-            ledger.run.close()
-            self._take_results(ledger)
-            self._cancel_children(ledger.run.journal, BY_FORCE)
+            transaction = await self._begin(replays=False)
+            transaction.run.close()
+            self._take_results(transaction)
+            self._cancel_children(transaction.run.journal, BY_FORCE)
             state.cancels += 1
-            self._commit(ledger, End("cancelled", cancelled(f"{self._served.type.cls.__name__} was cancelled by force")))
+            self._commit(
+                transaction, End("cancelled", cancelled(f"{self._served.type.cls.__name__} was cancelled by force"))
+            )
         else:
             is_waiting = state.phase is Phase.PAUSED and state.cancels > 0  # a second one would interrupt the clean-up
             state.cancels += not is_waiting
-            ledger = await self._begin(resumes=bool(state.reason))
-            self._take_results(ledger)
+            transaction = await self._begin(resumes=bool(state.reason))
+            self._take_results(transaction)
             if not is_waiting:
-                ledger.record(JournalEntry("cancel", ledger.now))
-            self._commit(ledger)
+                transaction.record(JournalEntry("cancel", transaction.now))
+            self._commit(transaction)
 
     async def cancel_child(self, call_id: str, count: int) -> None:
         """The parent has cancelled its call so often. It repeats this after each replay."""
@@ -308,7 +310,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         if not state.has_run:
             self._on_unchanged()
         elif self._run is not None and self._turn == state.turn:
-            self._commit(self._new_ledger(self._run))
+            self._commit(self._new_transaction(self._run))
         else:
             self._cell.ref.put(WAKE)
 
@@ -322,17 +324,17 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         if not self.state.has_run:
             self._on_unchanged()
             return
-        ledger = await self._begin()
-        if (number := ledger.run.journal.open_calls.get(call_id)) is not None:  # otherwise, it was cancelled meanwhile
+        transaction = await self._begin()
+        if (number := transaction.run.journal.open_calls.get(call_id)) is not None:  # otherwise, it was cancelled meanwhile
             self.state.set_aside = False  # the next review looks again
             outcome: Returned | Raised | Refused = self._gateway.codec.decode(reply)
             if isinstance(outcome, Refused):
-                name = ledger.run.journal.operations[number].name
-                ledger.run.pause = PauseReason(f"its call of {name} was refused: {outcome.reason}")
-                ledger.record(JournalEntry("refused", ledger.now, number, name))
+                name = transaction.run.journal.operations[number].name
+                transaction.run.pause = PauseReason(f"its call of {name} was refused: {outcome.reason}")
+                transaction.record(JournalEntry("refused", transaction.now, number, name))
             else:
-                ledger.end_operation(number, outcome)
-        self._commit(ledger)
+                transaction.end_operation(number, outcome)
+        self._commit(transaction)
 
     async def on_alarm(self) -> None:
         """A timer of ``run``, the next attempt of a step, or the end of the delay is due."""
@@ -347,13 +349,13 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         if not state.has_run:
             return
         due, state.alarm = state.alarm, 0.0
-        ledger = await self._begin()
-        self._take_results(ledger)
-        ledger.respond()
-        ledger.now = max(ledger.now, due)  # the clock of the store may be ahead
-        ledger.end_backoffs()
-        ledger.fire_timers(min(due + MAX_LATENESS, ledger.now))
-        self._commit(ledger)
+        transaction = await self._begin()
+        self._take_results(transaction)
+        transaction.respond()
+        transaction.now = max(transaction.now, due)  # the clock of the store may be ahead
+        transaction.end_backoffs()
+        transaction.fire_timers(min(due + MAX_LATENESS, transaction.now))
+        self._commit(transaction)
 
     async def review(self) -> None:
         """See `Phase`."""
@@ -413,15 +415,15 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         """Start ``run``. Its clock starts now, so no time limit includes the wait in the queue."""
         self._unload()
         self.state.pending, self.state.timer, self._run = None, 0.0, LoadedRun(Journal(self.state.run_id))
-        ledger = self._new_ledger(self._run)
-        now = ledger.now
-        entry = ledger.append(start.entry(now))
+        transaction = self._new_transaction(self._run)
+        now = transaction.now
+        entry = transaction.append(start.entry(now))
         for _ in self._new_execution(self._run).replay(now, is_new=True):
             pass
-        ledger.open_wanted(entry)
-        self._commit(ledger)
+        transaction.open_wanted(entry)
+        self._commit(transaction)
 
-    def _new_ledger(self, run: LoadedRun) -> Ledger:
+    def _new_transaction(self, run: LoadedRun) -> WorkflowTransaction:
         self._turn = -1
         effects = Effects(
             self._id,
@@ -433,7 +435,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
             self._report_failure,
             self._report_pause,
         )
-        return Ledger(self.state, run, self._attempts, effects, self._env.wall_time())
+        return WorkflowTransaction(self.state, run, self._attempts, effects, self._env.wall_time())
 
     def _new_execution(self, run: LoadedRun) -> Execution:
         run.close()
@@ -445,7 +447,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         """Whether the workflow was paused by another process, which may have had other code."""
         return self.state.paused_on not in (0, self._cell.runtime.uid)
 
-    async def _begin(self, *, replays: bool = True, resumes: bool = False, force: bool = False) -> Ledger:
+    async def _begin(self, *, replays: bool = True, resumes: bool = False, force: bool = False) -> WorkflowTransaction:
         """Start a transaction with the journal in memory, and with an execution unless the workflow stays paused."""
         state = self.state
         if self._run is None or self._turn != state.turn:
@@ -458,14 +460,14 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         resumes = resumes or self._is_other_process()
         if resumes and state.place is not None and state.lacks_place:
             state.place.resumes, state.place.force, resumes = True, force or state.place.force, False
-        ledger = self._new_ledger(self._run)
+        transaction = self._new_transaction(self._run)
         if state.crashes > HARMLESS_CRASHES + len(GROUP_SIZES):
-            ledger.run.pause = None if state.phase is Phase.PAUSED else _CRASHED
-        elif replays and ledger.run.execution is None and (resumes or state.phase is not Phase.PAUSED):
-            await self._replay(ledger, force=force and state.phase is Phase.PAUSED)
+            transaction.run.pause = None if state.phase is Phase.PAUSED else _CRASHED
+        elif replays and transaction.run.execution is None and (resumes or state.phase is not Phase.PAUSED):
+            await self._replay(transaction, force=force and state.phase is Phase.PAUSED)
         if resumes:
-            ledger.end_backoffs(resumes=True)
-        return ledger
+            transaction.end_backoffs(resumes=True)
+        return transaction
 
     async def _load(self) -> LoadedRun:
         state, durable = self.state, self._cell.extras.durable
@@ -489,64 +491,64 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
             self._idle_timer.close()
         self._run = self._idle_timer = None
 
-    async def _replay(self, ledger: Ledger, *, force: bool) -> None:
+    async def _replay(self, transaction: WorkflowTransaction, *, force: bool) -> None:
         if force:
-            numbers = (await self._execute(ledger, force=True)).left_over
-            ledger.append(JournalEntry("resume", ledger.now, numbers=numbers))
-        execution, last = await self._execute(ledger), ledger.run.journal.entries[-1]
+            numbers = (await self._execute(transaction, force=True)).left_over
+            transaction.append(JournalEntry("resume", transaction.now, numbers=numbers))
+        execution, last = await self._execute(transaction), transaction.run.journal.entries[-1]
         if execution.pause is not None:
             return
         for request in execution.open.values():
-            ledger.track(request)
+            transaction.track(request)
         if (moved := execution.moved) is not None:
-            ledger.open_wanted(ledger.append(JournalEntry("deploy", execution.loop.now, numbers=moved)))
+            transaction.open_wanted(transaction.append(JournalEntry("deploy", execution.loop.now, numbers=moved)))
         elif last.timers < 0 or self.state.phase is Phase.PAUSED:
-            ledger.record(JournalEntry("resume", ledger.now))
+            transaction.record(JournalEntry("resume", transaction.now))
         elif last.timers != execution.loop.timers.count:
-            ledger.open_wanted(ledger.append(JournalEntry("more", ledger.now)))
+            transaction.open_wanted(transaction.append(JournalEntry("more", transaction.now)))
 
-    async def _execute(self, ledger: Ledger, *, force: bool = False) -> Execution:
-        execution = self._new_execution(ledger.run)
-        for count, _ in enumerate(execution.replay(ledger.now, force=force), 1):
+    async def _execute(self, transaction: WorkflowTransaction, *, force: bool = False) -> Execution:
+        execution = self._new_execution(transaction.run)
+        for count, _ in enumerate(execution.replay(transaction.now, force=force), 1):
             if count % ENTRIES_PER_TURN == 0:
                 await checkpoint()
         return execution
 
     # --- The commit ---------------------------------------------------------------------------------------------------
 
-    def _take_results(self, ledger: Ledger) -> None:
-        for attempt in ledger.take_results():
+    def _take_results(self, transaction: WorkflowTransaction) -> None:
+        for attempt in transaction.take_results():
             hold(self._attempts.ended.pop, attempt, None)
 
-    def _commit(self, ledger: Ledger, end: End | None = None, *, is_review: bool = False) -> None:
+    def _commit(self, transaction: WorkflowTransaction, end: End | None = None, *, is_review: bool = False) -> None:
         """Let ``run`` respond to all that waits, and store the entries, the phase and the timers."""
-        state, run, before = ledger.state, ledger.run, _review_reasons(ledger.state)
-        self._take_results(ledger)
-        ledger.respond()
-        must_retry = self._enter_next_phase(ledger, end)
+        state, run, before = transaction.state, transaction.run, _review_reasons(transaction.state)
+        self._take_results(transaction)
+        transaction.respond()
+        must_retry = self._enter_next_phase(transaction, end)
         state.has_attempts = not state.has_ended and self._attempts.may_run(state.crashes)
-        ledger.summarize()
+        transaction.summarize()
         if state.phase in (Phase.PAUSED, Phase.ENDED):
             run.close()
         if state.has_ended:
             state.open, state.open_count, state.calls, state.timer = [], 0, 0, 0.0
-        for entry in ledger.entries:
+        for entry in transaction.entries:
             running_method(self.ctx, type(self), "emit").events.append(self._gateway.codec.encode(entry, check=False))
         self._set_status()
         self._set_alarm()
         if is_review or must_retry or before != _review_reasons(state):
             self._schedule_review(SOON if must_retry else math.inf)
         state.turn += bool(
-            ledger.entries or self._attempts.ended or ledger.has_started_steps or state.phase is not before[0]
+            transaction.entries or self._attempts.ended or transaction.has_started_steps or state.phase is not before[0]
         )
         self._turn = state.turn
         hold(self._on_stored, state.phase, state.status, state.crashes)
         if state.status not in UNDER_WAY:
             hold(self._served.results.publish, self._id, state)
 
-    def _enter_next_phase(self, ledger: Ledger, end: End | None) -> bool:
+    def _enter_next_phase(self, transaction: WorkflowTransaction, end: End | None) -> bool:
         """End or pause the workflow, or start its steps. Returns the result of `_start_steps`."""
-        run, execution = ledger.run, ledger.run.execution
+        run, execution = transaction.run, transaction.run.execution
         pause = run.pause or (None if execution is None else execution.pause)
         while execution is not None and execution.warnings:
             hold(self.ctx.log.warning, execution.warnings.pop())
@@ -556,18 +558,18 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
             self._end(end)
         elif pause is not None:
             self._pause(pause)
-        return end is None and pause is None and execution is not None and self._start_steps(ledger)
+        return end is None and pause is None and execution is not None and self._start_steps(transaction)
 
-    def _start_steps(self, ledger: Ledger) -> bool:
+    def _start_steps(self, transaction: WorkflowTransaction) -> bool:
         """Start the steps that are ready, and enter the phase. Returns whether they have to wait for a possible move."""
-        state, policy, ready = ledger.state, self._cell.policy, ledger.ready_steps()
+        state, policy, ready = transaction.state, self._cell.policy, transaction.ready_steps()
         assert isinstance(policy, HostedActor)  # it is an entity
         if ready and state.place is not None and state.lacks_place:  # one step is paused, and another one is due
             self._served.places.come_back(state.place)
             ready = []
         must_retry = bool(ready) and not policy.may_start_work
         if ready and not must_retry:
-            ledger.start_steps(ready)
+            transaction.start_steps(ready)
         state.enter(Phase.WORKING if ready or self._attempts.active else Phase.WAITING)
         return must_retry
 

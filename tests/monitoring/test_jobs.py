@@ -14,7 +14,7 @@ from casty_trio import Every, MemoryStore
 from casty_trio.cli.entity_details import entity_lines
 from casty_trio.cli.top import Overview, overview_lines
 from casty_trio.errors import RequestRefusedError, SettingsError
-from casty_trio.monitoring.problems import STANDSTILL_AFTER, Problem, find_problems
+from casty_trio.monitoring.problem_detection import STANDSTILL_AFTER, Problem, find_problems
 from casty_trio.monitoring.reports import QueueReport
 from casty_trio.queues.records import QUEUE_TYPE
 from casty_trio.stores.state_index import StatePage, StateQuery

@@ -19,7 +19,7 @@ from casty_trio.cli.entity_details import entity_lines
 from casty_trio.errors import RequestRefusedError, WorkflowPausedError
 from casty_trio.model.workflow_handle import WorkflowStatus
 from casty_trio.monitoring.inspector_results import Resumed, WorkflowDetail
-from casty_trio.monitoring.problems import find_problems
+from casty_trio.monitoring.problem_detection import find_problems
 from casty_trio.testing import TestSystem
 from tests.monitoring.traces import Till, Traces
 

@@ -293,7 +293,7 @@ MUTANTS = [
         "a replay sends an open call again",
         "workflows/test_calls.py::test_call_that_was_sent_takes_effect_once_after_an_outage",
         (
-            "WorkflowHost._replay",
+            "WorkflowEntity._replay",
             "ledger.track(request)",
             "self._send(ledger.run.journal.operations[request.number], request, ledger.run.journal.call_id(request.number))"
             " if request.kind == 'call' else ledger.track(request)",
@@ -303,13 +303,13 @@ MUTANTS = [
         "F4",
         "a message that was received stays in the inbox",
         "workflows/test_waiting.py::test_messages_are_received_once_and_in_order",
-        ("Ledger._receive", "inbox.pop(place)", "inbox[place]"),
+        ("WorkflowTransaction._receive", "inbox.pop(place)", "inbox[place]"),
     ),
     _mutant(
         "F5",
         "a node that leaves starts new steps",
         "workflows/test_clusters.py::test_workflow_continues_on_the_next_node",
-        ("WorkflowHost._start_steps", "policy.may_start_work", "True"),
+        ("WorkflowEntity._start_steps", "policy.may_start_work", "True"),
     ),
     _mutant(
         "F6",
@@ -333,7 +333,7 @@ MUTANTS = [
         "F9",
         "run gets the failure of a step without having asked for it",
         "workflows/test_steps.py::test_step_pauses_after_its_last_attempt_and_resume_gives_it_new_ones",
-        ("Ledger._fail", "options.on_failure == 'raise'", "True"),
+        ("WorkflowTransaction._fail", "options.on_failure == 'raise'", "True"),
     ),
     _mutant(
         "F12",
@@ -345,7 +345,7 @@ MUTANTS = [
         "F11",
         "a workflow that crashes its node is never paused",
         "workflows/test_clusters.py::test_workflow_that_ends_its_node_again_and_again_waits_for_resume",
-        ("WorkflowHost._load", "state.crashes + 1", "0"),
+        ("WorkflowEntity._load", "state.crashes + 1", "0"),
     ),
     _mutant(
         "J10",
@@ -1205,7 +1205,7 @@ MUTANTS = [
         "M2-workflow",
         "a workflow forgets the trace of its start",
         "monitoring/test_workflows.py::test_steps_and_calls_belong_to_the_trace_of_the_start_also_on_the_next_node",
-        ("WorkflowHost._start", "tracer.current()", "None"),
+        ("WorkflowEntity._start", "tracer.current()", "None"),
     ),
     _mutant(
         "M2-inherited",
@@ -1279,7 +1279,7 @@ MUTANTS += [
         "F1-early-simulated",
         "a step starts before its commit",
         SIMULATED_WORKFLOWS,
-        ("Ledger.start_steps", "hold(self._attempts.start, attempts)", "self._attempts.start(attempts)"),
+        ("WorkflowTransaction.start_steps", "hold(self._attempts.start, attempts)", "self._attempts.start(attempts)"),
     ),
     _mutant(
         "F1-again-simulated",
@@ -1295,7 +1295,7 @@ MUTANTS += [
         "F2-crash-simulated",
         "after a crash, only a message continues a workflow",
         SIMULATED_WORKFLOWS,
-        ("WorkflowHost.review", "state.phase is Phase.WORKING", "state.phase is Phase.WORKING and self._run is not None"),
+        ("WorkflowEntity.review", "state.phase is Phase.WORKING", "state.phase is Phase.WORKING and self._run is not None"),
     ),
     _mutant(
         "F4-order-simulated",
@@ -1318,7 +1318,7 @@ MUTANTS += [
         "F10-simulated",
         "a cancelled parent does not wait for its child, which outlives it",
         SIMULATED_WORKFLOWS,
-        ("Ledger._cancel", "self._effects.cancel_child(...)", "self.end_operation(number, None)"),
+        ("WorkflowTransaction._cancel", "self._effects.cancel_child(...)", "self.end_operation(number, None)"),
     ),
 ]
 
@@ -1354,19 +1354,19 @@ QUEUE_MUTANTS = [
         "J1",
         "a queue admits one workflow too many",
         "queues/test_limits.py::test_workflows_over_the_limit_are_queued",
-        ("Line.admit", "state.running >= limit", "state.running > limit"),
+        ("DequeueOrder.admit", "state.running >= limit", "state.running > limit"),
     ),
     _mutant(
         "J1-key",
         "a key gets one place too many",
         "queues/test_limits.py::test_full_key_holds_up_no_other_key",
-        ("Line._next_of", "lane.holding >= limit", "lane.holding > limit"),
+        ("DequeueOrder._next_of", "lane.holding >= limit", "lane.holding > limit"),
     ),
     _mutant(
         "J1-paused",
         "a paused queue admits workflows",
         "queues/test_limits.py::test_paused_queue_accepts_starts_and_admits_nobody",
-        ("Line.admit", "state.is_paused", "False"),
+        ("DequeueOrder.admit", "state.is_paused", "False"),
     ),
     _mutant(
         "J1-resumed",
@@ -1384,7 +1384,7 @@ QUEUE_MUTANTS = [
         "J2",
         "the last start of a key goes first",
         "queues/test_limits.py::test_priority_overtakes_nothing_within_a_key",
-        ("Line._join_lane", "self._next_number()", "2**40 - self._next_number()"),
+        ("DequeueOrder._join_lane", "self._next_number()", "2**40 - self._next_number()"),
     ),
     _mutant(
         "J2-told",
@@ -1396,7 +1396,7 @@ QUEUE_MUTANTS = [
         "J2-priority",
         "the lowest priority goes first",
         "queues/test_limits.py::test_workflows_without_a_key_go_by_priority",
-        ("Line._store_lane", "MAX_PRIORITY - first.priority", "MAX_PRIORITY + first.priority"),
+        ("DequeueOrder._store_lane", "MAX_PRIORITY - first.priority", "MAX_PRIORITY + first.priority"),
     ),
     _mutant(
         "J3",
@@ -1408,19 +1408,19 @@ QUEUE_MUTANTS = [
         "J3-deleted",
         "a queue does not find the place of a deleted workflow",
         "queues/test_places.py::test_place_of_a_deleted_workflow_is_found",
-        ("QueueHost.review", "self._admit(entry.ticket)", "None"),
+        ("QueueEntity.review", "self._admit(entry.ticket)", "None"),
     ),
     _mutant(
         "J4",
         "a paused workflow gives up the place of its key",
         "queues/test_places.py::test_paused_workflow_keeps_only_the_place_of_its_key",
-        ("Line._next_of", "lane.holding >= limit", "lane.holding - self._state.paused >= limit"),
+        ("DequeueOrder._next_of", "lane.holding >= limit", "lane.holding - self._state.paused >= limit"),
     ),
     _mutant(
         "J4-outage",
         "a queue admits new workflows however many are paused",
         "queues/test_places.py::test_outage_does_not_use_up_the_backlog",
-        ("Line.admit", "state.has_too_many_paused", "False"),
+        ("DequeueOrder.admit", "state.has_too_many_paused", "False"),
     ),
 ]
 
@@ -1438,7 +1438,7 @@ MUTANTS += [
         "a node that joins makes a schedule start its last planned time again",
         SIMULATED_JOBS,
         (
-            "Schedule.declare",
+            "ScheduleEntity.declare",
             "self._follow(state.declarations)",
             "self._follow(state.declarations) or [self._start(state.definition, f'{run.id} {uid}', run.planned) "
             "for run in state.runs[-1:] if run.id.endswith('Z')]",
@@ -1448,12 +1448,12 @@ MUTANTS += [
         "J7-never-simulated",
         "a planned time is skipped if its timer is a second late",
         SIMULATED_JOBS,
-        ("Schedule.fire", "is_skipped(when, due.latest, now)", "now > due.latest + 1"),
+        ("ScheduleEntity.fire", "is_skipped(when, due.latest, now)", "now > due.latest + 1"),
     ),
     _mutant(
         "J7-overlap-simulated",
         "a schedule starts a workflow beside the previous one",
         SIMULATED_JOBS,
-        ("Schedule._find_obstacle", "'overlap' if has_overlap else None", "None"),
+        ("ScheduleEntity._find_obstacle", "'overlap' if has_overlap else None", "None"),
     ),
 ]

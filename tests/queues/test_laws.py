@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given, strategies as st
 
 from casty_trio.queues import row_cache
-from casty_trio.queues.dequeue_order import Line
+from casty_trio.queues.dequeue_order import DequeueOrder
 from casty_trio.queues.records import Limits, QueueState, Ticket
-from casty_trio.queues.row_cache import Items
+from casty_trio.queues.row_cache import RowCache
 
 T = TypeVar("T")
 
@@ -31,7 +31,7 @@ class Rows:
     def __init__(self) -> None:
         self.stored: dict[bytes, bytes] = {}
         self.reads = 0
-        self.cache = Items(self.read)
+        self.cache = RowCache(self.read)
 
     async def read(self, starts: list[bytes], limit: int) -> list[list[tuple[bytes, bytes]]]:
         self.reads += 1
@@ -43,7 +43,7 @@ class Rows:
 
     def restart(self) -> None:
         self.commit()
-        self.cache = Items(self.read)
+        self.cache = RowCache(self.read)
 
 
 keys = st.builds(bytes, st.lists(st.sampled_from([0, 1, 2, 254]), min_size=1, max_size=3))
@@ -129,18 +129,18 @@ def test_queue_admits_as_its_model(declared: Limits, steps: list[tuple[str, str,
         for number, (operation, key, priority, choice) in enumerate(steps):
             if operation == "restart":
                 rows.restart()
-            line = Line(state, rows.cache, number)
+            line = DequeueOrder(state, rows.cache, number)
             _apply(line, model, operation, Ticket("queue", f"{number:03}", "Task", "id", key, priority), choice)
             assert finish(line.admit(1_000)) == (model.admit(), False)
             counts = len(model.waiting + model.returning), len(model.running), len(model.paused)
             assert (state.queued, state.running, state.paused) == counts
         for ticket in model.waiting + model.running + model.paused + model.returning:
-            finish(Line(state, rows.cache, 0).leave(ticket.id))
+            finish(DequeueOrder(state, rows.cache, 0).leave(ticket.id))
     rows.commit()
     assert rows.stored == {}
 
 
-def _apply(line: Line, model: Model, operation: str, new: Ticket, choice: int) -> None:
+def _apply(line: DequeueOrder, model: Model, operation: str, new: Ticket, choice: int) -> None:
     groups = [model.waiting, model.running, model.paused, model.returning]
     source = {"end": [model.running], "give_way": [model.running], "come_back": [model.paused]}.get(operation, groups)
     candidates = [(group, ticket) for group in source for ticket in group]
@@ -162,7 +162,7 @@ def test_cost_of_a_job_does_not_grow_with_the_backlog(keys: int) -> None:
     rows, state = Rows(), QueueState(Limits(1, 1))
 
     def run_job(number: int) -> None:
-        line = Line(state, rows.cache, 0)
+        line = DequeueOrder(state, rows.cache, 0)
         finish(line.enqueue(Ticket("queue", f"{number:05}", "Task", "id", str(number % keys))))
         if number >= 1_000:
             [ticket], _ = finish(line.admit(1))
@@ -181,9 +181,9 @@ def test_lanes_of_many_keys_are_read_together() -> None:
     rows, state = Rows(), QueueState(Limits(100, 1))
     tickets = [Ticket("queue", f"{number:05}", "Task", "id", str(hash((number, 1)))) for number in range(1_100)]
     for ticket in tickets[:1_000]:
-        finish(Line(state, rows.cache, 0).enqueue(ticket))
+        finish(DequeueOrder(state, rows.cache, 0).enqueue(ticket))
     rows.restart()
-    rows.reads, line = 0, Line(state, rows.cache, 0)
+    rows.reads, line = 0, DequeueOrder(state, rows.cache, 0)
     finish(line.prefetch(tickets[1_000], lambda: tickets[1_000:]))
     for ticket in tickets[1_000:]:
         finish(line.enqueue(ticket))

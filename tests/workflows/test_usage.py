@@ -10,7 +10,7 @@ import pytest
 
 from casty_trio import RetryAfter, StepFailedError, WorkflowInfo
 from casty_trio.testing import ActorFailures
-from casty_trio.workflows.transaction import Ledger
+from casty_trio.workflows.transaction import WorkflowTransaction
 from tests.event_loops import long_on_asyncio
 from tests.workflows.jobs import DeclinedError, Job, Office, Script, wait_for_approval
 
@@ -116,14 +116,14 @@ async def test_info_with_usage_is_hashable(office: Office) -> None:
 async def test_transaction_that_is_rolled_back_does_not_count(
     office: Office, actor_failures: ActorFailures, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    summarize, failures = Ledger.summarize, [ZeroDivisionError()]
+    summarize, failures = WorkflowTransaction.summarize, [ZeroDivisionError()]
 
-    def fail_once(ledger: Ledger) -> None:
-        if ledger.state.usage and failures:
+    def fail_once(transaction: WorkflowTransaction) -> None:
+        if transaction.state.usage and failures:
             raise failures.pop()
-        summarize(ledger)
+        summarize(transaction)
 
-    monkeypatch.setattr(Ledger, "summarize", fail_once)
+    monkeypatch.setattr(WorkflowTransaction, "summarize", fail_once)
     actor_failures.allow(ZeroDivisionError)
     await office.run(lambda job: job.act("a"), a=using(tokens=5))
     assert (failures, office.plan.attempts, (await office.job.info()).usage) == ([], ["a"], {"tokens": 5})

@@ -15,9 +15,9 @@ from casty_trio.logs import Log, library_logger
 from casty_trio.validation import check_flag, import_extra, refuse
 from casty_trio.web.admin.context import Admin, Observed
 from casty_trio.web.admin.guard import Guard
-from casty_trio.web.admin.headers import AddHeaders
 from casty_trio.web.admin.json_api import api_routes
 from casty_trio.web.admin.login import Login
+from casty_trio.web.admin.security_headers import AddHeaders
 from casty_trio.web.admin.tokens import Tokens
 
 log: Log = library_logger("web")
@@ -57,7 +57,7 @@ def admin_app(
         ```
     """
     import_extra("admin", "prometheus_client")
-    from casty_trio.web.admin.probes import probe_routes
+    from casty_trio.web.admin.probes_and_metrics import probe_routes
 
     if not (system is None or isinstance(system, Observed) or callable(system)):
         refuse("system", system, "a ClusteredActorSystem, a ClusterClient, or a function that returns one")

@@ -18,8 +18,8 @@ from starlette.exceptions import HTTPException
 from starlette.requests import HTTPConnection
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from casty_trio.web.admin.cross_site_requests import READING, is_from_other_site
 from casty_trio.web.admin.login import OTHER_SITE, Login
-from casty_trio.web.admin.origins import READING, is_from_other_site
 
 ACTIONS_OFF: Final = "actions are off: start the node with --http-actions, or pass actions=True to admin_app"
 

@@ -21,8 +21,8 @@ from starlette.responses import HTMLResponse, PlainTextResponse, RedirectRespons
 from casty_trio.env import RealEnv
 from casty_trio.model.address import format_address
 from casty_trio.web.admin.context import Admin, base_path
-from casty_trio.web.admin.headers import BASE_POLICY
-from casty_trio.web.admin.origins import READING, is_from_other_site
+from casty_trio.web.admin.cross_site_requests import READING, is_from_other_site
+from casty_trio.web.admin.security_headers import BASE_POLICY
 from casty_trio.web.admin.tokens import Tokens
 
 SESSION_SECONDS: Final = 12 * 3_600

@@ -13,10 +13,10 @@ from casty_trio.model.workflow_handle import WorkflowStatus
 from casty_trio.monitoring.formatting import count
 from casty_trio.monitoring.inspector import Inspector
 from casty_trio.monitoring.inspector_results import Top
-from casty_trio.monitoring.problems import find_problems, problem_of_queue, queues_of
+from casty_trio.monitoring.problem_detection import find_problems, problem_of_queue, queues_of
 from casty_trio.monitoring.reports import is_internal_type
-from casty_trio.web.dashboard.formats import link
 from casty_trio.web.dashboard.summaries import branches_of, methods_of, spans_of, steps_of, types_by_queue, types_of
+from casty_trio.web.dashboard.template_filters import link
 
 Variables: TypeAlias = dict[str, Any]
 

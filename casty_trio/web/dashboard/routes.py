@@ -13,11 +13,11 @@ from starlette.routing import BaseRoute, Route
 
 from casty_trio.env import RealEnv
 from casty_trio.errors import CastyError, RequestRefusedError, SettingsError
-from casty_trio.monitoring import formatting, problems
+from casty_trio.monitoring import formatting, problem_detection
 from casty_trio.system import ClusteredActorSystem
 from casty_trio.web.admin.context import Admin
 from casty_trio.web.admin.login import read_form
-from casty_trio.web.dashboard import charts, formats, pages, summaries
+from casty_trio.web.dashboard import charts, pages, summaries, template_filters
 
 _PAGES: Final = {
     "/": ("overview.html", pages.overview),
@@ -68,22 +68,36 @@ def _templates() -> jinja2.Environment:
     templates = jinja2.Environment(
         loader=jinja2.PackageLoader("casty_trio.web.dashboard"),
         autoescape=True,
-        finalize=formats.printable,
+        finalize=template_filters.printable,
         undefined=jinja2.StrictUndefined,
         auto_reload=False,
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    filters = (formats.ago, formats.duration, formats.highlighted, formats.name, formats.rate, formats.size, formats.until)
+    filters = (
+        template_filters.ago,
+        template_filters.duration,
+        template_filters.highlighted,
+        template_filters.name,
+        template_filters.rate,
+        template_filters.size,
+        template_filters.until,
+    )
     cast("dict[str, object]", templates.filters).update(
         {
             each.__name__: each
-            for each in (*filters, formatting.count, formatting.number, formatting.spoken, formatting.usage_text)
+            for each in (*filters, formatting.count, formatting.number, formatting.duration_text, formatting.usage_text)
         }
     )
-    functions = (formats.link, charts.chart, summaries.recent, problems.problems_of_actor, problems.status_of_queue)
+    functions = (
+        template_filters.link,
+        charts.chart,
+        summaries.recent,
+        problem_detection.problems_of_actor,
+        problem_detection.status_of_queue,
+    )
     cast("dict[str, Any]", templates.globals).update(
-        {"nothing": formats.NOTHING, **{each.__name__: each for each in functions}}
+        {"nothing": template_filters.NOTHING, **{each.__name__: each for each in functions}}
     )
     return templates
 

@@ -6,7 +6,7 @@ The argument is the number of keys: one for all workflows, or one for each. Both
 take turns. The client waits for the oldest workflows, and starts a new one for each that ends.
 
 Starts would take far too long, so both backlogs are written in bulk. A node stores one queued workflow, and SQL copies its
-rows with other ids. `Line`, which has the rules of a queue, computes the rows of the queue in memory.
+rows with other ids. `DequeueOrder`, which has the rules of a queue, computes the rows of the queue in memory.
 The measured jobs are the first of these copies, and each has to return its own id.
 """
 
@@ -27,9 +27,9 @@ import psycopg
 from msgspec.structs import replace
 
 from casty_trio import ClusterClient, ClusteredActorSystem, Queue, Workflow, step
-from casty_trio.queues.dequeue_order import LANES, Line
+from casty_trio.queues.dequeue_order import LANES, DequeueOrder
 from casty_trio.queues.records import QUEUE_TYPE, QueueState
-from casty_trio.queues.row_cache import Items
+from casty_trio.queues.row_cache import RowCache
 from casty_trio.workflows.records import WorkflowState
 from tests.bench.programs.measuring import BACKLOGS, JOBS, Result, check, print_result, resident_kib, run
 from tests.bench.programs.serving import server
@@ -78,8 +78,8 @@ def key_of(number: int, *, many_keys: bool) -> str:
     return md5(f"key{number * many_keys}".encode()).hexdigest()
 
 
-class NewItems(Items):
-    """The rows of a queue that only grows. `Items` keeps its keys sorted, which takes too long for millions."""
+class NewItems(RowCache):
+    """The rows of a queue that only grows. `RowCache` keeps its keys sorted, which takes too long for millions."""
 
     def __init__(self) -> None:
         self.rows: dict[bytes, bytes] = {}
@@ -135,7 +135,7 @@ async def fill(store: str, count: int, *, many_keys: bool) -> None:
 
     copying = asyncio.get_running_loop().run_in_executor(None, copy_workflows)
     items = NewItems()
-    line = Line(queue, items, time.time())
+    line = DequeueOrder(queue, items, time.time())
     for n in range(count):
         key = key_of(n, many_keys=many_keys)
         await line.enqueue(replace(ticket, id=f"{ticket.id[:12]}{n:016x}", workflow_id=id_of(n), key=key))

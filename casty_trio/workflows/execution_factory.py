@@ -11,7 +11,7 @@ from casty_trio.entities.gateway import EntityGateway
 from casty_trio.errors import CastyError
 from casty_trio.model.context import System
 from casty_trio.model.workflow_handle import WorkflowHandle
-from casty_trio.workflows.context import Surroundings, WorkflowContext
+from casty_trio.workflows.context import ContextDependencies, WorkflowContext
 from casty_trio.workflows.execution import Execution
 from casty_trio.workflows.journal import Journal
 from casty_trio.workflows.step_decorator import encode_result
@@ -19,7 +19,7 @@ from casty_trio.workflows.workflow import Workflow
 from casty_trio.workflows.workflow_type import WorkflowType
 
 
-class Program(NamedTuple):
+class ExecutionFactory(NamedTuple):
     """A workflow class with the arguments of its constructor.
 
     Attributes:
@@ -36,16 +36,16 @@ class Program(NamedTuple):
         self, workflow_id: str, journal: Journal, log: logging.LoggerAdapter[logging.Logger], system: Callable[[], System]
     ) -> Execution:
         options = self.type.options
-        outside = Surroundings(options.name, workflow_id, self.gateway, self.type.steps, log, system, self.handle)
-        return Execution(journal, partial(self._run, outside), self.gateway.errors, options.retired)
+        node = ContextDependencies(options.name, workflow_id, self.gateway, self.type.steps, log, system, self.handle)
+        return Execution(journal, partial(self._run, node), self.gateway.errors, options.retired)
 
-    async def _run(self, outside: Surroundings, execution: Execution, encoded: bytes) -> bytes:
+    async def _run(self, node: ContextDependencies, execution: Execution, encoded: bytes) -> bytes:
         cls, run = self.type.cls, self.type.run
         try:
             argument = self.type.argument.decode(encoded, stored=True)
         except CastyError as error:
             execution.refuse(f"its argument cannot be read, so let the annotation allow the stored value: {error}", error)
         instance = cls.__new__(cls)
-        instance.ctx = WorkflowContext(execution, outside)
+        instance.ctx = WorkflowContext(execution, node)
         self.construct(instance)
         return encode_result(run.title, run.result, await instance.run(argument))

@@ -16,7 +16,7 @@ from starlette.routing import BaseRoute, Route
 from casty_trio.client.client import ClusterClient
 from casty_trio.monitoring.prometheus import CONTENT_TYPE, metrics_text
 from casty_trio.web.admin.context import Admin
-from casty_trio.web.listener import listener_of
+from casty_trio.web.listening_socket import listener_of
 
 
 def probe_routes(admin: Admin, is_ready: Callable[[], bool] | None) -> list[BaseRoute]:

@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 
 from markupsafe import Markup, escape
 
-from casty_trio.monitoring.formatting import DURATIONS, SIZES, Units, in_unit, number, spoken
+from casty_trio.monitoring.formatting import DURATIONS, SIZES, Units, in_unit, number, duration_text
 
 NOTHING: Final = Markup('<span class="muted">&ndash;</span>')
 
@@ -38,13 +38,15 @@ def rate(per_second: float) -> Markup:
 
 def ago(moment: float, now: float) -> Markup:
     """The time since a moment. The tooltip has the date."""
-    return _time(moment, "just now" if now - moment < 1 else f"{spoken(int(now - moment))} ago")
+    return _time(moment, "just now" if now - moment < 1 else f"{duration_text(int(now - moment))} ago")
 
 
 def until(moment: float, now: float) -> Markup:
     """The time until a moment, or for how long it is overdue. The tooltip has the date."""
     left = int(moment - now)
-    return _time(moment, f"in {spoken(left)}" if left > 0 else f"{spoken(-left)} overdue" if left < 0 else "now")
+    return _time(
+        moment, f"in {duration_text(left)}" if left > 0 else f"{duration_text(-left)} overdue" if left < 0 else "now"
+    )
 
 
 def _time(moment: float, text: str) -> Markup:

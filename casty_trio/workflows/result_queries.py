@@ -23,13 +23,13 @@ from casty_trio.stores.state_store import is_storable
 from casty_trio.transport.messages import QUERY_PREFIX, ShardQuery
 from casty_trio.workflows.records import WorkflowState
 
-FIRST_LOOK: Final = 0.02
+FIRST_POLL_DELAY: Final = 0.02
 """Seconds until the store is read again while the start is under way. Each further delay is twice as long."""
 
-SHORTEST_WAIT: Final = 2.0
+MIN_POLL_DELAY: Final = 2.0
 """The same, for a workflow that runs."""
 
-LONGEST_WAIT: Final = 30.0
+MAX_POLL_DELAY: Final = 30.0
 """The longest delay. Then the store is also read for a workflow in memory, which may have lost its claim unnoticed."""
 
 
@@ -94,10 +94,10 @@ class WorkflowResults:
         return WorkflowReply() if state is None else WorkflowReply(state.info(), state.outcome if query.waits else None)
 
     async def _wait(self, workflow_id: str, waiter: _Waiter, *, until_end: bool) -> WorkflowState | None:
-        delay = FIRST_LOOK
+        delay = FIRST_POLL_DELAY
         while waiter.state is None:
             has_started = until_end and workflow_id in self.under_way
-            if not has_started or delay == LONGEST_WAIT:
+            if not has_started or delay == MAX_POLL_DELAY:
                 state, has_mail = await self._read(workflow_id)
                 if state is None and not has_mail:
                     return None
@@ -106,7 +106,7 @@ class WorkflowResults:
                 if state is not None and not (until_end and state.status in UNDER_WAY):
                     return state
                 has_started = state is not None
-            delay = min(max(2 * delay, SHORTEST_WAIT) if has_started else 2 * delay, LONGEST_WAIT)
+            delay = min(max(2 * delay, MIN_POLL_DELAY) if has_started else 2 * delay, MAX_POLL_DELAY)
             with anyio.move_on_after(delay):
                 await waiter.woken.wait()
         return waiter.state

@@ -9,7 +9,7 @@ import msgspec
 
 from casty_trio.durable.stored_messages import MAX_COUNTED
 from casty_trio.monitoring.actor_activity import STUCK_AFTER
-from casty_trio.monitoring.formatting import count, number, spoken
+from casty_trio.monitoring.formatting import count, number, duration_text
 from casty_trio.monitoring.inspector_results import Activity, ClusterDetail, Top
 from casty_trio.monitoring.reports import NodeReport, QueueReport
 from casty_trio.monitoring.requests import MAX_ROWS
@@ -99,7 +99,7 @@ def find_problems(cluster: ClusterDetail, top: Top) -> list[Problem]:
 def problems_of_actor(each: Activity, now: float) -> Iterator[Problem]:
     """The problems of one entity or other actor. ``now`` is in seconds since 1970."""
     if each.busy_for is not None and each.busy_for >= STUCK_AFTER:
-        text = f"has been in {each.message or 'its handler'} for {spoken(round(each.busy_for))}"
+        text = f"has been in {each.message or 'its handler'} for {duration_text(round(each.busy_for))}"
         yield Problem("stuck", each.name, each.node, text, each, place=each.place, is_severe=each.busy_for >= SEVERE_AFTER)
     if each.queued >= FLOODED_FROM:
         text = f"has {each.queued:,} queued messages, and handles {number(each.rate)} per second"
@@ -141,7 +141,7 @@ def problem_of_queue(queue: QueueReport) -> Problem | None:
         remedy = f"Look at its {count(queue.running, 'running workflow')}, or raise its limits"
     else:
         remedy = "Check that a node serves its workflows"
-    text = f"has {waiting}, and has admitted none for {spoken(queue.standstill)}. {remedy}"
+    text = f"has {waiting}, and has admitted none for {duration_text(queue.standstill)}. {remedy}"
     return Problem("queue", queue.name, "", text, is_severe=False)
 
 
@@ -149,11 +149,13 @@ def _of_node(report: NodeReport, seen_by: str) -> Iterator[Problem]:
     if not report.cluster_id and report.node_id == seen_by:
         yield Problem("outside", report.node_id, "", "is in no cluster, and sees only itself: ask another node")
     if report.loop_lateness >= SEVERE_AFTER:
-        text = f"had its event loop blocked for {spoken(report.loop_lateness)} in the last minute"
+        text = f"had its event loop blocked for {duration_text(report.loop_lateness)} in the last minute"
         yield Problem("late", report.node_id, "", text, is_severe=False)
     expiry = report.certificate_expires_at
     if expiry is not None and (left := expiry - report.time) < CERTIFICATE_NOTICE:
-        text = f"has a certificate that expires in {spoken(left)}" if left > 0 else "has a certificate that has expired"
+        text = (
+            f"has a certificate that expires in {duration_text(left)}" if left > 0 else "has a certificate that has expired"
+        )
         yield Problem("certificate", report.node_id, "", text, is_severe=left <= 0)
 
 
@@ -186,10 +188,10 @@ def _of_store(cluster: ClusterDetail) -> Iterator[Problem]:
         text = "is unavailable" if errors else "is slow"
         if waiting := sum(store.unstored + store.loading for store in stalled.values()):
             text += f"; {waiting} {'change or load waits' if waiting == 1 else 'changes and loads wait'}"
-            text += f", the oldest for {spoken(waits[worst])}"
+            text += f", the oldest for {duration_text(waits[worst])}"
         yield Problem("store", stalled[worst].name, ", ".join(stalled), text, error=next(filter(None, errors), ""))
     elif (lag := min((store.outbox_lag for store in stores.values()), default=0.0)) >= OUTBOX_LATE_AFTER:
-        text = f"has had rows in its outbox for {spoken(lag)}, so new work starts late"
+        text = f"has had rows in its outbox for {duration_text(lag)}, so new work starts late"
         yield Problem("outbox", next(iter(stores.values())).name, "", text, is_severe=False)
 
 
