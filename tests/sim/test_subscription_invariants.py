@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from casty_trio.actors import subscriptions
+from casty_trio.actors import local_receptionist
 from casty_trio.testing import InvariantError, Plan, run_plan
 from casty_trio.testing.faults import Leave
 from tests.sim.clustered import clustered
@@ -19,6 +19,6 @@ def test_no_subscription_outlives_its_entity() -> None:
 
 
 def test_subscription_that_outlives_its_actor_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(subscriptions, "subscriber_of", lambda ref: ref)
+    monkeypatch.setattr(local_receptionist, "subscriber_of", lambda ref: ref)
     with pytest.raises(InvariantError, match=r"L13 subscriptions.*a subscription of /entity/e\d is left"):
         run_plan(clustered, PLAN)
