@@ -9,7 +9,7 @@ import msgspec
 
 from casty_trio.durable.stored_messages import MAX_COUNTED
 from casty_trio.monitoring.actor_activity import STUCK_AFTER
-from casty_trio.monitoring.formatting import count, number, duration_text
+from casty_trio.monitoring.formatting import count, duration_text, number
 from casty_trio.monitoring.inspector_results import Activity, ClusterDetail, Top
 from casty_trio.monitoring.reports import NodeReport, QueueReport
 from casty_trio.monitoring.requests import MAX_ROWS

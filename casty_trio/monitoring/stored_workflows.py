@@ -32,7 +32,7 @@ from casty_trio.workflows.records import (
     StepFailure,
     WorkflowState,
 )
-from casty_trio.workflows.transaction import STEP_REMEDY
+from casty_trio.workflows.step_retries import STEP_REMEDY
 from casty_trio.workflows.workflow_entity import WorkflowEntity
 
 MAX_ENTRIES: Final = 50

@@ -34,7 +34,7 @@ from casty_trio.testing.step_order import SLOW_AFTER, RunningAttempts, StepOrder
 from casty_trio.testing.system import OfflineEnv, TestSystem
 from casty_trio.workflows.records import JournalEntry, Phase, WorkflowState
 from casty_trio.workflows.step_attempts import Attempt, Failed, current_step
-from casty_trio.workflows.workflow_entity import REVIEW
+from casty_trio.workflows.stored_timers import REVIEW
 
 NEXT_TIMER: Final = "SELECT min(due) FROM casty_message WHERE set_aside = 0 AND due > now()"
 

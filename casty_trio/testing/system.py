@@ -47,8 +47,8 @@ from casty_trio.workflows.handle import ProxyHandle
 from casty_trio.workflows.rate_waiters import RateLine
 from casty_trio.workflows.records import WorkflowState
 from casty_trio.workflows.result_queries import WorkflowReply
+from casty_trio.workflows.stored_timers import ALARM
 from casty_trio.workflows.workflow import Workflow
-from casty_trio.workflows.workflow_entity import ALARM
 
 A = TypeVar("A")
 P = ParamSpec("P")

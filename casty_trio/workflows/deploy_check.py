@@ -26,10 +26,10 @@ def pause_after_replay(
     entries: Iterable[JournalEntry],
 ) -> str:
     """Replay a journal, and return the reason why the workflow would pause; empty if it would continue."""
-    program = ExecutionFactory(workflow_type, construct, gateway, partial(ProxyHandle[Any, Any], gateway, timeout=None))
+    executions = ExecutionFactory(workflow_type, construct, gateway, partial(ProxyHandle[Any, Any], gateway, timeout=None))
     silent = logging.LoggerAdapter(logging.Logger(__name__, logging.CRITICAL + 1))  # noqa: LOG001 - it has no handlers
     journal = Journal(state.run_id, entries)
-    execution = program.new_execution(workflow_id, journal, silent, _no_system)
+    execution = executions.new_execution(workflow_id, journal, silent, _no_system)
     try:
         for _ in execution.replay(journal.entries[-1].at):
             pass

@@ -22,9 +22,10 @@ from casty_trio.workflows.handle import ProxyHandle, hosted_type
 from casty_trio.workflows.queue_place import QueuePlaces, uses_ticket
 from casty_trio.workflows.rate_waiters import NodeRates
 from casty_trio.workflows.result_queries import ReadWorkflow, WorkflowResults
+from casty_trio.workflows.served_type import ServedType
 from casty_trio.workflows.step_limits import NodeLimits
 from casty_trio.workflows.stuck_calls import SetAsideCalls
-from casty_trio.workflows.workflow_entity import INTERNAL_METHODS, ServedType
+from casty_trio.workflows.workflow_entity import INTERNAL_METHODS
 from casty_trio.workflows.workflow_type import WorkflowType
 
 
@@ -75,11 +76,11 @@ class WorkflowService:
         results = WorkflowResults(name, self._calls, gateway.codec)
         construct = constructor_of(cls, args, kwargs)
         handle = partial(ProxyHandle[Any, Any], gateway, timeout=None)
-        program = ExecutionFactory(workflow_type, construct, gateway, handle)
+        executions = ExecutionFactory(workflow_type, construct, gateway, handle)
         places = QueuePlaces(workflow_type.options, self._entity_ref)
         queue = "" if workflow_type.options.queue is None else workflow_type.options.queue.name or name
         served = ServedType(
-            workflow_type, program, self._entity_ref, results, self._set_aside, self.limits, WorkflowMeter(queue), places
+            workflow_type, executions, self._entity_ref, results, self._set_aside, self.limits, WorkflowMeter(queue), places
         )
         self._serve_queues(workflow_type, self._calls)
         self._entities.serve(host, (served,), {}, manages_itself=True)

@@ -7,7 +7,6 @@ start after it (F1, F3).
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import islice
 from random import Random
@@ -15,18 +14,18 @@ from typing import Final, NamedTuple
 
 from casty_trio.entities.application_errors import ErrorCodec
 from casty_trio.entities.messages import Raised, Returned
-from casty_trio.errors import NonRetryableError, RetryAfter, StepFailedError
 from casty_trio.held_calls import hold
-from casty_trio.model.failures import describe_error, leaf_errors
 from casty_trio.workflows.execution import ENDED, RUNNING, Execution, PauseReason, Request
+from casty_trio.workflows.failure_reports import WorkflowFailureReporter
 from casty_trio.workflows.journal import REPLIED, Journal
+from casty_trio.workflows.outgoing_messages import WorkflowMessenger
 from casty_trio.workflows.records import JournalEntry, OpenOperation, Operation, StepFailure, WorkflowState, short_text
-from casty_trio.workflows.step_attempts import Attempt, Failed, StepAttempts, StepWork
+from casty_trio.workflows.step_attempts import Attempt, StepAttempts, StepWork
+from casty_trio.workflows.step_retries import retry_or_give_up
 from casty_trio.workflows.step_usage import Usage, UsageRecorder, add_usage
 
 OPENED_PER_ENTRY: Final = 100
 
-STEP_REMEDY: Final = "Correct the cause, and call resume() or deploy"
 
 MAX_SUMMARY: Final = 10
 """The open operations that the state names."""
@@ -65,24 +64,18 @@ class LoadedRun:
 
 
 class Effects(NamedTuple):
-    """The operations of a transaction besides changing the state.
+    """The settings of one workflow, and the parts through which its transactions send and log.
 
     Attributes:
-        send: sends the message of a new operation; takes it, its request and its call id.
-        cancel_child: takes the operation, its call id, and `Request.cancels`.
         rng: the source of the jitter between attempts.
-        report_failure: logs the failure of an attempt; takes what follows.
-        report_pause: logs and counts a pause.
     """
 
     workflow_id: str
     journal_limit: int
     errors: ErrorCodec
-    send: Callable[[Operation, Request, str], None]
-    cancel_child: Callable[[Operation, str, int], None]
     rng: Random
-    report_failure: Callable[[Attempt, BaseException, str], None]
-    report_pause: Callable[[PauseReason], None]
+    messenger: WorkflowMessenger
+    reporter: WorkflowFailureReporter
 
 
 class WorkflowTransaction:
@@ -99,7 +92,7 @@ class WorkflowTransaction:
         self.now: float = max(now, run.journal.entries[-1].at) if run.journal.entries else now
         self.entries: list[JournalEntry] = []
         self.has_started_steps: bool = False
-        self._attempts = attempts
+        self.attempts: StepAttempts = attempts
         self._effects = effects
         self._has_new_receives = True
 
@@ -137,8 +130,8 @@ class WorkflowTransaction:
             entry.usage = failure.usage
         self.run.startable.pop(number, None)
         self.run.receives.pop(number, None)
-        if number in self._attempts.unstarted:
-            hold(self._attempts.unstarted.discard, number)
+        if number in self.attempts.unstarted:
+            hold(self.attempts.unstarted.discard, number)
         self.record(entry)
 
     def open_wanted(self, entry: JournalEntry) -> None:
@@ -162,11 +155,13 @@ class WorkflowTransaction:
             each.next_timer = execution.timer if each.timers else 0.0
         for operation in opened:
             if operation.kind in REPLIED:
-                self._effects.send(operation, execution.open[operation.number], self.run.journal.call_id(operation.number))
+                self._effects.messenger.send(
+                    self.state, operation, execution.open[operation.number], self.run.journal.call_id(operation.number)
+                )
             elif operation.kind != "patch":
                 self.track(request := execution.open[operation.number])
                 if request.kind == "step" and request.work.options.has_limits:
-                    self._attempts.unstarted.add(operation.number)
+                    self.attempts.unstarted.add(operation.number)
 
     def track(self, request: Request) -> None:
         """Note an open operation that the entity performs itself."""
@@ -177,7 +172,7 @@ class WorkflowTransaction:
 
     def _must_wait(self) -> bool:
         """Whether a thread of a step still runs whose failure ``run`` has got. A compensation must not overtake it."""
-        return any(number not in self.run.journal.open for number in self._attempts.lingering)
+        return any(number not in self.run.journal.open for number in self.attempts.lingering)
 
     def _is_full(self) -> bool:
         limit = self._effects.journal_limit
@@ -226,13 +221,13 @@ class WorkflowTransaction:
     def _cancel(self, request: Request) -> None:
         number, journal = request.number, self.run.journal
         if request.kind == "child":
-            self._effects.cancel_child(journal.operations[number], journal.call_id(number), request.cancels)
+            self._effects.messenger.cancel_child(journal.operations[number], journal.call_id(number), request.cancels)
         elif request.kind == "call" or (request.kind == "step" and self._is_shielded(request)):
             return
-        elif (attempt := self._attempts.active.get(number)) is not None and attempt.started:
+        elif (attempt := self.attempts.active.get(number)) is not None and attempt.started:
             hold(attempt.cancel)  # its end leads here again
         else:
-            self._attempts.active.pop(number, None)
+            self.attempts.active.pop(number, None)
             self.end_operation(number, None)
 
     def _receive(self, execution: Execution) -> bool:
@@ -250,9 +245,9 @@ class WorkflowTransaction:
 
     # --- Steps --------------------------------------------------------------------------------------------------------
 
-    def take_results(self) -> list[Attempt]:
+    def take_results(self) -> None:
         """Record the attempts that have ended, and return them."""
-        taken = [attempt for attempt in self._attempts.ended if not attempt.is_taken]
+        taken = [attempt for attempt in self.attempts.ended if not attempt.is_taken]
         for attempt in taken:
             attempt.is_taken, result = True, attempt.result
             if attempt.usage:
@@ -264,11 +259,14 @@ class WorkflowTransaction:
             if isinstance(result, Returned | Raised):
                 self.end_operation(attempt.number, result, attempt.attempt)
             elif result is not None and not self._is_cancelled(attempt.number):
-                self._fail(attempt, result)
-        freed, self._attempts.freed = self._attempts.freed, []
+                error = retry_or_give_up(self.state, attempt, result, self.now, self._effects.rng, self._effects.reporter)
+                if error is not None:
+                    self.end_operation(attempt.number, self._effects.errors.encode(error), attempt.attempt)
+        freed, self.attempts.freed = self.attempts.freed, []
         for number in (*freed, *(attempt.number for attempt in taken)):
-            self._look_again(number)
-        return taken
+            self._recheck_step(number)
+        for attempt in taken:  # only after the commit, because a rollback needs the result again
+            hold(self.attempts.ended.pop, attempt, None)
 
     def _add_usage(self, number: int, usage: Usage) -> None:
         self.state.usage = add_usage(self.state.usage, usage)
@@ -282,79 +280,50 @@ class WorkflowTransaction:
 
     def _is_shielded(self, request: Request) -> bool:
         """A shield protects a step that may have had an effect. A step could wait for its rate for a day."""
-        return request.work.options.shield and request.number not in self._attempts.unstarted
+        return request.work.options.shield and request.number not in self.attempts.unstarted
 
-    def _look_again(self, number: int) -> None:
+    def _recheck_step(self, number: int) -> None:
         if (execution := self.running) is not None and number in execution.open:
             self.run.startable[number] = None
             if self._is_cancelled(number):
                 execution.cancelled[execution.open[number]] = None
-
-    def _fail(self, attempt: Attempt, failed: Failed) -> None:
-        error, options = failed.error, attempt.work.options
-        failure = self.state.failures.setdefault(attempt.number, StepFailure())
-        failure.calls = failed.calls or failure.calls
-        if isinstance(error, RetryAfter):
-            failure.due = self.now + max(0.0, error.seconds)
-            return
-        failure.attempts = attempt.attempt
-        cause = self.state.last_failure = short_text(describe_error(error))
-        is_final = failed.is_mistake or any(isinstance(each, NonRetryableError) for each in leaf_errors(error))
-        if not is_final and attempt.attempt < options.attempts:
-            failure.due = self.now + options.backoff.delay(attempt.attempt, self._effects.rng)
-            hold(self._effects.report_failure, attempt, error, "is repeated")
-        elif options.on_failure == "raise" and not failed.is_mistake:
-            hold(self._effects.report_failure, attempt, error, "was the last one")
-            raised = self._effects.errors.encode(
-                StepFailedError(attempt.title, attempt.attempt, cause, type(error).__name__)
-            )
-            self.end_operation(attempt.number, raised, attempt.attempt)
-        else:
-            last = f"attempt {attempt.attempt} of the step {attempt.title} has failed, and was the last one: {cause}"
-            reason = str(error) if failed.is_mistake else f"{last}. {STEP_REMEDY}"
-            is_first = not any(each.reason for each in self.state.failures.values())
-            failure.reason = (
-                short_text(reason) if is_first else f"the step {attempt.title} has failed"
-            )  # keeps the state small
-            if is_first:
-                hold(self._effects.report_pause, PauseReason(reason, error))
 
     def end_backoffs(self, *, resumes: bool = False) -> None:
         """Let the steps start whose next attempt is due. ``resumes`` gives all failing steps new attempts now."""
         for number, failure in self.state.failures.items():
             if resumes or 0 < failure.due <= self.now:
                 failure.due, failure.reason, failure.attempts = 0.0, "", 0 if failure.reason else failure.attempts
-                self._look_again(number)
+                self._recheck_step(number)
 
     def ready_steps(self) -> list[Request]:
         """The steps that can start now."""
         run, execution, none = self.run, self.running, StepFailure()
         if execution is None:
             return []
-        busy = {attempt.number for attempt in self._attempts.ended if not attempt.is_taken}
+        busy = {attempt.number for attempt in self.attempts.ended if not attempt.is_taken}
         for number in list(run.startable):
             failure = self.state.failures.get(number, none)
-            if failure.due or failure.reason or number in self._attempts.active or number in busy:
-                del run.startable[number]  # `_look_again` adds it again
+            if failure.due or failure.reason or number in self.attempts.active or number in busy:
+                del run.startable[number]  # `_recheck_step` adds it again
         return [execution.open[number] for number in run.startable]
 
     def start_steps(self, requests: list[Request]) -> None:
         journal, attempts, none = self.run.journal, list[Attempt](), StepFailure()
-        self._attempts.usage_names.update(self.state.usage)
+        self.attempts.usage_names.update(self.state.usage)
         for request in requests:
             number, work = request.number, request.work
             assert isinstance(work, StepWork)
             failure, repeats = self.state.failures.get(number, none), bool(journal.operations[number].repeats)
             call_id, count = journal.call_id(number), failure.attempts + 1
             since = journal.open[number] if failure is none else self.now  # steps that keep failing must not starve others
-            trace, recorder = self.state.trace, UsageRecorder(self._attempts.usage_names)
+            trace, recorder = self.state.trace, UsageRecorder(self.attempts.usage_names)
             attempts.append(
                 Attempt(number, request.name, work, call_id, count, failure.calls, repeats, trace, since, recorder)
             )
-            self._attempts.active[number] = attempts[-1]
+            self.attempts.active[number] = attempts[-1]
         self.run.startable.clear()
         self.has_started_steps = True
-        hold(self._attempts.start, attempts)
+        hold(self.attempts.start, attempts)
 
     def summarize(self) -> None:
         """Copy the facts about the journal into the state. Its size does not grow with the number of open operations."""
@@ -370,7 +339,7 @@ class WorkflowTransaction:
                 del state.failures[number]
 
     def _limit_of(self, operation: Operation) -> str:
-        attempt = self._attempts.active.get(operation.number)
+        attempt = self.attempts.active.get(operation.number)
         return "" if attempt is None else attempt.waits_for
 
 

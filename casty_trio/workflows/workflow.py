@@ -17,9 +17,7 @@ from casty_trio.event_loop.workflow_loop import CancelledError
 from casty_trio.model.class_options import inherit_options
 from casty_trio.model.cron_and_intervals import Cron, Every
 from casty_trio.queues.queue_options import Queue
-from casty_trio.validation import (
-    refuse,
-)
+from casty_trio.validation import refuse
 from casty_trio.workflows.context import WorkflowContext
 from casty_trio.workflows.step_decorator import as_seconds
 from casty_trio.workflows.workflow_options import WorkflowOptions

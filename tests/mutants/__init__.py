@@ -293,10 +293,10 @@ MUTANTS = [
         "a replay sends an open call again",
         "workflows/test_calls.py::test_call_that_was_sent_takes_effect_once_after_an_outage",
         (
-            "WorkflowEntity._replay",
-            "ledger.track(request)",
-            "self._send(ledger.run.journal.operations[request.number], request, ledger.run.journal.call_id(request.number))"
-            " if request.kind == 'call' else ledger.track(request)",
+            "RunLoader._replay",
+            "transaction.track(request)",
+            "self._effects.messenger.send(transaction.state, execution.journal.operations[request.number], request, "
+            "execution.journal.call_id(request.number)) if request.kind == 'call' else transaction.track(request)",
         ),
     ),
     _mutant(
@@ -309,7 +309,7 @@ MUTANTS = [
         "F5",
         "a node that leaves starts new steps",
         "workflows/test_clusters.py::test_workflow_continues_on_the_next_node",
-        ("WorkflowEntity._start_steps", "policy.may_start_work", "True"),
+        ("PhaseTransitions._start_steps", "policy.may_start_work", "True"),
     ),
     _mutant(
         "F6",
@@ -333,7 +333,7 @@ MUTANTS = [
         "F9",
         "run gets the failure of a step without having asked for it",
         "workflows/test_steps.py::test_step_pauses_after_its_last_attempt_and_resume_gives_it_new_ones",
-        ("WorkflowTransaction._fail", "options.on_failure == 'raise'", "True"),
+        ("retry_or_give_up", "options.on_failure == 'raise'", "True"),
     ),
     _mutant(
         "F12",
@@ -345,7 +345,7 @@ MUTANTS = [
         "F11",
         "a workflow that crashes its node is never paused",
         "workflows/test_clusters.py::test_workflow_that_ends_its_node_again_and_again_waits_for_resume",
-        ("WorkflowEntity._load", "state.crashes + 1", "0"),
+        ("RunLoader._read_journal", "state.crashes + 1", "0"),
     ),
     _mutant(
         "J10",
@@ -1279,7 +1279,7 @@ MUTANTS += [
         "F1-early-simulated",
         "a step starts before its commit",
         SIMULATED_WORKFLOWS,
-        ("WorkflowTransaction.start_steps", "hold(self._attempts.start, attempts)", "self._attempts.start(attempts)"),
+        ("WorkflowTransaction.start_steps", "hold(self.attempts.start, attempts)", "self.attempts.start(attempts)"),
     ),
     _mutant(
         "F1-again-simulated",
@@ -1295,7 +1295,11 @@ MUTANTS += [
         "F2-crash-simulated",
         "after a crash, only a message continues a workflow",
         SIMULATED_WORKFLOWS,
-        ("WorkflowEntity.review", "state.phase is Phase.WORKING", "state.phase is Phase.WORKING and self._run is not None"),
+        (
+            "WorkflowEntity.review",
+            "state.phase is Phase.WORKING",
+            "state.phase is Phase.WORKING and self._loader.run is not None",
+        ),
     ),
     _mutant(
         "F4-order-simulated",
@@ -1318,7 +1322,7 @@ MUTANTS += [
         "F10-simulated",
         "a cancelled parent does not wait for its child, which outlives it",
         SIMULATED_WORKFLOWS,
-        ("WorkflowTransaction._cancel", "self._effects.cancel_child(...)", "self.end_operation(number, None)"),
+        ("WorkflowTransaction._cancel", "self._effects.messenger.cancel_child(...)", "self.end_operation(number, None)"),
     ),
 ]
 
