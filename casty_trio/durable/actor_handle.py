@@ -18,7 +18,7 @@ from casty_trio.model.context import ActorContext
 
 
 class ActorHandle:
-    """The cell of one durable actor.
+    """The access of one durable actor to its cell: current message, mailbox, stash, timers and log.
 
     Attributes:
         path: the path of the actor.
@@ -40,15 +40,15 @@ class ActorHandle:
         return self._cell.current.slot
 
     def end_message(self) -> None:
-        """From now on, a cancellation of the actor does not fail the current ask."""
+        """Mark the current message as handled, so that a later cancellation of the actor does not fail its ask."""
         self._cell.dispatcher.end_message()
 
     def measure_from_now(self) -> None:
-        """Count the time so far as waiting, and not as the duration of the call."""
+        """Start the measured duration of the current call again. The metrics count the time so far as waiting."""
         self._cell.meter.start_again()
 
     def count_as(self, verdict: str | None) -> None:
-        """Count the current call as one of the `CALL_OUTCOMES`. With None, do not count it."""
+        """Set the outcome under which the metrics count the current call: one of `CALL_OUTCOMES`, or None to skip it."""
         if verdict is None:
             self._cell.meter.method = None
         else:
@@ -92,7 +92,10 @@ class ActorHandle:
         return [message.key for message in messages if type(message) is KeyedMessage]
 
     def watch_stash(self, item: StoredItem | None) -> None:
-        """Prepare `was_stashed` before a handler. ``item`` is the stored message that has brought its message."""
+        """Start to record whether the next handler stashes its message; `was_stashed` returns the result.
+
+        ``item`` is the stored message that the handler gets; None if the message does not come from the store.
+        """
         stash = self._cell.extras.stash
         stash.stored, stash.has_added = item, False
 
@@ -108,12 +111,12 @@ class ActorHandle:
         return slot.held_by is self._cell.ref
 
     def detach_from_stash(self, slot: ReplySlot) -> None:
-        """The handler has replied to an ask, and has stashed its message. Keep the message without the ask."""
+        """Separate a stashed message from its ask, because the handler has replied already. The message stays stashed."""
         self._cell.extras.stash.detach(slot)
         slot.held_by = self._cell.current
 
     def drop_stashed_copy(self, slot: ReplySlot) -> None:
-        """An ask was repeated. Remove its earlier message from the stash."""
+        """Remove the earlier copy of a repeated ask from the stash, if it is there."""
         if self._cell.extras.used_stash is not None:
             self._cell.extras.used_stash.drop_repeated(slot)
 
@@ -128,9 +131,10 @@ class ActorHandle:
         self._cell.extras.timers.restore(name, delay, MESSAGES_WAITING)
 
     def change_timers(self, calls: list[HeldCall]) -> list[HeldCall]:
-        """Change the timers now, so that the next handler finds them changed. Returns the calls that wait for the commit.
+        """Apply the timer calls among the held calls of a handler. Returns the calls that still wait for the commit.
 
-        New timers get their names now, and start to run after the commit.
+        Timers are cancelled and get their names now, so that the next handler finds them changed. New timers start to run
+        only after the commit.
         """
         timers, waiting = self._cell.extras.timers, list[HeldCall]()
         for call in calls:
@@ -151,11 +155,11 @@ class ActorHandle:
         return self._cell.life.has_to_stop
 
     def on_erased(self) -> None:
-        """See `ActorPolicy.on_erased`."""
+        """Notify the policy of the actor that the erasure of its state is stored."""
         self._cell.policy.on_erased()
 
     def on_changes_lost(self, error: AskError) -> None:
-        """Stop the actor, unless its policy loads the state again."""
+        """Stop the actor after its changes could not be stored, unless its policy loads the state again."""
         cell = self._cell
         if not cell.ended and not cell.policy.recovers_lost_changes(error):
             cell.stop(cell.runtime.settings.grace)

@@ -55,6 +55,7 @@ class BehaviorRunner(Runner):
             stop_holding()
 
     def _change_state(self, transaction: Transaction, result: Any) -> None:
+        """Add the new state or the deletion that a handler has returned to the transaction. An equal state is not stored."""
         state = transaction.storage.state
         if result is DELETED or result is ERASED:
             transaction.store_state(DELETED_STATE)
@@ -69,6 +70,7 @@ class BehaviorRunner(Runner):
             transaction.continue_with(new_state)
 
     def _persist(self, transaction: Transaction, result: Persisted[Any]) -> None:
+        """Add the events that a handler has returned to the transaction, with the resulting state and a due snapshot."""
         state, outcome = transaction.storage.state, transaction.outcome
         if not state.is_event_sourced:
             raise UsageError(f"{self._path}: Behaviors.persisted(...) belongs to Behaviors.event_sourced")
@@ -88,7 +90,7 @@ class BehaviorRunner(Runner):
             is_due = state.is_snapshot_due(outcome.revision)
             transaction.continue_with(state.add_snapshot(outcome, value) if is_due else NewState(value))
 
-    def _tags(self, event: Any) -> tuple[str, ...]:
+    def _tags(self, event: object) -> tuple[str, ...]:
         if self._behavior.tags is None:
             return ()
         tags: object = self._behavior.tags(event)
@@ -100,7 +102,7 @@ class BehaviorRunner(Runner):
         return found
 
     def _wrong_result(self, result: Any) -> UsageError:
-        """The error for a handler that has returned neither a state nor an instruction."""
+        """The error for a handler that has returned neither a state nor an allowed value such as `Behaviors.same()`."""
         if inspect.isawaitable(result):
             if inspect.iscoroutine(result):
                 result.close()

@@ -23,6 +23,8 @@ from casty_trio.stores.age import AGE_STEP
 from casty_trio.stores.records import Deletion
 
 if TYPE_CHECKING:
+    from casty_trio.actors.cell import ActorCell
+    from casty_trio.durable.pending_commits import PendingCommits
     from casty_trio.settings import Settings
 
 MIN_KEPT: Final = 10.0
@@ -34,21 +36,21 @@ because the last repetition may arrive late, and the counter may be one `AGE_STE
 
 
 def kept_seconds(settings: Settings) -> int:
-    """The time for which an empty row stays at least."""
+    """The minimum time for which the store keeps the row of an actor without a state."""
     return math.ceil(min(max(settings.entities.keep_deleted, MIN_KEPT), 1e15))  # infinity does not fit into the store
 
 
 class RunningActor(Protocol):
     """The part of `DurableActor` that `Cleanup` uses."""
 
-    cell: Any
-    changes: Any  # its `PendingCommits`
+    cell: ActorCell[Any]
+    changes: PendingCommits
 
     def forget(self) -> None: ...
 
 
 class Cleanup:
-    """The part of one node in the removal of rows and in deletions.
+    """Removes expired rows from the store, and applies the deletions of operators to the actors of one node.
 
     Parameters:
         calls: calls the store.
@@ -64,7 +66,7 @@ class Cleanup:
         calls: StoreCalls,
         settings: Settings,
         actors: Mapping[tuple[str, str], RunningActor],
-        loading: Mapping[Any, tuple[str, str]],
+        loading: Mapping[ActorCell[Any], tuple[str, str]],
         forget_entity: Callable[[str, str, bool], bool],
     ) -> None:
         self._calls = calls
@@ -87,12 +89,12 @@ class Cleanup:
         await self.remove_empty_rows()
 
     async def remove_empty_rows(self) -> None:
-        """Remove the empty rows that are old enough, and the rest of erased histories."""
+        """Remove the expired rows of actors without a state, and the events that an erasure has not deleted yet."""
         while await self._calls.retry(partial(self._calls.store.remove_empty, self._age, BATCH)) == BATCH:
             pass
 
     def on_actor_ended(self, key: tuple[str, str]) -> None:
-        """A durable actor has ended. If it was deleted just before, this node still has to confirm that."""
+        """Record that a durable actor has ended here, so that this node still confirms a deletion from just before."""
         self._ended.add(key)
 
     async def forget_deleted(self) -> None:
@@ -107,7 +109,7 @@ class Cleanup:
             await self._calls.retry(partial(store.confirm_deletion, deletion.position))
 
     def _forget(self, deletion: Deletion, ended: set[tuple[str, str]]) -> bool:
-        """Forget a deleted actor. Returns whether it belongs to this node."""
+        """Drop the state in memory of an actor that an operator has deleted. Returns whether it belongs to this node."""
         key = deletion.kind, deletion.entity_id
         actor = self._actors.get(key)
         if actor is not None and actor.changes.loaded_revision < deletion.revision and not actor.cell.ended:

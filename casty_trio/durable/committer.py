@@ -1,7 +1,7 @@
 """Commits the changes of all durable actors of one system, up to `BATCH` actors in one transaction.
 
-If the store fails, the committer tries again with growing delays, and changes and their replies wait. A failed commit is *in
-doubt*, because it may have taken effect. The committer then renews the claims of its actors, and finds out from their rows.
+If the store fails, the committer tries again with growing delays, and changes and their replies wait. A failed commit is
+*in doubt*: it may have taken effect. The committer then renews the claims of its actors, and finds out from their rows.
 If the store keeps refusing the data of one actor, this actor stops; see `durable.store_calls`.
 """
 
@@ -134,7 +134,7 @@ class Committer:
                 await self._stop_refused(called[0], str(error))
 
     def _next_commits(self, actors: list[DurableActor]) -> list[StateCommit]:
-        """One `StateCommit` for each of the first actors, until their changes reach `BATCH_BYTES`."""
+        """Build one `StateCommit` for each actor in order, and stop when the commits reach `BATCH_BYTES` together."""
         at, number, size = self._runtime.env.wall_time(), self._calls.new_number(), 0
         commits: list[StateCommit] = []
         for actor in actors:
@@ -183,6 +183,7 @@ class Committer:
         self._wakeup.set()
 
     async def _check_next_claims(self) -> None:
+        """Renew the claims of the next batch of actors for `check_claims`, and stop the actors that have another owner."""
         actors, self._unchecked = self._unchecked[:BATCH], self._unchecked[BATCH:]
         actors = [actor for actor in actors if self._is_idle(actor)]  # the others notice it at their commit
         claims = [replace(actor.changes.claim, previous=actor.changes.claim.number) for actor in actors]
@@ -216,6 +217,7 @@ class Committer:
         self._drop(actor, error(f"{actor.cell.path}: {reason}"))
 
     def _after_commit(self, actor: DurableActor, changes: list[Outcome]) -> None:
+        """Send the replies that have waited for the stored changes of an actor, and wake the readers of its events."""
         del self._changed[actor]
         self.stored += len(changes)
         actor.on_stored(changes)

@@ -19,6 +19,7 @@ PRECISION: Final = 0.1
 """Seconds. If the store takes longer to return its time, the clocks are compared again."""
 
 MAX_COMPARISONS: Final = 3
+"""The maximum number of clock comparisons before one commit. Each costs a round trip."""
 
 ROUNDING: Final = 2e-6
 """Seconds that are added to each due time, because stores and `datetime` round times to microseconds."""
@@ -27,7 +28,12 @@ ROUNDING: Final = 2e-6
 async def with_due_times(
     commits: Sequence[StateCommit], store: StateStore, wall_time: Callable[[], float]
 ) -> Sequence[StateCommit]:
-    """Set `StoredMessage.due` of the timers whose delay is a `DelayUntil`. Only then does this call the store."""
+    """Return the commits with a due time on the store's clock for each timer that was set for a point in time.
+
+    Without such a timer, this does not call the store.
+    """
+    # A delay that is computed just before the commit would save the round trip. But the timer would then be late by as long
+    # as the commit waits for a lock or for the network.
     if not any(isinstance(message.delay, DelayUntil) for commit in commits for message in commit.messages):
         return commits
     lead = await _lead_of(store, wall_time)
@@ -40,7 +46,10 @@ async def with_due_times(
 
 
 async def _lead_of(store: StateStore, wall_time: Callable[[], float]) -> float:
-    """The seconds by which the clock of the store is ahead at most. An error makes a timer late, and never early."""
+    """Return an upper bound for the seconds by which the clock of the store is ahead of this node's clock.
+
+    So an inexact measurement makes a timer late, and never early.
+    """
     leads: list[float] = []
     for _ in range(MAX_COMPARISONS):
         before = wall_time()

@@ -1,6 +1,6 @@
-"""One durable actor between its messages and the store: its claim, and the outcomes that wait for their commit.
+"""`DurableActor`: the claim of one running durable actor, and its outcomes that wait for their commit.
 
-`MessageHandler` queues the outcomes. `PersistenceService` commits them, and then `DurableActor.on_stored` makes their held
+`MessageHandler` queues the outcomes. The `Committer` commits them, and then `DurableActor.on_stored` makes their held
 calls, such as the replies. `ActorInbox` reads messages from the store. A message is deleted there in the commit of its
 outcome.
 """
@@ -42,7 +42,7 @@ IN_DOUBT: Final = "its node has lost the store, and its change may not be stored
 
 
 class DurableActor:
-    """Holds back what the messages of one actor cause, until it is stored.
+    """One running durable actor. It holds back the replies and sends of each message until its change is stored.
 
     Parameters:
         cell: the actor.
@@ -51,7 +51,7 @@ class DurableActor:
         changes: the outcomes that are not stored yet.
         calls: calls the store.
         attempts: records attempts to handle messages.
-        read_messages: reads the messages that wait for an actor, at most as many as the number says; see
+        read_messages: reads the messages that wait for an actor, up to a limit; see
             `StateStore.messages`.
         on_newer: called with the position of a stored message that only an updated node can read.
         on_changed: called when there are changes to commit, and when the actor has ended.
@@ -102,13 +102,16 @@ class DurableActor:
         return f"<DurableActor {self.cell_handle.path}>"
 
     async def renew_claim(self) -> None:
-        """Claim an empty row again, because it may have been removed or deleted. No changes may wait."""
+        """Claim the row of an actor without a state again, because the store may have removed the row meanwhile.
+
+        Call this only when all changes are stored.
+        """
         claim, stored = replace(self.changes.claim, number=self._calls.new_number(), previous=0), None
         with suppress(StaleOwnerError):
             stored = await self._calls.claim(self.cell_handle.path, claim)
         self._claim_expires = current_time() + self._claim_lifetime
         if stored is not None and stored.is_empty:
-            self.changes.begin(claim, stored)
+            self.changes.use_claim(claim, stored)
             self.state.move_to(stored.revision)
         else:  # there is another owner: the store refuses this commit, so the actor stops as any previous owner does
             self.queue(Outcome(self.changes.revision))
@@ -124,7 +127,7 @@ class DurableActor:
     # --- After the commit ---------------------------------------------------------------------------------------------
 
     def on_stored(self, outcomes: list[Outcome]) -> None:
-        """Make the calls that have waited for these outcomes."""
+        """Send the replies and make the other held calls of outcomes that are stored now."""
         now = self._clock()
         for outcome in outcomes:
             if outcome.span is not None:
@@ -147,7 +150,7 @@ class DurableActor:
                 drop_calls([call])
 
     def lose(self, error: AskError) -> None:
-        """The changes cannot be stored. All asks that wait fail, and the actor stops, or restarts if it is a singleton."""
+        """Give up the unstored changes, and fail or repeat all waiting asks. The actor stops; a singleton restarts."""
         self.loss = error
         for slot in self.cell_handle.queued_asks():
             repeat_or_fail(slot, error)
@@ -172,7 +175,7 @@ class DurableActor:
         return items
 
     async def set_cause_aside(self, reason: str) -> None:
-        """The store refuses the oldest change. If a stored message has caused it, the actor does not get this one again.
+        """Set aside the stored message that has caused the oldest change, if any, because the store refuses this change.
 
         Raises:
             StoreUnavailableError: the message is not set aside.
@@ -183,6 +186,7 @@ class DurableActor:
             self.report_stored(item, reason)
 
     def report_stored(self, item: StoredItem, reason: str) -> None:
+        """Log a stored message or timer that is set aside, and turn it into a dead letter."""
         stored: StoredMessage = item.stored
         name = f"the timer {stored.name!r}" if stored.name else "a stored message"
         self.report_set_aside(item.message, name, RETRY_ADVICE % stored.position, reason)
@@ -198,7 +202,10 @@ class DurableActor:
     # --- For the cell and the service ---------------------------------------------------------------------------------
 
     def forget(self) -> None:
-        """An operator has deleted the actor. It continues with its initial state; changes that are under way get lost."""
+        """Reset the actor to its initial state and cancel its timers, after an operator has deleted it.
+
+        Changes that are not stored yet get lost.
+        """
         self.cell_handle.cancel_timers(self.inbox.timers)
         self.inbox.timers.clear()
         self.state.load(None, self.changes.revision)
@@ -221,17 +228,20 @@ class DurableActor:
         return name in self.inbox.timers
 
     def expire_claim(self) -> None:
-        """Do not trust the claim of an empty row any longer."""
+        """Make the actor claim its row again before its next message, if it has no stored state."""
         self._claim_expires = -math.inf
 
     @property
     def has_expired_claim(self) -> bool:
-        """Whether its row may be gone. Then the actor claims it again before the next message."""
+        """Whether the actor has had no state for so long that the store may have removed its row.
+
+        The actor then claims the row again before its next message.
+        """
         return self.changes.is_empty and current_time() >= self._claim_expires
 
     @property
     def is_storing(self) -> bool:
-        """Whether there are changes that are not stored yet, or the end of an attempt."""
+        """Whether the actor still has changes to commit, or a recorded attempt to delete; see `Attempts`."""
         return bool(self.changes) or self.attempts.is_ending(self)
 
     async def wait_stored(self, max_changes: int = 0) -> None:
@@ -240,7 +250,7 @@ class DurableActor:
             await self._waiting.park()
 
     def on_actor_ended(self, ref: ActorRef[Any], failure: Exception | None) -> None:
-        """See `Watcher`."""
+        """Free the state after the cell has ended, and let the `Committer` remove the actor when its changes are stored."""
         del self.state, self.storage  # `inbox` refers to this object, so they would stay until a garbage collection
         self._on_changed(self)
 
@@ -249,7 +259,7 @@ class DurableActor:
         await self.wait_stored()
         return await self._read_from_store((self.key, limit))
 
-    def _decode_stored(self, encoded: bytes) -> Any:
+    def _decode_stored(self, encoded: bytes) -> object:
         message = self._codec.decode_message(encoded)
         self.runner.check_known(bare_message(message))
         return message

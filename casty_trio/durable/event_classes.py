@@ -81,7 +81,11 @@ class EventClasses:
 
     @cached_property
     def _other_typed_dicts(self) -> list[tuple[Field, ...]]:
-        """The typed dicts in the modules of the selected ones. No stored name shows that an event belongs to them."""
+        """The fields of all typed dicts in the modules of the selected classes.
+
+        An event that fits one of them is skipped without a warning. Only its keys show that, because it has no class
+        name.
+        """
         found: list[tuple[Field, ...]] = []
         for module in self._modules:
             for cls in filter(is_typed_dict, list(getattr(sys.modules.get(module), "__dict__", {}).values())):
@@ -90,6 +94,7 @@ class EventClasses:
         return found
 
     def fits(self, event: Any) -> bool:
-        """Whether the reader returns a decoded event. All typed dicts have the same wire name."""
+        """Whether a decoded event is no dict, or fits one of the selected typed dicts, if any are selected."""
+        # All typed dicts have the same wire name, so `selects` cannot tell them apart.
         cls = type(cast("object", event))
         return cls is not dict or not self._typed_dicts or any(fits_typed_dict(event, each) for each in self._typed_dicts)

@@ -39,7 +39,7 @@ MISSED: Final = "a reader after position %d may miss events: the event_retention
 def check_tag(tag: str | None) -> None:
     """Raise a `SettingsError` if no store can keep the tag that a reader selects."""
     if tag is not None and not is_storable(tag):
-        refuse("tag", tag, f"a text of at most {MAX_KEY_BYTES} bytes without NUL characters")
+        refuse("tag", tag, f"a string of at most {MAX_KEY_BYTES} bytes without NUL characters")
 
 
 class EventReader(AsyncIterator[PersistedEvent[T]]):
@@ -122,6 +122,7 @@ class EventReader(AsyncIterator[PersistedEvent[T]]):
             await anyio.sleep(INTERVAL)
 
     async def _query(self, store: StateStore) -> None:
+        """Fetch the next batch of events, and warn if a retention has deleted events that this reader has not reached."""
         last = 0 if self._tag is None else await store.last_position()
         found = await checked_list(store.events, self._tag, self._after, EVENT_BATCH, of=StoredEvent)
         deleted = decode_record(await store.read(*DELETED_EVENTS), dict[str, int]) or {}

@@ -46,7 +46,7 @@ HELD_BACK: Final = (
 
 
 class EventRetention:
-    """Applies the retentions of one system.
+    """Deletes the events that are older than the ``event_retention`` of their type or actor, for one system.
 
     Attributes:
         deleted: the number of events that this system has deleted.
@@ -88,6 +88,8 @@ class EventRetention:
 
     async def _search(self) -> None:
         """Delete the old events of all actors with a retention."""
+        # This reads the rows of each type, and the first events of each row. A search in the table of events would read all
+        # old events that have to stay, again and again.
         store = self._calls.store
         last = await self._calls.retry(store.last_position)
         await anyio.sleep(GRACE)
@@ -104,7 +106,10 @@ class EventRetention:
                 await self._delete("", ids[first : first + BATCH], seconds, last)
 
     async def _delete(self, kind: str, ids: list[str], seconds: float, last: int) -> None:
-        """Delete the events of some actors that are older than so many seconds, up to the position ``last``."""
+        """Delete the events of some actors that are older than ``seconds``, up to the position ``last``.
+
+        Events stay if an actor needs them to start, or if a projection has not handled them.
+        """
         now = self._runtime.env.wall_time()
         for projection in await self._calls.retry(partial(list_projections, self._calls.store, now)):
             last = min(last, projection.position)

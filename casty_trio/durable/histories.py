@@ -27,7 +27,7 @@ class _Readers:
     Attributes:
         count: their number.
         reading: the number of those that need the result of a query.
-        queries: the number of queries that have begun.
+        queries: the number of queries that have started.
         last: the number of the last query, its ``after`` and its result; only while some tasks are reading.
     """
 
@@ -41,7 +41,7 @@ class _Readers:
 
 
 class Histories:
-    """The readers of one system.
+    """Reads pages of the events of single actors, and lets followers wait for the next commit.
 
     Parameters:
         calls: calls the store.
@@ -83,14 +83,14 @@ class Histories:
                 del self._readers[key]
 
     def wake(self, key: tuple[str, str]) -> None:
-        """The events of an actor may have changed."""
+        """Wake the readers that wait for new events of an actor, so that they query the store again."""
         readers = self._readers.get(key)
         if readers is not None:
             readers.committed.set()
             readers.committed = anyio.Event()
 
     async def _share_query(self, readers: _Readers, key: tuple[str, str], after: int) -> StoredHistory:
-        """Return the result of a query that begins after this call."""
+        """Read the events of an actor after a revision. Concurrent readers share a query that starts after their calls."""
         earlier = readers.queries
         readers.reading += 1
         try:

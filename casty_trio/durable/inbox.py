@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Final
 
 from casty_trio.actors.mailbox_items import MESSAGES_WAITING, StoredItem
 from casty_trio.actors.message_size import MessageLoad
@@ -52,7 +52,7 @@ class ActorInbox:
     Parameters:
         actor: the actor.
         decode: decodes a message.
-        read: reads the actor's messages, at most as many as its argument says; see `StateStore.messages`.
+        read: reads the actor's messages, up to the limit in its argument; see `StateStore.messages`.
         on_newer: see `DurableActor`.
 
     Attributes:
@@ -65,7 +65,7 @@ class ActorInbox:
     def __init__(
         self,
         actor: ActorHandle,
-        decode: Callable[[bytes], Any],
+        decode: Callable[[bytes], object],
         read: Callable[[int], Awaitable[list[StoredMessage]]],
         on_newer: Callable[[int, CastyError], None],
     ) -> None:
@@ -82,21 +82,25 @@ class ActorInbox:
         self._repeats_left = 0  # how many more messages the previous owner may have handled without a commit
 
     def close(self) -> None:
-        """The actor has lost its changes. The messages that it has read belong to the next owner."""
+        """Stop delivering the messages that were read.
+
+        After the actor has lost its changes, they belong to the next owner.
+        """
         self._is_closed = True
         self.timers.clear()
 
     def expect_repeats(self) -> None:
-        """The previous owner has crashed. It may have begun to handle as many messages as an actor reads in one query."""
+        """Treat the first stored messages as possible causes of the crash of the previous owner; see `Attempts`."""
+        # That owner can have started only as many messages as an actor reads in one query.
         self._repeats_left = MAX_MESSAGES
 
     @property
     def has_repeats(self) -> bool:
-        """Whether messages are left that may have been under way during a crash."""
+        """Whether messages are left that the previous owner may have been handling when it crashed."""
         return bool(self._repeated or self._repeats_left)
 
     def is_repeated(self, item: StoredItem) -> bool:
-        """Whether a message may have been under way during a crash."""
+        """Whether a previous owner may have been handling this message when it crashed."""
         stored: StoredMessage = item.stored
         return (stored.position in self._repeated or stored.attempts > 0) and not stored.name.endswith(RECURRING)
 
@@ -158,16 +162,19 @@ class ActorInbox:
                 self._actor.restore_timer(stored.name, stored.delay)
 
     def _decode(self, stored: StoredMessage) -> StoredItem:
-        """A message that cannot be decoded fails when its turn comes."""
+        """Decode a stored message into an item for the mailbox, and remember it as unhandled.
+
+        If decoding fails, the item contains the error. So the message fails only when its turn comes.
+        """
         try:
             cause, message = split_context(self._decode_message(stored.message))
         except CastyError as error:
             cause, message = None, error
-        item = self._unhandled[stored.position] = StoredItem(self._begin, stored, message, cause)
+        item = self._unhandled[stored.position] = StoredItem(self._start_handling, stored, message, cause)
         return item
 
-    def _begin(self, item: StoredItem) -> bool:
-        """The turn of a message has come. Returns False if it must not be handled."""
+    def _start_handling(self, item: StoredItem) -> bool:
+        """Make a stored message the `current` one, just before its handler. Returns False if it has to be skipped."""
         if self._is_closed:
             return False  # the actor has lost its changes, and may have loaded its state and its messages again
         if self._unhandled.get(item.stored.position) is not item:
@@ -184,7 +191,7 @@ class ActorInbox:
     # --- Results of the handler ---------------------------------------------------------------------------------------
 
     def succeeded(self, item: StoredItem, outcome: Outcome) -> None:
-        """The actor has handled a message. The change also deletes it from the store."""
+        """Mark a stored message as handled, so that the commit of ``outcome`` deletes it from the store."""
         if self._unhandled.pop(item.stored.position, None) is None:
             return  # the handler has cancelled the timer of this message, or has set it again
         outcome.handled.append(item.stored.position)
@@ -192,18 +199,26 @@ class ActorInbox:
         self._repeats_left = max(0, self._repeats_left - 1)
 
     def skip(self, item: StoredItem) -> None:
-        """The current message was set aside instead of being handled."""
+        """Forget the current message, which was set aside instead of being handled."""
         self.current = None
         self._unhandled.pop(item.stored.position, None)
         self._repeated.discard(item.stored.position)
 
     def forget_unhandled(self) -> None:
-        """The next read returns the current message and all later ones again."""
+        """Forget all messages that were read and not handled, including the current one.
+
+        The next read returns them again.
+        """
         self.current = None
         self._unhandled.clear()
 
     def failed(self, item: StoredItem, outcome: Outcome, failure: BaseException) -> None:
-        """The handler has failed. The change postpones the message or sets it aside, and all later ones are read again."""
+        """Record in ``outcome`` that the handler of a stored message has failed, and log it.
+
+        The commit schedules the next attempt, or sets the message aside after the last one. Later messages are read
+        again.
+        """
+        # The delay is stored, so the back-off survives a move of the entity.
         stored: StoredMessage = item.stored
         retry_in = RETRY_DELAYS[stored.failures] if stored.failures < len(RETRY_DELAYS) else None
         self.forget_unhandled()
@@ -220,7 +235,7 @@ class ActorInbox:
             self._actor.log_retry(text)
 
     def update_timers(self, outcome: Outcome) -> None:
-        """Timers were cancelled or set again, or messages were erased. Those in the mailbox are not handled any more."""
+        """Apply the timers of an outcome to `timers`, and skip the queued messages that the outcome cancels or erases."""
         cancelled = [item for item in self._unhandled.values() if outcome.removes(item.stored)]
         for item in cancelled:
             self.succeeded(item, outcome)

@@ -27,7 +27,7 @@ FILL_BATCH: Final = 200
 
 
 def describe_unreadable(kind: str, entity_id: str, error: Exception) -> str:
-    """The text for a state that can be neither indexed nor returned by a search."""
+    """The error message for a stored state that cannot be decoded, and so can be neither indexed nor found."""
     return (
         f"the state of {kind} {entity_id!r} cannot be read ({describe_error(error)}). Update the program so that it reads "
         "this state, or delete the entity with `python -m casty_trio state delete`"
@@ -60,13 +60,13 @@ class IndexBackfill:
         self._values_of = values_of
 
     async def run(self) -> None:
-        """Fill the index for ever."""
+        """Index the rows that lack a field, again and again until the system stops."""
         while True:
             are_readable = await self._fill()
             await anyio.sleep(FILL_INTERVAL if are_readable else BACKGROUND_PAUSE)
 
     async def _fill(self) -> bool:
-        """Visit each row once that lacks a field. Returns whether all states could be read."""
+        """Add the missing fields to the index of each row, in one pass. Returns whether all states could be decoded."""
         store, after, are_readable = self._calls.store, "", True
         unindexed = partial(checked_list, store.unindexed, self._kind, self._fields, of=UnindexedState)
         while rows := await self._calls.retry(partial(unindexed, after, FILL_BATCH)):

@@ -36,14 +36,14 @@ MAX_CHANGES: Final = 256
 """Unstored changes at which an actor waits for the store. Replies of messages that change nothing have a similar limit."""
 
 NO_KEYS: Final[set[AskId]] = set()
-"""Most actors share this set, which stays empty."""
+"""The shared empty set for actors that have looked up no idempotency keys. Never add to it."""
 
 Result: TypeAlias = Behavior[Any] | Awaitable[Any] | None
 """The result of a handler for the cell."""
 
 
 class MessageHandler:
-    """The handler of a durable actor, as its cell sees it.
+    """The handler in the cell of a durable actor: it skips duplicates, calls the `Runner`, and queues the outcome.
 
     Parameters:
         actor: the durable actor.
@@ -88,7 +88,10 @@ class MessageHandler:
         return self._run(message, slot, ask_id)
 
     async def _claim_again(self, message: object) -> Result:
-        """Claim an empty row again, because it may have been removed or deleted. Then handle the message."""
+        """Claim the row of an actor without a state again, because the store may have removed it.
+
+        Then handle the message.
+        """
         is_stored, self._unused_keys = self._inbox.current is not None, NO_KEYS
         self._inbox.forget_unhandled()  # another owner may have handled them meanwhile
         self._cell.read_stored_messages_next()
@@ -101,7 +104,7 @@ class MessageHandler:
         return None if is_stored else self.handle(None, message)
 
     def _handle_in_doubt(self, in_doubt: InDoubtMessage) -> Result:
-        """Handle a message of the previous owner, unless its commit has taken effect."""
+        """Handle a message whose commit was in doubt at the previous owner, unless this commit has taken effect."""
         try:
             message = self._storage.codec.decode(in_doubt.message)
         except CastyError as error:
@@ -140,7 +143,7 @@ class MessageHandler:
         return stored
 
     async def _repeat_ask(self, message: object, slot: ReplySlot, ask_id: AskId) -> Result:
-        """Handle an ask whose previous attempts have had no effect, or set it aside."""
+        """Handle a repeated ask without a stored reply as a recorded attempt, or fail it if it is a poison message."""
 
         def is_open() -> bool:
             return not slot.closed and not self._cell.is_in_stash(slot)  # nothing works for a message in the stash
@@ -153,7 +156,7 @@ class MessageHandler:
         return None
 
     async def _repeat_stored(self, item: StoredItem) -> Result:
-        """Handle a stored message that may have been under way during a crash, or set it aside."""
+        """Handle a stored message as a recorded attempt after a crash, or set it aside if it has caused too many crashes."""
         actor, position = self._actor, item.stored.position
         try:
             async with actor.attempts.repeat(actor, position, lambda: self._inbox.current is item) as may_run:
@@ -170,7 +173,7 @@ class MessageHandler:
     # --- 2. The runner ------------------------------------------------------------------------------------------------
 
     def _run(self, message: object, slot: ReplySlot | None, ask_id: AskId | None) -> Result:
-        """Handle a message that has had no effect so far."""
+        """Run the handler or method for a message in a new transaction. The caller has checked that it is no duplicate."""
         item = self._inbox.current
         if self._actor.runner.runs_methods:
             if self._actor.changes and self._actor.runner.waits_for_commits(message):
@@ -226,7 +229,7 @@ class MessageHandler:
         return None
 
     def _attempt(self, ask_id: AskId | None) -> Attempt | None:
-        """The attempt to handle the current message; None if the message cannot come again."""
+        """Identify the current message for the detection of poison messages; None if it can never be delivered again."""
         item = self._inbox.current
         message_id: int | AskId | None = ask_id if item is None else item.stored.position
         return None if message_id is None else (self._actor, message_id)
@@ -238,7 +241,7 @@ class MessageHandler:
             repeat_or_fail(slot, loss)
 
     def _read_again(self) -> None:
-        """The actor was cancelled, and may continue. If its message comes from the store, it has to read it again."""
+        """Let the actor read the current stored message again, if there is one, after its handler was cancelled."""
         if self._inbox.current is not None:
             self._inbox.forget_unhandled()
             self._cell.read_stored_messages_next()
@@ -246,7 +249,10 @@ class MessageHandler:
     # --- 3. The outcome -----------------------------------------------------------------------------------------------
 
     def _accept(self, transaction: Transaction, outcome: Outcome) -> Result:
-        """Queue an outcome for the store, and keep its calls until all changes that it has seen are stored."""
+        """Queue an outcome for the store.
+
+        Its reply and sends wait until all changes that its handler has seen are stored.
+        """
         slot, item = transaction.slot, transaction.item
         if outcome.failure is not None:
             return self._fail(outcome, slot, item)
@@ -291,7 +297,10 @@ class MessageHandler:
             self._cell.on_erased()
 
     def _add_reply(self, outcome: Outcome, slot: ReplySlot, ask_id: AskId | None) -> None:
-        """Store the reply to an ask under ``ask_id``, if there is one. An ask in the stash gets its reply later."""
+        """Add the reply of an ask to the commit, unless ``ask_id`` is None. An unhandled ask fails after the commit.
+
+        An ask that was stashed without a reply is left alone.
+        """
         if outcome.is_stashed:
             if held_reply(slot, outcome.held) is None:
                 return
@@ -306,7 +315,10 @@ class MessageHandler:
             outcome.held.append(HeldCall(fail, unhandled_error(self._cell.path)))
 
     def _wait_with_newest(self, transaction: Transaction, outcome: Outcome) -> Result:
-        """Tie a message to the newest change, on which its reply depends. The actor waits if too much is not stored."""
+        """Attach a handled message to the newest unstored change, so that it fails or is repeated if that change is lost.
+
+        Returns the next behaviour, or an awaitable that pauses the actor while too many changes are unstored.
+        """
         newest = self._actor.changes[-1]
         if transaction.slot is not None:
             newest.asks.append(transaction.slot)
@@ -321,7 +333,7 @@ class MessageHandler:
         return outcome.then
 
     def _fail(self, outcome: Outcome, slot: ReplySlot | None, item: StoredItem | None) -> Result:
-        """Store what has to be known about a failed attempt, and raise its failure in the cell."""
+        """Queue the record of a failed attempt for the store, if it has one, and raise the failure in the cell."""
         error, outcome.failure = outcome.failure, None
         assert error is not None
         failure = as_failure(error)
@@ -342,17 +354,16 @@ class MessageHandler:
             del error, failure  # their traceback refers to this frame: leave no cycle
 
     async def _raise_when_stored(self, failure: Exception, slot: ReplySlot | None) -> None:
-        """The error may follow from changes that are not stored yet.
-
-        Also, the caller may try again as soon as it has the error. Then any owner has to find the record of this attempt.
-        """
+        """Wait until the earlier changes are stored, and raise a failure. If they are lost, the ask is repeated or fails."""
+        # The error may follow from changes that are not stored yet. Also, the caller may try again as soon as it has the
+        # error. Then any owner has to find the record of this attempt.
         await self._actor.wait_stored()
         if self._actor.loss is None or slot is None:
             raise failure
         self._give_up(slot, self._actor.loss)
 
     async def _refuse(self, outcome: Outcome, message: object, item: StoredItem | None) -> None:
-        """Set a message aside whose method has refused it, because no caller would see that."""
+        """Set aside a tell or a timer that its method has refused. It has no caller who would see the refusal."""
         if outcome.needs_commit:
             self._actor.queue(outcome)
         if item is None:

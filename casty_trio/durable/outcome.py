@@ -96,7 +96,7 @@ class Outcome(msgspec.Struct, eq=False):
 
     @property
     def added_bytes(self) -> int:
-        """The bytes that it adds to a shared commit. The state does not count, because a commit has only the last one."""
+        """The size of the events, messages and replies. The state does not count, because a commit has only the last one."""
         size = sum(map(len, self.events))
         for stored in (*self.messages, *filter(None, self.timers.values())):
             size += len(stored.message)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -52,21 +52,21 @@ class PendingCommits(list[Outcome]):
         loaded_revision: revision that the claim has found.
         loaded_commit: number of the last commit that the claim has found.
         is_empty: whether the actor has its initial state after the newest change; see `StoredState.is_empty`.
-        is_in_doubt: whether a commit has begun, and its result is not known. If it has failed, renew the claim.
+        is_in_doubt: whether a commit has started, and its result is not known. If it has failed, renew the claim.
         is_lost: whether another owner has claimed the actor, or the store has refused a change for good.
     """
 
     def __init__(self, claim: StateClaim, stored: StoredState) -> None:
         super().__init__()
-        self.begin(claim, stored)
+        self.use_claim(claim, stored)
         self.is_in_doubt: bool = False
         self.is_lost: bool = False
         self._number = 0  # of the current commit
         self._sent = 0  # the number of changes in the current commit
         self._singles = 0  # the number of changes that get a commit of their own; see `refused`
 
-    def begin(self, claim: StateClaim, stored: StoredState) -> None:
-        """Continue with a new claim, and the row that it has found. No changes wait."""
+    def use_claim(self, claim: StateClaim, stored: StoredState) -> None:
+        """Adopt a new claim, and the revision of the row that it has found. Call this only when all changes are stored."""
         self.claim: StateClaim = claim
         self.revision: int = stored.revision
         self.loaded_revision: int = stored.revision
@@ -75,7 +75,7 @@ class PendingCommits(list[Outcome]):
         self._last_commit = stored.last_commit
 
     def add(self, change: Outcome) -> None:
-        """Add a change."""
+        """Append a change, and update `revision` and `is_empty`."""
         self.append(change)
         if change.revision != self.revision:
             self.is_empty = change.state is None and change.state_revision == change.revision
@@ -89,7 +89,9 @@ class PendingCommits(list[Outcome]):
         return bool(changes)
 
     def next_commit(self, at: float, number: int) -> StateCommit:
-        """Begin to commit the waiting changes. A change that erases the past is always the first one of its commit.
+        """Combine the oldest changes into the next commit.
+
+        A change that erases the past is always the first of its commit.
 
         Parameters:
             at: time in seconds since 1970.
@@ -126,7 +128,7 @@ class PendingCommits(list[Outcome]):
         )
 
     def accepted(self) -> list[Outcome]:
-        """The commit was accepted. Returns its changes."""
+        """Remove and return the changes of the current commit, after the store has accepted it."""
         changes = self[: self._sent]
         del self[: self._sent]
         self._last_commit, self.is_in_doubt = self._number, False
@@ -134,17 +136,22 @@ class PendingCommits(list[Outcome]):
         return changes
 
     def refused(self, *, was_alone: bool) -> None:
-        """The commit has had no effect. If it had no other actors, its changes are committed one by one from now on."""
+        """Record that the store has refused the data of the current commit, which has had no effect.
+
+        If its transaction had no other actors (``was_alone``), its changes are committed one by one, to find the cause.
+        """
         self.is_in_doubt = False
         if was_alone:
             self._singles = max(self._singles, self._sent)
 
     def renewed_claim(self) -> StateClaim:
         """The claim that finds out whether a failed commit has taken effect. It is the same for each attempt."""
+        # With ``previous``, the store refuses it if another owner has the row. Otherwise, an old owner could stop the
+        # current one.
         return replace(self.claim, number=self._number, previous=self.claim.number)
 
     def reclaimed(self, stored: StoredState | None) -> list[Outcome]:
-        """The claim was renewed, because a commit has failed and may have taken effect.
+        """Decide whether a commit in doubt has taken effect, from the row that the renewed claim has found.
 
         Parameters:
             stored: the row that the claim has found; None if the store has refused the claim.
@@ -163,7 +170,7 @@ class PendingCommits(list[Outcome]):
         """The asks whose own changes are in the latest commit. Reads and later changes have certainly had no effect."""
         return [change.asks[0] for change in self[: self._sent] if change.is_caused_by_ask]
 
-    def told(self) -> Iterator[tuple[Any, tuple[int, int] | None]]:
+    def told(self) -> Iterator[tuple[object, tuple[int, int] | None]]:
         """Yield the told messages of all unstored changes, each with a pair of commit numbers or with None.
 
         A message gets the pair if its commit is in doubt: the number of this commit, and that of the last stored commit.
@@ -173,7 +180,7 @@ class PendingCommits(list[Outcome]):
             yield from ((message, commits) for message in change.told)
 
     def lose(self) -> list[Outcome]:
-        """The changes cannot be stored any more. Returns all of them."""
+        """Mark the actor as unable to commit, and remove and return all its unstored changes."""
         changes, self.is_lost = self.copy(), True
         self.clear()
         return changes

@@ -1,7 +1,7 @@
 """Finds poison messages: those whose handlers end or freeze the process.
 
 Asks of durable entities are repeated, and stored messages and timers are read again. Without a limit, one such message would
-end one node after the other. So the store counts the *attempts* to handle a message that have begun and have not ended.
+end one node after the other. So the store counts the *attempts* to handle a message that have started and have not ended.
 Quorum queues of RabbitMQ have a similar limit of deliveries.
 
 - **A first attempt** is not recorded, so the usual case costs no further commit.
@@ -11,7 +11,7 @@ Quorum queues of RabbitMQ have a similar limit of deliveries.
   record is deleted if the handler ends while the node still owns the actor.
 
 The method of an entity may await, so its record stays until it has ended. Only its last attempt runs alone. It lets others
-begin when it has waited for one ask for `FOLLOW_UP` seconds, because the asked entity may be waiting for its turn.
+start when it has waited for one ask for `FOLLOW_UP` seconds, because the asked entity may be waiting for its turn.
 
 A message with `MAX_ATTEMPTS` recorded attempts is set aside instead of being handled.
 """
@@ -35,7 +35,9 @@ from casty_trio.stores.state_store import MAX_ATTEMPTS, MessageId, StateStore
 
 if TYPE_CHECKING:
     from casty_trio.actors.base_runtime import BaseRuntime
+    from casty_trio.actors.cell import ActorCell
     from casty_trio.actors.service_nursery import ServiceNursery
+    from casty_trio.durable.pending_commits import PendingCommits
     from casty_trio.durable.store_calls import StoreCalls
 
 FOLLOW_UP: Final = 1.0
@@ -47,15 +49,15 @@ MAX_TURN: Final = 30.0
 """Seconds for which the last attempt of a method makes other repeated attempts wait: the default time limit of methods."""
 
 POLL_INTERVAL: Final = 0.01
-"""Seconds between two checks whether that work has ended."""
+"""Seconds between two checks whether the work for a recorded attempt has ended."""
 
 
 class AttemptingActor(Protocol):
     """The part of `DurableActor` that `Attempts` uses."""
 
     attempts: Attempts
-    cell: Any
-    changes: Any  # its `PendingCommits`
+    cell: ActorCell[Any]
+    changes: PendingCommits
     running: Attempt | None
 
     async def wait_stored(self) -> None: ...
@@ -70,7 +72,7 @@ current_attempt: ContextVar[Attempt | None] = ContextVar("current_attempt", defa
 
 
 class Attempts:
-    """Records the attempts of all durable actors of one system.
+    """Counts the unfinished attempts to handle each message in the store, to find messages that crash or block nodes.
 
     Attributes:
         poison_messages: the number of messages that were set aside here.
@@ -85,7 +87,10 @@ class Attempts:
         self._ending: list[tuple[AttemptingActor, MessageId]] = []  # the records that this node is going to delete
 
     def is_ending(self, actor: AttemptingActor | None = None) -> bool:
-        """Whether a record of an actor, or of any, is still to be deleted. Another owner would count it as a crash."""
+        """Whether this node still has to delete a recorded attempt of an actor; with None, of any actor.
+
+        Another owner would count such a record as a crash.
+        """
         return any(actor in (None, each) for each, _ in self._ending)
 
     @asynccontextmanager
@@ -147,7 +152,10 @@ class Attempts:
         *,
         awaits_method: bool = True,
     ) -> None:
-        """Delete a record in another task, so that the actor continues meanwhile. Then close ``turn``."""
+        """Delete the record of an attempt in a background task, when the work for its message has ended.
+
+        The task then closes ``turn``, which may hold the semaphore that other repeated attempts wait for.
+        """
 
         async def end() -> None:
             with turn:
@@ -196,7 +204,11 @@ class Attempts:
 
 
 async def _wait_for_method(actor: AttemptingActor, message_id: MessageId, turn: ExitStack) -> None:
-    """Wait until the method of a message has ended, if one runs. Close ``turn`` before that if others may have to run."""
+    """Wait until the method for a message has ended, if one runs.
+
+    ``turn`` holds the semaphore that other repeated attempts wait for. It is closed early if the method takes `MAX_TURN`
+    seconds, or waits `FOLLOW_UP` seconds for one ask: the asked entity may need the semaphore.
+    """
     started_at = current_time()
     asks: dict[int, tuple[float, object]] = {}  # since when each one is open; the entry keeps its `id` from being used again
     while actor.running is not None and _id_of(actor.running[1]) == message_id:

@@ -4,7 +4,7 @@ A projection is a supervised actor with one background task; in a cluster, it is
 store, passes the events after the position in this row to the handler, and stores the position once a second.
 
 A reset claims the row, too, and writes the position 0. So it works from any process, and the running projection cannot
-overwrite it. The projection notices within a second that it has lost its claim, and begins again.
+overwrite it. The projection notices within a second that it has lost its claim, and starts again.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ from casty_trio.stores.state_store import StateStore
 from casty_trio.stores.system_records import DELETED_EVENTS, PROJECTIONS, decode_record, record_commit, update_record
 
 SAVE_INTERVAL: Final = 1.0
-"""Seconds between two commits of the position. After a crash, the events of this time are handled again."""
+"""Seconds between two commits of the position. After a crash, the events of this time are handled again. A commit for
+each event would not prevent repetitions either, because the read model is in another transaction."""
 
 LAST_SAVE_TIMEOUT: Final = 1.0
 """Seconds for which a projection that stops or fails tries to store its position."""
@@ -78,14 +79,14 @@ def projection_actor(
             elif progress.position:
                 raise StaleOwnerError(f"another system runs the projection {name!r}, too, or this node is down")
             else:
-                ctx.log.info("the projection was reset, and begins with the first event")
+                ctx.log.info("the projection was reset, and starts with the first event")
 
-    def begin(ctx: ActorContext[Any]) -> Behavior[Any]:
+    def start(ctx: ActorContext[Any]) -> Behavior[Any]:
         ctx.start_soon(run, ctx)
         return Behaviors.ignore()
 
     strategy = OneForOneStrategy(max_restarts=sys.maxsize, within=projection.backoff.maximum, backoff=projection.backoff)
-    return Behaviors.supervise(Behaviors.setup(begin), strategy)
+    return Behaviors.supervise(Behaviors.setup(start), strategy)
 
 
 class ProjectionRun:
@@ -152,6 +153,7 @@ class ProjectionRun:
                 run.cancel_scope.cancel()
 
     async def _save_at_end(self) -> None:
+        # Shielded, because a projection stops by a cancellation. The deadline keeps an unavailable store from delaying that.
         if self.position != self._saved:
             scope = anyio.CancelScope(shield=True, deadline=current_time() + LAST_SAVE_TIMEOUT)
             with scope, suppress(StoreUnavailableError, SystemClosedError):  # the next run handles some events again

@@ -34,7 +34,10 @@ class Runner(ABC):
         """
 
     def waits_for_commits(self, message: object) -> bool:
-        """Whether `run` starts only when the earlier changes are stored. Code that awaits may act on what it sees."""
+        """Whether `run` may start for this message only when the earlier changes are stored.
+
+        Code that awaits could otherwise cause an outside effect because of a change that is then lost.
+        """
         return False
 
     def check_known(self, message: object) -> None:  # noqa: B027 - optional

@@ -236,7 +236,7 @@ class PersistenceService:
         return actor, stored
 
     async def check_not_stored(self, cell: ActorCell[Any]) -> None:
-        """Check that an entity has no stored state. It is not durable here, although others of its type are durable.
+        """Check that an entity has no stored state, if it is not durable here although its type is known as durable.
 
         Raises:
             UsageError: it has one, and would continue without it.
@@ -326,7 +326,7 @@ class PersistenceService:
             await self._cleanup.forget_deleted()
 
     async def skip_time(self, seconds: int) -> None:
-        """Make all rows of the store some seconds older, and delete those that have expired. Only for tests with one node."""
+        """Make all rows of the store older, and delete those that have expired. Only for tests with one node."""
         for actor in self._actors.values():
             actor.expire_claim()
         await self._cleanup.advance_age(await self._cleanup.advance_age(0, 0), seconds)

@@ -22,7 +22,7 @@ from casty_trio.serialization.zoned_times import loses_zone
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True):
-    """The state with which the events of an actor begin.
+    """The state to which the first event of an actor is applied.
 
     Attributes:
         revision: revision before the first event, or that of the last deletion.
@@ -53,7 +53,7 @@ _decode = msgspec.msgpack.Decoder(Snapshot).decode
 
 
 def _read_snapshot(stored: bytes | None) -> Snapshot | None:
-    """Return None for a stored state that is no snapshot."""
+    """Decode a stored state as a snapshot; None if it is missing, or is no snapshot."""
     try:
         return None if stored is None else _decode(stored)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
@@ -61,7 +61,10 @@ def _read_snapshot(stored: bytes | None) -> Snapshot | None:
 
 
 def origin_of(stored: bytes | None, revision: int) -> Origin:
-    """Return the origin of a stored state with its revision. A state that is no snapshot is its own origin."""
+    """Return the state and the revision from which a full replay of an actor's events starts.
+
+    A snapshot contains them. Any other stored state is itself the starting point.
+    """
     snapshot = _read_snapshot(stored)
     return Origin(revision, stored) if snapshot is None else snapshot.origin
 
@@ -75,7 +78,7 @@ def is_outdated(codec: StateCodec, behavior: Durable[Any], stored: bytes | None)
     return (snapshot.policy_version, snapshot.fingerprint) != (_policy_version(behavior), fingerprint)
 
 
-def encode_snapshot(codec: StateCodec, behavior: Durable[Any], state: object, origin: Origin) -> tuple[bytes, Any]:
+def encode_snapshot(codec: StateCodec, behavior: Durable[Any], state: object, origin: Origin) -> tuple[bytes, object]:
     """Return the snapshot of a state, and the state as a later start reads it.
 
     Raises:
@@ -96,6 +99,9 @@ def _policy_version(behavior: Durable[Any]) -> int:
 
 
 def _fingerprint(codec: StateCodec, behavior: Durable[Any], classes: tuple[str, ...]) -> bytes:
-    """A class that is unknown here counts as None, so it changes the result."""
+    """Hash the structure of the state's annotation, and of the classes with these wire names.
+
+    A class that is unknown here counts as None, so it changes the result.
+    """
     types = behavior.state_types() or (class_of(behavior.new_state()),)
     return codec.fingerprint(*types, *map(codec.codec.registry.class_named, classes))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import msgspec
 
@@ -106,7 +106,7 @@ class DurableState:
             self._encoded, self.value = self._codec.encode_with_copy(self.value)
             self.generated = generated_values(self.value, self._create(stored), stored)
 
-    def _create(self, stored: bytes | None) -> Any:
+    def _create(self, stored: bytes | None) -> object:
         """Decode a state, or create the initial one."""
         if stored is None:
             state = self._behavior.new_state()
@@ -128,7 +128,7 @@ class DurableState:
         self._add_events((event,))
 
     def restore(self) -> None:
-        """Decode the newest state again, because the program may have changed the object."""
+        """Roll back the program's changes to the state object, by decoding the state after the last successful message."""
         self.loads += 1
         self.value = self._create(self._encoded)
         for event in self._events:
@@ -144,7 +144,7 @@ class DurableState:
             self.load(None, self._snapshot_revision)
 
     def move_to(self, revision: int) -> None:
-        """The actor has its initial state, and continues with a new row that starts at this revision."""
+        """Count the events until the next snapshot from this revision, after an actor without a state has got a new row."""
         self._snapshot_revision = revision
 
     def encoded(self) -> bytes | None:
@@ -195,7 +195,7 @@ class DurableState:
         return self.differs(self._try_encode(self.value))
 
     def advance(self, new_state: NewState, outcome: Outcome) -> None:
-        """Continue with the state after a successful message."""
+        """Make the state after a successful message the current one, to which a later rollback returns."""
         if outcome.deletes_state:
             self.load(None, outcome.revision)
             return
@@ -210,13 +210,13 @@ class DurableState:
         else:
             self._encoded = new_state.encoded  # the same state; `differs` needs the bytes from which the object was decoded
 
-    def _check_class(self, state: Any) -> None:
+    def _check_class(self, state: object) -> None:
         if not self._is_accepted(state):
             raise EncodeError(f"the annotation of the handler does not allow a state of the class {name_of(type(state))}")
 
-    def _is_accepted(self, state: Any) -> bool:
+    def _is_accepted(self, state: object) -> bool:
         """Whether the annotation of the handler allows the class of a state. Only data classes are checked."""
-        cls = type(cast("object", state))
+        cls = type(state)
         if cls not in self._accepted:
             types = self._behavior.state_types()
             allowed = [generic_origin(runtime_class(each)) for each in types if each is not type(None)]
@@ -235,7 +235,7 @@ class DurableState:
 
     # --- Events and snapshots -----------------------------------------------------------------------------------------
 
-    def apply_event(self, state: Any, event: Any) -> Any:
+    def apply_event(self, state: object, event: object) -> object:
         """Return the state after an event."""
         on_event = self._behavior.on_event
         assert on_event is not None
@@ -253,7 +253,7 @@ class DurableState:
         policy = self._behavior.snapshot_policy
         return policy is not None and revision - max(self._snapshot_revision, self._failed_snapshot) >= policy.n_events
 
-    def add_snapshot(self, outcome: Outcome, state: Any) -> NewState:
+    def add_snapshot(self, outcome: Outcome, state: object) -> NewState:
         """Add a snapshot of a state to an outcome, if it can be stored."""
         try:
             outcome.state, state = self._encode_snapshot(state)
@@ -264,7 +264,7 @@ class DurableState:
             outcome.state_revision, outcome.has_snapshot = outcome.revision, True
         return NewState(state, outcome.state)
 
-    def _encode_snapshot(self, state: Any) -> tuple[bytes, Any]:
+    def _encode_snapshot(self, state: object) -> tuple[bytes, object]:
         self._check_class(state)
         return encode_snapshot(self._codec, self._behavior, state, origin_of(self._encoded, self._snapshot_revision))
 

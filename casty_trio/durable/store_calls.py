@@ -66,6 +66,7 @@ START_TIMEOUT: Final = 5.0
 """Seconds for which the start of a system waits for the first reply of its store."""
 
 CLOSE_TIMEOUT: Final = 2.0
+"""Seconds for which a system that stops waits until its store is closed."""
 
 BATCH: Final = 1_000
 """The largest number of actors or waiting messages in one call of the store. A commit has all changes of its actors."""
@@ -84,7 +85,7 @@ MAX_REFUSALS: Final = 3
 
 
 class RefusalError(StoreUnavailableError):
-    """The store refuses the data of a call, which has had no effect. The text is the reason."""
+    """The store refuses the data of a call, which has had no effect. The error message is the reason."""
 
 
 async def checked_list(
@@ -111,17 +112,17 @@ class BatchQueue(dict[T, int]):
 
     A call takes many items. If it fails, one of them may be the reason. So the next call takes only the first item, and each
     further one twice as many. An item that fails alone is called alone from then on: once after each success of others, or
-    at once if no others wait. While the store is unavailable, all failures of an item count as one.
+    immediately if no others wait. While the store is unavailable, all failures of an item count as one.
 
     Parameters:
         row_of: returns the row of the store that an item concerns. A call takes at most one item for a row.
-        largest: the largest number of items in a call.
+        max_size: the largest number of items in a call.
     """
 
-    def __init__(self, row_of: Callable[[T], Hashable], largest: int = BATCH) -> None:
+    def __init__(self, row_of: Callable[[T], Hashable], max_size: int = BATCH) -> None:
         super().__init__()
         self._row_of = row_of
-        self._largest = self._most = largest
+        self._max_size = self._size = max_size
         self._has_succeeded = False  # whether a call for others has succeeded since the last call for a failed item
 
     def next_batch(self) -> list[T]:
@@ -132,19 +133,19 @@ class BatchQueue(dict[T, int]):
                 return [item]
             if not failures:
                 batch.setdefault(self._row_of(item), item)
-                if len(batch) == self._most:
+                if len(batch) == self._size:
                     break
         return list(batch.values()) or [next(iter(self))]
 
     def succeeded(self, batch: list[T]) -> None:
-        """A call has succeeded. Its items are still in the queue."""
-        self._most = min(2 * self._most, self._largest)
+        """Record a successful call, and double the size of the next batch. Call this before removing its items."""
+        self._size = min(2 * self._size, self._max_size)
         self._has_succeeded = not self.get(batch[0])
 
     def failed(self, batch: list[T], error: StoreUnavailableError) -> bool:
-        """A call has failed. Returns whether it was the last attempt of its only item; see `MAX_REFUSALS`."""
+        """Record a failed call. Returns whether the store has now refused its only item `MAX_REFUSALS` times."""
         if len(batch) > 1:
-            self._most = 1
+            self._size = 1
         elif batch[0] in self:
             failures = self.pop(batch[0])
             self[batch[0]] = failures + 1 if isinstance(error, RefusalError) else 1  # it is the last one now
@@ -172,15 +173,15 @@ class BatchedCalls(Generic[A, R]):
         call: takes several arguments, and returns their results in the same order. After a `StoreUnavailableError`, it is
             called again.
         row_of: see `BatchQueue`.
-        largest: see `BatchQueue`.
+        max_size: see `BatchQueue`.
     """
 
     def __init__(
-        self, call: Callable[[list[A]], Awaitable[list[R]]], row_of: Callable[[A], Hashable], largest: int = BATCH
+        self, call: Callable[[list[A]], Awaitable[list[R]]], row_of: Callable[[A], Hashable], max_size: int = BATCH
     ) -> None:
         self._call = call
         self._row_of = row_of
-        self._waiting = BatchQueue[_Request[A, R]](lambda request: row_of(request.argument), largest)
+        self._waiting = BatchQueue[_Request[A, R]](lambda request: row_of(request.argument), max_size)
         self._is_calling = False
 
     async def get(self, argument: A) -> R:
@@ -192,7 +193,7 @@ class BatchedCalls(Generic[A, R]):
         return (await self.get_all([argument]))[0]
 
     async def get_all(self, arguments: list[A]) -> list[R]:
-        """As `get`, for several arguments."""
+        """Wait for the results of several arguments, and return them in the same order. See `get` for errors."""
         waiting, results = ParkingLot(), list[R]()
         requests = [_Request[A, R](argument, waiting) for argument in arguments]
         for request in requests:
@@ -234,7 +235,7 @@ class BatchedCalls(Generic[A, R]):
 
 
 class StoreCalls:
-    """Calls the store of one system.
+    """Calls the store of one system: connects, retries, and reports when the store is unavailable.
 
     Parameters:
         runtime: the actors of the system.
@@ -283,7 +284,7 @@ class StoreCalls:
                 await self._pause(failures)
 
     async def retry_in_background(self, call: Callable[[], Awaitable[T]], problem: str) -> T:
-        """Like `retry`, for a call that no actor waits for. A failure only causes a warning, which begins with ``problem``.
+        """Like `retry`, for a call that no actor waits for. A failure only causes a warning, which starts with ``problem``.
 
         So a system that only reads events works with a role that may not write.
         """
@@ -307,7 +308,7 @@ class StoreCalls:
 
         Raises:
             RefusalError: the store refuses the data of the call.
-            StoreUnavailableError: the call has failed for another reason, which is the text.
+            StoreUnavailableError: the call has failed for another reason, which is the error message.
         """
         try:
             result = await self._call(call, may_refuse=True)
@@ -341,7 +342,7 @@ class StoreCalls:
 
         Raises:
             RefusalError: only with ``may_refuse``. Other callers cannot give up, so the store is unavailable for them.
-            StoreUnavailableError: the call has failed. The text is the reason.
+            StoreUnavailableError: the call has failed. The error message is the reason.
         """
         if self._closed:
             await checkpoint_if_cancelled()  # a cancelled task ends without an error
@@ -360,6 +361,8 @@ class StoreCalls:
         finally:
             del self._calls[key]
         error = failures[0] if failures else TimeoutError(f"it has not replied for {CALL_TIMEOUT:g} s")
+        # Only the error shows a refusal: while one table is locked, some actors fail and others succeed, too. An unknown
+        # error counts as "unavailable", because waiting loses nothing.
         self._connected = self._connected and self.store.is_refusal(error)
         if self._connected and may_refuse:
             reason = describe_error(error)
@@ -375,7 +378,7 @@ class StoreCalls:
                     previous_id, store_id = self._store_id, await self.store.open()
                     if previous_id not in ("", store_id):
                         raise ConnectionError(
-                            "this is another database than before, so actors would begin anew: correct it, or restart all "
+                            "this is another database than before, so actors would start anew: correct it, or restart all "
                             "nodes"
                         )
                     await self.check_system()
@@ -384,14 +387,14 @@ class StoreCalls:
                 self._has_tried.set()
 
     async def check_system(self) -> None:
-        """Give a new store to this system. If the store belongs to another one, call `refuse_store`, and fail."""
+        """Register the name of this system in a new store. Raise a `ConnectionError` if the store belongs to another one."""
         owner = await self.store.register_system(self._runtime.name)
         if owner != self._runtime.name:
             self.refuse_store(owner)
             raise ConnectionError(f"it belongs to the system {owner!r}")
 
     def refuse_store(self, owner: str) -> None:
-        """The store belongs to the system ``owner``. Let further calls fail, and let `end_on_wrong_store` raise."""
+        """Record that the store belongs to the system ``owner``: further calls fail, and `end_on_wrong_store` raises."""
         self._wrong_store = wrong_store_error(self.store, owner, self._runtime.name)
         self._connected, self._is_quiet = False, True  # the system ends with the error, so the log need not repeat it
         self._is_wrong_store.set()
@@ -413,7 +416,7 @@ class StoreCalls:
         await self.wait_for_first_attempt()
 
     def _succeeded(self) -> None:
-        """Report the end of the failures when the store has worked for some seconds."""
+        """Record a successful call. Report the store as available again when it has worked for `QUIET_TIME`."""
         if self._problem and self._is_quiet:
             self._problem = ""
         elif self._problem:
@@ -426,7 +429,7 @@ class StoreCalls:
                 self._runtime.publish(StoreAvailable, duration)
 
     def _failed(self, error: Exception, start: float) -> None:
-        """Report the first of several failures, and later ones at growing intervals if they have another reason."""
+        """Record a failed call, and report the store as unavailable. Further reasons are reported at growing intervals."""
         self._works_since = math.inf
         is_first, self._problem = not self._problem, describe_error(error)
         self.last_problem = self._problem
@@ -473,7 +476,7 @@ class StoreCalls:
             self._hangs_since = None
 
     async def wait_in_use(self) -> None:
-        """Wait for the next call if there is none now, no problem, and nothing to log."""
+        """Wait until a call of the store starts. Returns immediately while a call runs, fails or is reported as hanging."""
         if not (self._calls or self._problem) and self._hangs_since is None:
             await self._call_started.park()
 
@@ -511,5 +514,6 @@ class StoreCalls:
         def failed(error: Exception) -> None:
             self._runtime.log.warning("%r could not be closed: %s", self.store, describe_error(error))
 
+        # Shielded, so that a cancelled system closes its connection, too.
         with catch_failures(failed), anyio.CancelScope(shield=True, deadline=current_time() + CLOSE_TIMEOUT):
             await self.store.close()

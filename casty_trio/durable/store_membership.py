@@ -105,7 +105,7 @@ class StoreMembership:
                 await self._calls.close()
 
     async def _run(self) -> None:
-        """Make a round each second, and whenever the membership needs a new table."""
+        """Read and update the table of members each second and on request, until this node has left the cluster."""
         next_increment = -math.inf
         with self._scope:
             while not (self._cluster.has_left and self._is_idle()):
@@ -124,7 +124,7 @@ class StoreMembership:
         return self._cluster.hosts_nothing and not self._runtime.require_persistence().unstored
 
     async def _make_round(self, increases: bool) -> None:
-        """Read the table, and change it until nothing is left to do."""
+        """Read the table of members, and write the changes that it needs. With ``increases``, send a heartbeat first."""
         started_at = current_time()
         try:
             with anyio.fail_after(ROUND_TIMEOUT):
@@ -142,7 +142,10 @@ class StoreMembership:
             self._bad_rounds = 0
 
     def _note_problem(self, problem: str) -> None:
-        """Log why several rounds in a row have failed or were slow, unless the whole store is reported as unavailable."""
+        """Count a failed or slow access to the table of members, and log the reason after several in a row.
+
+        Nothing is logged while the whole store is reported as unavailable.
+        """
         now = self._runtime.env.now()
         self._bad_rounds = 0 if self._shared.problem else self._bad_rounds + 1
         if self._bad_rounds >= BAD_ROUNDS and now >= self._problem_reported_at + LOG_PERIOD:
@@ -151,7 +154,10 @@ class StoreMembership:
             self._cluster.node.cluster_log.warning(text, self._calls.store, problem)
 
     async def _read(self, increases: bool) -> MemberChange | None:
-        """Read the table, pass it to the membership, and return the next change."""
+        """Read the table of members, pass it to the cluster, and return the next change to write, if any.
+
+        With ``increases``, first increase the heartbeat counter in the row of this node.
+        """
         cluster, store, now = self._cluster, self._calls.store, self._runtime.env.now
         if self._uid != self._runtime.uid:
             self._previous_uids |= {self._uid} - {0}
@@ -161,7 +167,7 @@ class StoreMembership:
         if increases:
             await self._call(partial(store.increase_counter, self._uid))
         table = await self._call(partial(store.members, self._runtime.name))
-        if self._uid != self._runtime.uid:  # this node has begun to join again, and has requested another round
+        if self._uid != self._runtime.uid:  # this node has started to join again, and has requested another round
             return None
         if table.other_system:  # the store was renamed while this node was paused
             self._shared.refuse_store(table.other_system)
@@ -201,10 +207,11 @@ class StoreMembership:
         return await self._calls.attempt("members", call)
 
     async def _remove_own_rows(self) -> None:
-        """Delete the rows of this node, so that the next node need not wait until their counters stand still."""
+        """Delete this node from the table of members, so that the next node need not wait for missed heartbeats."""
         self._scope.cancel()
         store, name, uids = self._calls.store, self._runtime.name, {self._uid, *self._previous_uids}
         deadline = current_time() + REMOVAL_TIMEOUT
+        # Shielded, because `_run` calls this method inside the scope that was just cancelled.
         with suppress(StoreUnavailableError), anyio.CancelScope(shield=True, deadline=deadline):
             while self._uid and not self._calls.problem:
                 self._watcher.table = await self._call(partial(store.members, name))
@@ -215,7 +222,10 @@ class StoreMembership:
     # --- From the table to the membership -----------------------------------------------------------------------------
 
     def _apply(self, started_at: float, known: set[int]) -> None:
-        """Pass a new table to the membership. ``known`` are the members of the time when the read ``started_at``."""
+        """Pass the table of members that was just read to the cluster, or down this node if the table demands it.
+
+        ``known`` are the uids of the members at ``started_at``, the start of the read.
+        """
         cluster, watcher = self._cluster, self._watcher
         view = cluster.gossip.view
         if cluster.gossip.ended:
@@ -238,10 +248,10 @@ class StoreMembership:
         if view is not None:
             return self._change_as_member(view)
         change = watcher.removal(self._previous_uids)
-        strangers = self._strangers()
-        if change is None and not strangers and not self._waits_for_seeds():
+        unlisted = self._unlisted_seeds()
+        if change is None and not unlisted and not self._waits_for_seeds():
             change = watcher.founding(new_cluster_id(self._runtime.env.rng))
-        self._log_waiting(strangers)
+        self._log_waiting(unlisted)
         return change or watcher.entry()
 
     def _change_as_member(self, view: MembershipView) -> MemberChange | None:
@@ -250,13 +260,19 @@ class StoreMembership:
 
     # --- Nodes of other clusters --------------------------------------------------------------------------------------
 
-    def _strangers(self) -> list[Address]:
-        """The seeds that run and have no row. If this node founded a cluster, there would be two with different states."""
+    def _unlisted_seeds(self) -> list[Address]:
+        """The running seed nodes that are missing from the table of members.
+
+        If this node founded a cluster beside them, there would be two with different states.
+        """
         listed = {row.address for row in self.table.rows}
         return [seed for seed in self._cluster.gossip.seeds if self._cluster.store.is_running(seed) and seed not in listed]
 
     def _waits_for_seeds(self) -> bool:
-        """Whether seeds without a row may still reply. They get the time until the first increment of this node."""
+        """Whether this node delays founding a cluster, because seed nodes that are not in the table may still reply.
+
+        They have time until the first heartbeat of this node.
+        """
         own, listed, seeds = self._watcher.own_row, {row.address for row in self.table.rows}, self._cluster.gossip.seeds
         are_listed = bool(seeds) and listed.issuperset(seeds)
         return self._cluster.has_seeds and not are_listed and (own is None or not own.counter)
@@ -268,17 +284,17 @@ class StoreMembership:
                 text = "%s:%d is in a cluster that is not in %r, so the two never merge: give all nodes the same store"
                 self._cluster.node.throttled_log.warning(("other store", *address), text, *address, self._calls.store)
 
-    def _log_waiting(self, strangers: list[Address]) -> None:
+    def _log_waiting(self, unlisted: list[Address]) -> None:
         log, members, now = self._cluster.node.cluster_log, self._watcher.members, self._runtime.env.now()
-        if now < max(self._first_read_at + REPORT_AFTER, self._reported_at + LOG_PERIOD) or not (strangers or members):
+        if now < max(self._first_read_at + REPORT_AFTER, self._reported_at + LOG_PERIOD) or not (unlisted or members):
             return
         self._reported_at = now
-        if strangers:
+        if unlisted:
             text = (
                 "the seed %s:%d runs and is not in %r, so this node founds no cluster: give all nodes the same store. "
                 "Nodes on several machines need PostgreSQL"
             )
-            log.error(text, *strangers[0], self._calls.store)
+            log.error(text, *unlisted[0], self._calls.store)
         else:
             text = "waiting until a member in the store admits this node, or until all of them have stopped: %s"
             log.warning(text, self._describe_members())
@@ -287,8 +303,8 @@ class StoreMembership:
         """The reason why this node has not joined a cluster."""
         if problem := self._calls.problem:
             return problem
-        if strangers := self._strangers():
-            return "the seed {}:{} runs with another store or secret".format(*strangers[0])
+        if unlisted := self._unlisted_seeds():
+            return "the seed {}:{} runs with another store or secret".format(*unlisted[0])
         if not self._watcher.members:
             return f"the table of members in {self._calls.store!r} does not work"
         advice = "nodes must reach each other at their host and port, and not only the store"

@@ -25,7 +25,7 @@ class KeyedReply(msgspec.Struct, frozen=True, array_like=True):
     """The stored reply to an ask with an idempotency key.
 
     Attributes:
-        fingerprint: that of the key.
+        fingerprint: the fingerprint of the arguments; see `AskKey`.
         reply: the encoded reply; empty if there was none.
         last_round: the last `AskKey.round` that gets this reply; None if all do.
     """
@@ -46,12 +46,10 @@ def encode_reply(reply: HeldCall | None, codec: StateCodec) -> bytes:
 def keyed_reply(
     actor: tuple[str, str], key: AskKey, reply: HeldCall | None, codec: StateCodec, *, is_final: bool
 ) -> StoredReply:
-    """The reply to an ask with a key. ``actor`` is the kind and id of the asked actor.
+    """Build the stored reply to an ask with an idempotency key. ``actor`` is the kind and id of the asked actor.
 
-    Unless the reply ``is_final``, an ask of a later round is handled again, and replaces it.
-
-    Raises:
-        EncodeError: the reply cannot be stored.
+    Unless the reply ``is_final``, a retry with a higher `AskKey.round` is handled again, and replaces the reply. Raises
+    an `EncodeError` if the reply cannot be stored.
     """
     try:
         encoded = b"" if reply is None else codec.encode(reply.args[0])
@@ -63,9 +61,9 @@ def keyed_reply(
 
 
 def repeat_reply(path: str, slot: ReplySlot, stored: bytes, codec: StateCodec) -> bool:
-    """End an ask of the actor at a path with the stored reply, or with the reason why it does not get this reply.
+    """Send the stored reply to a repeated ask. The ask fails if the reply is unreadable, or its key was reused.
 
-    Returns False if the reply belongs to an earlier round, so that the ask has to be handled again.
+    Returns False and does nothing if the reply is valid only for a lower `AskKey.round`. The ask is then handled again.
     """
     try:
         if slot.key is not None:

@@ -19,7 +19,7 @@ from casty_trio.stores.state_store import check_key
 
 MAX_STARTED: Final = 1_000
 """Messages of one handler after which entities do not start immediately. Thousands would block the event loop for seconds,
-so `PersistenceService` starts them step by step."""
+so `StoredMessageDelivery` starts them step by step."""
 
 Key: TypeAlias = tuple[str, str]
 """Kind and id under which the state of an actor is stored."""
@@ -82,7 +82,7 @@ class Transaction:
         return None if self.slot is None else self.slot.key
 
     def continue_with(self, new_state: NewState) -> None:
-        """Let the actor continue with a state if the transaction is finished. `store_state` also stores it."""
+        """Set the state that the actor has in memory after `finish`, without storing it."""
         self._new_state = new_state
 
     def store_state(self, new_state: NewState, revisions: int = 1) -> None:
@@ -96,7 +96,7 @@ class Transaction:
         outcome.state = None if new_state.encoded is None else self.storage.state.with_unknown_fields(new_state.encoded)
 
     def finish(self, *, is_final: bool = True) -> Outcome:
-        """Add the sends to the changes of the store, and let the actor continue with the new state.
+        """End the transaction successfully: add its sends and timers to the outcome, and make the new state current.
 
         Parameters:
             is_final: whether a later round of the same key gets this reply, too; see `AskKey.round`.
@@ -116,7 +116,7 @@ class Transaction:
         return outcome
 
     def roll_back(self, failure: BaseException | None = None, sends: Sequence[HeldCall] = ()) -> Outcome:
-        """Undo all changes and sends, and return the new `outcome`. It contains only these ``sends``.
+        """Restore the state, drop all sends, and return a new `outcome` that contains only the given ``sends``.
 
         Without a failure, the runner may still add a reply, and `finish`.
         """

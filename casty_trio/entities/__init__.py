@@ -14,7 +14,11 @@
 | `context` | ``self.ctx`` |
 | `entity_object` | the object of the program, which is constructed again after a rollback |
 | `resources` | the ``async with`` blocks that stay open between calls |
-| `host` | runs a method, and returns its outcome to the durable actor |
+| `method_runner` | runs a method, and returns its outcome to the durable actor |
+| `state_reuse` | finds the methods after which the state need not be copied |
+| `recurring_timers` | timers with `Cron` or `Every` |
+| `django_connections` | replaces broken database connections of Django |
+| `history` | reads and follows the events of an entity |
 | `index` | the indexed fields of a class, and their values |
 | `find` | reads the entities of a type page by page |
 | `service` | the types that a node serves |

@@ -33,7 +33,7 @@ class EntityAccess(ABC):
 
         Parameters:
             cls: the class that a node serves.
-            id: the id of the entity: a text of 1 to 1 000 bytes.
+            id: the id of the entity: a string of 1 to 1 000 bytes.
             timeout: seconds for which a call waits. By default, five more than the time limit of the type's methods.
             idempotency_key: for a day, a second call of a method of this entity with the same key gets the first result,
                 and changes nothing. With other arguments, it raises `KeyReusedError`.
@@ -68,7 +68,7 @@ class EntityAccess(ABC):
         Parameters:
             entity: a proxy; see `entity`.
             event_types: the classes of the events, or their base class. Other events are left out.
-            after: the number of the last event that you have. With 0, it begins with the oldest event that exists.
+            after: the number of the last event that you have. With 0, it starts with the oldest event that exists.
 
         Raises:
             EventsDeletedError: from a step, if later events than the last one were deleted before they were read.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Any, ParamSpec, TypeVar
@@ -180,14 +180,16 @@ class EntityContext:
             del running.held_for_rollback[0]
             raise UsageError(f"no call of {called!r} is left to undo: use self.ctx.undo_on_rollback right after the call")
 
-    def _tell_on_rollback(self, member: str, method: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> RunningMethod:
+    def _tell_on_rollback(
+        self, member: str, method: object, args: tuple[object, ...], kwargs: Mapping[str, object]
+    ) -> RunningMethod:
         running, calls = self._running(f"self.ctx.{member}"), list[HeldCall]()
         self._tell(member, calls, method, args, kwargs)
         running.held_for_rollback[:0] = calls
         return running
 
     def _tell(
-        self, member: str, calls: list[HeldCall], method: object, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, member: str, calls: list[HeldCall], method: object, args: tuple[object, ...], kwargs: Mapping[str, object]
     ) -> None:
         if inspect.ismethod(method) and isinstance(method.__self__, ProxyWrapper):
             told = method.__self__.as_tell(method.__name__, args, kwargs)
@@ -289,7 +291,7 @@ class EntityContext:
         return running_method(self, self._cls, member)
 
     def _remote_method(self, member: str, method: object) -> RemoteMethod:
-        """Check the method that `tell` or `schedule` has got."""
+        """Check a method that was passed to ``ctx.<member>``, such as `tell`, and return it as the method of a proxy."""
         if inspect.ismethod(method) and getattr(method.__self__, "__dict__", {}).get("ctx") is self:
             own = new_proxy(self._gateway, self._cls, self.id, None, None)
             if method.__name__.startswith("_"):
@@ -306,7 +308,7 @@ class EntityContext:
             raise UsageError(f"self.ctx.{member} takes effect once anyway: leave idempotency_key= out")
         return method
 
-    def _new_call(self, remote: RemoteMethod, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
+    def _new_call(self, remote: RemoteMethod, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Call:
         arguments = remote.method.encode_arguments(remote.method.bind(args, kwargs), check=True)
         return Call(remote.method.name, arguments, id=self._env.token(16).hex())
 

@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 
 def with_working_connections(function: Callable[[], T]) -> T:
-    """Call a blocking function. The connections of this thread work at its start, and follow ``CONN_MAX_AGE``."""
+    """Call a blocking function, and close this thread's broken or expired connections of Django before and after it."""
     _close_broken_connections()
     try:
         return function()
@@ -46,7 +46,8 @@ def _close_broken_connections() -> None:
 
 
 def _idle_connections() -> list[Any]:
-    """The open connections of this thread. One in ``atomic()`` belongs to a test, which runs steps in its own thread."""
+    """The open connections of this thread that are not inside ``atomic()``."""
+    # A connection in ``atomic()`` belongs to a test, which runs steps in its own thread.
     connections = getattr(sys.modules.get("django.db"), "connections", None)
     if connections is None or not sys.modules["django.conf"].settings.configured:
         return []

@@ -22,8 +22,8 @@ class Entity(EntityBase[S]):
     The argument of ``Entity[...]`` is the class of the state. Calling it without arguments gives the initial state. With
     ``Entity[Order | None]``, the initial state is None.
 
-    Other attributes are not stored. The constructor runs when the entity starts, and again after a rollback that had
-    something to undo. Sessions and connections belong into a `resource`.
+    Other attributes are not stored. The constructor runs when the entity starts, and again after a rollback that has
+    discarded changes. Sessions and connections belong into a `resource`.
 
     The options are keywords of the class. A subclass inherits them, except for the name.
 

@@ -4,7 +4,7 @@ An attribute may refer to a part of the state, or contain something that was com
 
 - While the object may refer to the state, the entity continues with the same state object after each method. Otherwise,
   it continues with a decoded copy, so that a list which the program has assigned to several entities is not shared.
-- The object is constructed again when its attributes may be out of date: after a rollback that had something to undo,
+- The object is constructed again when its attributes may be out of date: after a rollback that has discarded changes,
   after a deletion, and after a method has replaced a part of the state to which an attribute refers.
 """
 
@@ -72,7 +72,7 @@ def describe_class(
 
 
 class EntityObject:
-    """The object of one running entity.
+    """Holds the instance of an entity class, and constructs it again when its attributes may be out of date.
 
     Attributes:
         instance: the object of the program.
@@ -115,14 +115,17 @@ class EntityObject:
         return has_resources or self._class.has_caches or not all(isinstance(each, PLAIN) for each in self._own().values())
 
     def check_references(self, state: object) -> None:
-        """A method has ended while `may_refer_to_state`. Find out whether it has replaced a part that an attribute keeps."""
+        """Mark the object as outdated if an attribute refers to a part of the state that the last method has replaced."""
         if self._class.has_caches or not all(isinstance(each, PLAIN) for each in self._own().values()):
             previous, self._state_parts = self._state_parts, _mutable_parts(state)
             replaced = previous.keys() - self._state_parts.keys()
             self._is_outdated = bool(replaced) and (self._class.has_caches or self._refers_to(replaced))
 
     def after_rollback(self, state: object) -> None:
-        """A method has raised. If it has changed the state or has failed, the state was loaded again, too."""
+        """Mark the object as outdated if the method that was rolled back has changed its attributes.
+
+        If the rollback has decoded the state again, `before_method` notices that by itself.
+        """
         if not self._class.manages_itself:
             before, after = self._before, self._attributes()
             is_same = before.keys() == after.keys() and all(
@@ -133,7 +136,8 @@ class EntityObject:
                 self.check_references(state)  # an equal object in the place of another one is no change of the state
 
     def _construct_again(self, of_resources: Mapping[str, object]) -> None:
-        """Both objects share their attributes, because the open resources refer to the old one."""
+        """Replace the instance by a newly constructed one, which keeps ``ctx`` and the attributes of open resources."""
+        # Both instances share one ``__dict__``, because the open resources refer to the old one.
         for name in self._vars.keys() - {"ctx", *of_resources}:
             del self._vars[name]
         self.instance = self._class.cls.__new__(self._class.cls)

@@ -91,7 +91,7 @@ class Method:
             key for each in self.parameters.values() for key in self._codec.codec.registry.field_keys(each.annotation)
         )
 
-    def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    def bind(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> dict[str, Any]:
         """Give each argument of a caller its name.
 
         Raises:
@@ -103,12 +103,16 @@ class Method:
         self._check_names(values)
         return values
 
-    def without_defaults(self, values: Mapping[str, Any]) -> dict[str, Any]:
-        """Leave out the arguments that equal their defaults, because passing one makes no other request."""
+    def without_defaults(self, values: Mapping[str, object]) -> dict[str, Any]:
+        """Leave out the arguments that equal their defaults, so that a call has the same fingerprint with and without
+        them.
+        """
         return {name: value for name, value in values.items() if name not in self._defaults or value != self._defaults[name]}
 
-    def encode_arguments(self, values: Mapping[str, Any], *, check: bool = False) -> dict[str, bytes]:
-        """Encode the result of `bind`. With ``check``, also check the types, which otherwise the entity does.
+    def encode_arguments(self, values: Mapping[str, object], *, check: bool = False) -> dict[str, bytes]:
+        """Encode the arguments of a call, by name.
+
+        With ``check``, also check their types, which otherwise the entity does.
 
         Raises:
             InvalidCallError: a value does not fit its annotation.
@@ -119,7 +123,7 @@ class Method:
             raise InvalidCallError(f"{self} has got a wrong argument: {error}") from error
 
     def decode_arguments(self, arguments: Mapping[str, bytes], *, stored: bool) -> dict[str, Any]:
-        """Decode the arguments of a `Call`. ``stored`` is that of `Codec.decode`.
+        """Decode the arguments of a `Call`. ``stored`` is whether the call comes from the store; see `Codec.decode`.
 
         Raises:
             InvalidCallError: an argument is missing or unknown, or does not fit its annotation; or the arguments are too
@@ -141,7 +145,7 @@ class Method:
             raise InvalidCallError(f"{self} has got a wrong argument: {error}") from error
 
     def convert_json(self, given: Mapping[str, object]) -> dict[str, Any]:
-        """Like `bind`, for a decoded JSON object.
+        """Convert the values of a decoded JSON object into arguments, by the annotations of the parameters.
 
         Raises:
             InvalidCallError: the arguments do not fit the parameters.
@@ -188,7 +192,7 @@ class EntityType:
         resources: the resources by name.
 
     Raises:
-        UsageError: the class cannot be served; the text says why.
+        UsageError: the class cannot be served; the error message says why.
     """
 
     def __init__(self, cls: type[EntityBase[Any]], codec: StateCodec) -> None:
@@ -216,7 +220,7 @@ class EntityType:
             raise InvalidCallError(f"{self.name} has no public method '{escaped(name)}': its methods are {known}")
         return method
 
-    def initial_state(self) -> Any:
+    def initial_state(self) -> object:
         """Create the state of an entity that has stored nothing.
 
         Raises:
@@ -231,7 +235,7 @@ class EntityType:
             return self._state_classes[0]()
         except (TypeError, ValueError, msgspec.ValidationError) as error:
             raise UsageError(
-                f"{name} begins with the state {name_of(self.state_type)}(), so give each field a default, or begin with "
+                f"{name} starts with the state {name_of(self.state_type)}(), so give each field a default, or start with "
                 f"None by adding '| None' to Entity[...]: {describe_error(error)}"
             ) from error
 
@@ -241,7 +245,7 @@ class EntityType:
         return members_of_classes(self.state_type)
 
     def check_state(self, state: object) -> None:
-        """Raise an `EncodeError` if a method has assigned another class to ``self.state``, or an attribute that is lost."""
+        """Raise an `EncodeError` if a state has the wrong class, or an attribute that would not be stored."""
         classes = tuple(self._state_classes)
         is_checked = all(isinstance(each, type) and each is not Any for each in classes)
         if is_checked and not isinstance(state, classes) and not (float in classes and isinstance(state, int)):
@@ -257,7 +261,10 @@ class EntityType:
 
 
 def _lost_attributes(state: object) -> list[str]:
-    """The public attributes of a dataclass that are no fields. Those of ``__post_init__`` and caches are computed again."""
+    """The public attributes of a dataclass that are no fields, and so would not be stored.
+
+    Cached properties and classes with ``__post_init__`` are exempt, because their values are computed again.
+    """
     cls = type(state)
     fields: Mapping[str, object] | None = getattr(cls, "__dataclass_fields__", None)
     if fields is None or hasattr(cls, "__post_init__"):
@@ -267,7 +274,7 @@ def _lost_attributes(state: object) -> list[str]:
 
 
 def may_suspend(instance: object, name: str) -> bool:
-    """Whether a method needs a task of its own. It does unless it is a plain ``async def`` whose code shows no need.
+    """Whether a method may await, and so needs a task of its own. False only if its bytecode shows that it cannot.
 
     The method is looked up for each call, because a mock or an instrumentation may replace it. The exact types count: a
     proxy such as that of wrapt passes for the function that it wraps.
@@ -316,7 +323,7 @@ def _public_functions(cls: type) -> Iterator[tuple[str, Any]]:
             if not inspect.iscoroutinefunction(member) and not inspect.iscoroutinefunction(inspect.unwrap(member)):
                 raise UsageError(
                     f"{cls.__name__}.{name} is public, so it has to be an 'async def' that returns its result: add 'async', "
-                    "or begin its name with an underscore if callers must not use it. A generator that opens something "
+                    "or start its name with an underscore if callers must not use it. A generator that opens something "
                     "needs @resource"
                 )
             yield name, member

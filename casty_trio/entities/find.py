@@ -68,7 +68,7 @@ async def read_page(persistence: PersistenceService, kind: str, query: FindQuery
     """
     fields = [field for field, _ in query.values]
     if len(fields) > MAX_FIELDS or not all(map(is_storable, (query.prefix, query.after, *fields))):
-        raise RequestRefusedError(f"a search may have {MAX_FIELDS} fields, and only texts that an id may contain")
+        raise RequestRefusedError(f"a search may have {MAX_FIELDS} fields, and only strings that an id may contain")
     found = await persistence.find(StateQuery(kind, query.values, query.prefix, query.after))
     if isinstance(found, StatePage):
         return FoundStates(found.states, found.after)
@@ -87,7 +87,7 @@ class FoundEntities(AsyncIterator[tuple[str, S]]):
         gateway.codec.declare(FindQuery, FoundStates)
         for name, text in (("prefix", prefix), ("after", after)):
             if not isinstance(text, str) or not is_storable(text):
-                allowed = f"a text of at most {MAX_KEY_BYTES} bytes without NUL characters"
+                allowed = f"a string of at most {MAX_KEY_BYTES} bytes without NUL characters"
                 raise UnstorableIdError(f"{name} must be {allowed}, not {text!r:.200}")
         self._fields = fields
         self._query: FindQuery | None = FindQuery(self._type.index.wanted_values(fields), prefix, after)  # of the next page
@@ -110,7 +110,11 @@ class FoundEntities(AsyncIterator[tuple[str, S]]):
         raise StopAsyncIteration
 
     async def _read_next_page(self, query: FindQuery) -> None:
-        """Read a page of each search, and merge them as far as all of them reach."""
+        """Fetch the next matching states into the buffer, in the order of their ids.
+
+        A keyword that equals a default needs a further query, for the states that lack the field. The pages of all
+        queries are merged up to the id that each has reached.
+        """
         # A commit adds an absent field. The search for the values comes last, so that it finds such an entity.
         absent = {values: await self._read(replace(query, values=values)) for values in self._absent}
         pages = [*absent.values(), await self._read(query)]

@@ -51,9 +51,9 @@ class EntityGateway:
     async def query(
         self, type_name: str, entity_id: str, query: ShardQuery, *, is_known: bool = False, needs_owner: bool = False
     ) -> Any:
-        """Return the reply of a node that serves a type; see `ask_query`.
+        """Send a query to a node that serves a type, and return its reply; see `ask_query`.
 
-        That is this node if possible. Otherwise, or with ``needs_owner``, it is the owner of the entity's shard.
+        This node handles the query if it can. Otherwise, or with ``needs_owner``, the owner of the entity's shard does.
         """
         handler = None if needs_owner else self.local_queries.get((type_name, type(query)))
         if handler is not None:
@@ -66,7 +66,7 @@ class EntityGateway:
         return await ask_query(ask, self.runtime.env.rng, is_known=is_known)
 
     def type_of(self, cls: type[EntityBase[Any]]) -> EntityType:
-        """Check a class when it is first used, and return its methods.
+        """Return the `EntityType` of a class. The first call inspects and checks the class.
 
         Raises:
             UsageError: it is no entity class, or one that cannot be served.

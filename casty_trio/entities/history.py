@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 class EntityEvents(AsyncIterator[tuple[int, T]]):
-    """The events of one entity with their numbers. It holds nothing on any node between two steps.
+    """Iterates over the events of one entity with their numbers. No node keeps anything for it between two steps.
 
     Parameters:
         target: the entity.
@@ -83,7 +83,7 @@ class EntityEvents(AsyncIterator[tuple[int, T]]):
         return f"{self._target.type.name}/{self._target.id}"
 
     def _decode(self, number: int, stored: bytes) -> list[T]:
-        """The event in a list, or an empty list if the reader skips it."""
+        """Decode an event, and return it in a list. The list is empty if the reader has not selected its class."""
         try:
             return self._classes.decode(stored, self._target.gateway.log)
         except DecodeError as error:
@@ -132,5 +132,5 @@ class EntityEvents(AsyncIterator[tuple[int, T]]):
             return
         raise EventsDeletedError(
             f"the events of {self._name} cannot continue after {self._after}, because {reason}: drop what you have built "
-            "from them, and begin again with after=0"
+            "from them, and start again with after=0"
         )

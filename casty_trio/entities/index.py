@@ -55,7 +55,7 @@ class EntityIndex:
             change the values. So the index is filled again for each new version.
 
     Raises:
-        UsageError: a field cannot be indexed; the text says why.
+        UsageError: a field cannot be indexed; the error message says why.
     """
 
     def __init__(self, owner: str, state_type: Any, fields: Sequence[str], codec: StateCodec) -> None:
@@ -77,7 +77,7 @@ class EntityIndex:
         }
 
     def _check_field(self, field: str) -> tuple[Any, ...]:
-        """Return the members of the field's type."""
+        """Check that a field can be indexed, and return its possible types: one, or the members of its union."""
         state, start = strip_annotation(self._type_with_fields), f"{self._owner} has {field!r} in index="
         known = {each.name: each.annotation for each in fields_of(state)} if is_data(get_origin(state) or state) else {}
         if field not in known or not field.isidentifier():
@@ -93,15 +93,21 @@ class EntityIndex:
                 )
         return members
 
-    def values_of(self, state: Any) -> IndexValues:
-        """The index of a state, for its commit. No search by a field finds the state None."""
+    def values_of(self, state: object) -> IndexValues:
+        """Return the name and the hashed value of each indexed field of a state.
+
+        No search by a field finds the state None.
+        """
         if state is None:
             return tuple((name, NO_VALUE) for name in self.stored_names.values())
         omitted = self._defaults.items() if self._omits_defaults else ()
         return self._values(state, [field for field, default in omitted if getattr(state, field) is default.value])
 
     def values_of_stored(self, encoded: bytes) -> IndexValues:
-        """The index of a state that any release has stored. See `decode` for errors."""
+        """Like `values_of`, for an encoded state of any release. A field that the bytes lack gets `ABSENT`.
+
+        See `decode` for errors.
+        """
         state = self.decode(encoded)
         if state is None or not self._defaults:
             return self.values_of(state)
@@ -111,7 +117,7 @@ class EntityIndex:
         absent = [field for field in self._defaults if keys[field] not in stored]
         return self._values(state, [field for field in absent if not self._is_computed(field, state, encoded)])
 
-    def _is_computed(self, field: str, state: Any, encoded: bytes) -> bool:
+    def _is_computed(self, field: str, state: object, encoded: bytes) -> bool:
         """Whether a field that is not stored follows from the other fields, as through ``__post_init__``."""
         digest = self._digest_of(state, field)
         return not self._is_default(field, digest) and digest == self._digest_of(self.decode(encoded), field)
@@ -120,14 +126,14 @@ class EntityIndex:
         default = self._defaults[field].make() if field in self._defaults else NO_DEFAULT
         return default is not NO_DEFAULT and _digest(default) == digest
 
-    def _values(self, state: Any, absent: Sequence[str]) -> IndexValues:
+    def _values(self, state: object, absent: Sequence[str]) -> IndexValues:
         names = self.stored_names.items()
         return tuple((name, ABSENT if field in absent else self._digest_of(state, field)) for field, name in names)
 
     def _digest_of(self, state: Any, field: str) -> bytes:
         return _digest(state.get(field) if self._state_class is dict else getattr(state, field))
 
-    def matches(self, state: Any, given: Mapping[str, object]) -> bool:
+    def matches(self, state: object, given: Mapping[str, object]) -> bool:
         """Whether a decoded state has the values in the keywords of a call of ``find``."""
         return all(state is not None and self._digest_of(state, field) == _digest(value) for field, value in given.items())
 
@@ -191,14 +197,14 @@ def _describe(member: Any) -> str:
 
 
 def _digest(value: object) -> bytes:
-    """A hash, so that a value may have any length and any characters."""
+    """Hash a value for the index, so that it may have any length and any characters."""
     return blake2b(_canonical(value).encode(errors="surrogatepass"), digest_size=16).digest()
 
 
 def _canonical(value: object) -> str:
-    """A text that is the same for equal values. Stores contain its hash, so it must never change.
+    """A string that is the same for equal values. Stores contain its hash, so it must never change.
 
-    A field keeps its texts if its type changes from `str` to an enum or `UUID`, or from one kind of number to another.
+    A field keeps its strings if its type changes from `str` to an enum or `UUID`, or from one kind of number to another.
     """
     match value:
         case Enum():
@@ -222,7 +228,7 @@ def _canonical(value: object) -> str:
 
 
 def _canonical_number(number: Decimal) -> str:
-    """`Decimal.normalize` would round long numbers."""
+    """Return a string that is the same for equal numbers. Unlike `Decimal.normalize`, this never rounds."""
     if not number.is_finite():
         return f"number {number}"
     sign, digits, exponent = number.as_tuple()

@@ -45,7 +45,7 @@ class EncodedArguments(msgspec.Struct, frozen=True):
 
 @message(QUERY_PREFIX + "ReplyToJson")
 class ReplyToJson(ShardQuery, frozen=True):
-    """Asks for the result or the error of a method as JSON. The reply is a text."""
+    """Asks for the result or the error of a method as JSON. The reply is a string."""
 
     method: str
     reply: Returned | Raised

@@ -37,7 +37,7 @@ class Raised(WithEncodedValues, frozen=True, omit_defaults=True):
 
     Attributes:
         classes: the wire names of its class and of the base classes. The caller uses the first one that it knows.
-        text: its text, for a caller that cannot decode the rest.
+        text: its error message, for a caller that cannot decode the rest.
         args: its encoded ``args``.
         fields: its encoded attributes.
         has_effect: whether a nested call of the method has taken effect. Only a call with a key learns this.

@@ -108,7 +108,9 @@ class MethodRunner(Runner):
         return self._object.instance
 
     def waits_for_commits(self, message: object) -> bool:
-        """All effects of a method without ``await`` are held until its commit, which includes the earlier changes (E1)."""
+        """Whether a call has to wait until the earlier changes are stored: if its method may await, unless ``pipelined``."""
+        # All effects of a method without ``await`` are held until its commit, which includes the earlier changes (E1). A
+        # method with ``await`` could charge a card because of a change that is then lost.
         if self._type.options.pipelined or not isinstance(message, Call) or message.method not in self._type.methods:
             return False
         return self._needs_task(message.method)
@@ -186,7 +188,7 @@ class MethodRunner(Runner):
     # --- The method ---------------------------------------------------------------------------------------------------
 
     async def _await_method(self, invocation: Invocation) -> None:
-        """Await a method in its own context, and hold back what it sends. Its result or error is left in ``run``."""
+        """Await a method, and hold back what it sends. Its result or its error is left in ``invocation.run``."""
         run, task = invocation.run, running_task()
         current_method.set(run)
         method_calls.set(HeldMethodCalls(run.held, lambda: run.is_open and running_task() is task))
@@ -201,6 +203,8 @@ class MethodRunner(Runner):
             run.is_open = False
 
     async def _run_in_task(self, invocation: Invocation) -> Outcome:
+        """Run a method that may await in a task of its own, cancel it at its time limit, and return its outcome."""
+        # A nursery that is left open cannot be repaired within its task, and would end the node when the entity stops.
         task, actor_task, title = new_isolated_task(), running_task(), invocation.method.title
         place = ""
 
@@ -246,7 +250,7 @@ class MethodRunner(Runner):
         return self._roll_back(invocation, error)
 
     def _finish(self, invocation: Invocation) -> Outcome:
-        """The method has returned."""
+        """End the transaction of a method that has returned: add its changes, and its result as the reply."""
         transaction, method, run = invocation.transaction, invocation.method, invocation.run
         if run.has_nested_calls:
             run.nested.check_end()
@@ -289,7 +293,7 @@ class MethodRunner(Runner):
         return has_changed
 
     def _store_state(self, transaction: Transaction, new_state: NewState, events: list[bytes]) -> None:
-        """Events are stored together with the state, so none is ever replayed."""
+        """Add a new state with its index and its events to a transaction. So the events never have to be replayed."""
         transaction.store_state(new_state, max(1, len(events)))
         outcome = transaction.outcome
         outcome.events, outcome.tags = tuple(events), ((),) * len(events)
@@ -297,7 +301,7 @@ class MethodRunner(Runner):
         outcome.index = self._type.index.values_of(new_state.value) if self._type.options.index else ()
 
     def _refuse(self, invocation: Invocation, error: ApplicationError) -> Outcome:
-        """The method has raised an `ApplicationError`, which is its reply."""
+        """Roll back a method that has raised an `ApplicationError`, and send the error as its reply."""
         transaction, call, run = invocation.transaction, invocation.call, invocation.run
         state, outcome = transaction.storage.state, transaction.roll_back(None, run.held_for_rollback)
         self._object.after_rollback(transaction.storage.state.value)
@@ -313,7 +317,7 @@ class MethodRunner(Runner):
         return transaction.finish(is_final=False)
 
     def _roll_back(self, invocation: Invocation, failure: BaseException) -> Outcome:
-        """The method has failed, or was cancelled."""
+        """Roll back a method that has failed or was cancelled, and record its nested calls for the next attempt."""
         transaction, run = invocation.transaction, invocation.run
         unsafe = run.nested.refusal if isinstance(failure, Exception) else None
         outcome = transaction.roll_back(unsafe or failure, run.held_for_rollback)
@@ -352,7 +356,10 @@ class MethodRunner(Runner):
 
 
 class WatchedMethod(WrappedCoroutine):
-    """The coroutine of a method. It notes whether the method waits for something else than an entity, such as a request."""
+    """Wraps the coroutine of a method, and records whether it awaits anything but an entity, such as an HTTP request.
+
+    That counts as an effect, so a retry gets the stored reply: a stale result is less harmful than a second payment.
+    """
 
     __slots__ = ("_run",)
 

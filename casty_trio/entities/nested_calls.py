@@ -77,10 +77,10 @@ class CallName(NamedTuple):
 
 
 class EarlierCall(msgspec.Struct, frozen=True, array_like=True):
-    """A call of a failed attempt.
+    """The stored record of one call that a failed attempt of a method has made to another entity.
 
     Attributes:
-        fingerprint: that of its arguments.
+        fingerprint: the fingerprint of its arguments.
         has_effect: whether it has, or may have, an effect that the next attempt has to take over.
         round: the round whose reply the next attempt has to get; None if it asks again.
         undone: how often it was undone.
@@ -107,7 +107,7 @@ class FailureRecord(msgspec.Struct):
 
 @dataclass(eq=False, slots=True)
 class NestedCall:
-    """One call in the current attempt.
+    """One call of another entity in the current attempt of a method.
 
     Attributes:
         handling: the exception that the caller was handling when it made the call.
@@ -131,7 +131,7 @@ class NestedCall:
 
 
 class NestedCalls:
-    """The nested calls of one attempt.
+    """Gives idempotency keys to the calls that one attempt of a method makes to other entities, and records them.
 
     Parameters:
         call_id: identifies the outer call; the same in each attempt.
@@ -187,7 +187,8 @@ class NestedCalls:
         return call
 
     async def send(self, call: NestedCall, ask: Callable[[AskKey], Awaitable[object]]) -> object:
-        """Ask with the key of a call, and note its reply.
+        """Send a nested call through ``ask`` with its idempotency key, record whether it had an effect, and return the
+        reply.
 
         Raises:
             UnsafeRetryError: the call might double or contradict what a failed attempt has done.
@@ -232,7 +233,11 @@ class NestedCalls:
         return AskKey(text, call.fingerprint, self.keep, self.position, number)
 
     def _match(self, target: CalledMethod, number: int, fingerprint: bytes) -> CallName:
-        """The name of an earlier call with the same arguments, because concurrent calls may start in another order."""
+        """Return the name of a failed attempt's call with the same arguments, or else the next unused name from
+        ``number``.
+
+        Arguments count before numbers, because concurrent calls may start in another order.
+        """
         if equal := self._unmatched.get((target, fingerprint)):
             return equal.pop(0)
         while CallName(target, number) in self._sent:
@@ -240,7 +245,11 @@ class NestedCalls:
         return CallName(target, number)
 
     def _check_new_call(self, target: CalledMethod, record: FailureRecord) -> None:
-        """Refuse a call that takes the place of an earlier effect on another entity, such as the charge of another card."""
+        """Raise an `UnsafeRetryError` if a failed attempt has called the same method of another entity instead, with
+        effect.
+
+        An example is a retry that would charge a different card.
+        """
         if id(running_loop().current_task()) != self.task_id:
             return  # a concurrent task may still repeat the earlier call; `check_end` finds out
         for earlier in self._left_out(record):
@@ -248,7 +257,7 @@ class NestedCalls:
                 self._refuse(f"a failed attempt of this call has called {earlier}, and this one would call {target} instead")
 
     def _left_out(self, record: FailureRecord) -> list[CalledMethod]:
-        """The effects of failed attempts that this attempt has not taken over so far."""
+        """The methods that failed attempts have called with an effect, and that this attempt has not called again so far."""
         return [name.target for name, earlier in record.calls.items() if earlier.has_effect and name not in self._sent]
 
     def _refuse(self, reason: str, advice: str = LEFT_OUT_ADVICE) -> NoReturn:
@@ -327,7 +336,10 @@ def _update(
 
 
 def _find_unsafe_clean_up(work: list[NestedCall], clean_up: list[NestedCall]) -> str:
-    """Describe a call of the clean-up that may have undone an earlier one; empty if there is none."""
+    """Return the reason why a retry is unsafe, if a call in an error handler may have undone an earlier call; else "".
+
+    ``clean_up`` are the calls that a method has made while it handled its failure, and ``work`` are its other calls.
+    """
     for late in clean_up:
         earlier = [call for call in work if late.has_effect and call.started < late.started and not call.is_undone]
         # A call that has failed may have had nested effects, which a later call of its entity can undo.

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, Protocol, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 import msgspec
 
@@ -23,6 +23,9 @@ from casty_trio.model.ref import ActorRef
 from casty_trio.stores.records import StoredMessage
 from casty_trio.stores.state_store import check_key
 from casty_trio.validation import check_seconds, check_text, refuse
+
+if TYPE_CHECKING:
+    from casty_trio.actors.spans import Tracer
 
 WAITING_TIME: Final = 5.0
 """Seconds for which a caller waits by default, in addition to the time limit of the method."""
@@ -78,12 +81,18 @@ class RemoteMethod:
     def __repr__(self) -> str:
         return f"<method {self.method.name} of {self.target.type.name}/{self.target.id}>"
 
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
-        """Copy the arguments now. The call is sent when the result is awaited."""
+    def __call__(self, /, *args: object, **kwargs: object) -> Coroutine[Any, Any, Any]:
+        """Encode the arguments now, and return a coroutine that sends the call and returns its result."""
         return self.call(args, kwargs)
 
-    def call(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], identity: object = None) -> Coroutine[Any, Any, Any]:
-        """Like `__call__`. If the arguments are encoded already, ``identity`` takes their place in the fingerprint."""
+    def call(
+        self, args: tuple[object, ...], kwargs: Mapping[str, object], identity: object = None
+    ) -> Coroutine[Any, Any, Any]:
+        """Encode the arguments now, and return a coroutine that sends the call and returns its result.
+
+        If ``identity`` is given, it replaces the arguments when repeated calls are compared. Pass it for arguments that
+        are encoded already.
+        """
         if (calls := stored_calls.get()) is not None:
             return calls.call(self, args, kwargs, identity)
         method, target = self.method, self.target
@@ -95,7 +104,7 @@ class RemoteMethod:
         if target.key is not None:
             request = request_fingerprint(method.without_defaults(values) if identity is values else identity)
             own_key = user_key(method.name, target.key, request, 0 if nested is None else nested.position)
-        call: Any
+        call: Coroutine[Any, Any, Any]
         if nested is None:
             call = self._call(partial(self._ask, arguments, own_key))
         else:
@@ -106,9 +115,9 @@ class RemoteMethod:
             entry = nested.add(CalledMethod(target.type.name, target.id, method.name), fingerprint(identity), target.key)
             call = entry.coroutine = self._call(partial(nested.send, entry, ask))
         call.__qualname__ = method.title  # for Python's warning about a call that was never awaited
-        return cast("Coroutine[Any, Any, Any]", call)
+        return call
 
-    def as_stored(self, values: dict[str, Any], tracer: Any) -> StoredMessage:
+    def as_stored(self, values: dict[str, Any], tracer: Tracer | None) -> StoredMessage:
         """Encode a call for a sender that is no actor, as ``ctx.tell`` does. ``tracer`` is None without traces."""
         target, arguments = self.target, self.method.encode_arguments(values, check=True)
         call = Call(self.method.name, arguments, id=target.gateway.runtime.env.token(16).hex())
@@ -150,9 +159,9 @@ class StoredCalls(Protocol):
     """Takes the calls of proxies in the ``run`` of a workflow, which are stored messages instead of asks."""
 
     def call(
-        self, remote: RemoteMethod, args: tuple[Any, ...], kwargs: Mapping[str, Any], identity: object
+        self, remote: RemoteMethod, args: tuple[object, ...], kwargs: Mapping[str, object], identity: object
     ) -> Coroutine[Any, Any, Any]:
-        """See `RemoteMethod.call`."""
+        """Return a coroutine that sends a call as a stored message, and waits for its result; see `RemoteMethod.call`."""
         ...
 
     def result(self, target: EntityTarget, decode: Callable[[bytes], Any]) -> Coroutine[Any, Any, Any]:
@@ -173,7 +182,7 @@ class ProxyWrapper(ABC):
     __slots__ = ()
 
     @abstractmethod
-    def as_tell(self, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> list[ToldCall]:
+    def as_tell(self, name: str, args: tuple[object, ...], kwargs: Mapping[str, object]) -> list[ToldCall]:
         """Translate the call of a method into calls of entities. The caller stores them in one commit, in this order."""
 
 
@@ -222,7 +231,7 @@ def _no_method(entity_type: EntityType, name: str) -> NoSuchMethodError:
 
 
 def new_proxy(gateway: EntityGateway, cls: Any, entity_id: str, timeout: float | None, key: str | None) -> Any:
-    """See `EntityAccess.entity`."""
+    """Check the arguments of `EntityAccess.entity`, and return the proxy. ``key`` is the idempotency key."""
     entity_type = gateway.type_of(cls)
     try:
         check_entity_message(entity_type.name, entity_id)

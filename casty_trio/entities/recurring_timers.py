@@ -43,7 +43,7 @@ SKIP_REASONS: Final = {
 
 
 class SkippedRuns(msgspec.Struct, frozen=True):
-    """Planned times without a run.
+    """The runs of a recurring timer or a schedule that were planned and did not happen.
 
     Attributes:
         type_name: the type of the entity, or of the workflows of a schedule.
@@ -59,7 +59,7 @@ class SkippedRuns(msgspec.Struct, frozen=True):
     since: float
 
     def report(self, runtime: ActorRuntime) -> None:
-        """Count and log them. The log limits the lines for each type, and then reports how many it has left out."""
+        """Add the skipped runs to the metrics, and log a warning. The number of warnings is limited for each type."""
         runtime.meters.count_skipped_runs(self.type_name, self.reason, self.number)
         if runtime.repeat_log.allows(f"skipped runs of {self.type_name} ({self.reason})"):
             since = local_time(self.since, "UTC").isoformat(timespec="seconds")
@@ -68,7 +68,7 @@ class SkippedRuns(msgspec.Struct, frozen=True):
 
 
 class RecurringTimers:
-    """Sets the stored timers. The caller holds the calls, so that they become a part of its transaction."""
+    """Sets and cancels the recurring timers of one entity. Use it after `start_holding`, so that they join the commit."""
 
     __slots__ = ("_actor", "_gateway")
 
@@ -77,7 +77,10 @@ class RecurringTimers:
         self._gateway = gateway
 
     def set(self, method: RunningMethod, name: str, when: Recurrence, call: Call) -> None:
-        """Set a timer. One with this name and the same times keeps its next time, and the call that is due."""
+        """Set a recurring timer.
+
+        If one with this name has the same times, it keeps its next time and the call that is due.
+        """
         old, now, call = self._find(method, name), self._now(), replace(call, id="")
         if old is not None and have_same_times(old.when, when):
             if (old.when, old.call) != (when, call):
@@ -103,7 +106,9 @@ class RecurringTimers:
             self._actor.timers.cancel(stored_name)
 
     def on_tick(self, tick: Tick) -> None:
-        """Set the timers for the method and for the next time."""
+        """Handle a recurring timer that is due: schedule the call of its method and the next tick, and report skipped
+        runs.
+        """
         now, name, runtime = self._now(), tick.name, self._gateway.runtime
         due = due_times(tick.when, tick.due, now)
         runs = not is_skipped(tick.when, due.latest, now)

@@ -143,7 +143,7 @@ class OpenResources:
         return error
 
     async def run(self) -> None:
-        """The background task of the entity. It is cancelled when the entity stops."""
+        """Open the resources whenever `open` requests it, and keep them open. This background task ends with the entity."""
         while True:
             await self._requested.wait()
             self._requested = anyio.Event()
@@ -151,7 +151,8 @@ class OpenResources:
             await self._hold(self._opening)
 
     async def _hold(self, opening: Opening) -> None:
-        """Turn the cancellation of this task into an ordinary end of the blocks, so that they can await their clean-up."""
+        """Open the resources, and keep them open until one fails or this task is cancelled."""
+        # The shield turns the cancellation into an ordinary end of the blocks, so that they can await their clean-up.
         closing = anyio.CancelScope(shield=True)
 
         async def leave_when_cancelled() -> None:

@@ -89,7 +89,7 @@ class RunningMethod:
 
     @property
     def has_nested_calls(self) -> bool:
-        """Whether `nested` was used."""
+        """Whether the `NestedCalls` of this attempt exist. If not, the method has called no other entity."""
         return self._nested is not None
 
 

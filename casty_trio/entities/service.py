@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -65,8 +65,13 @@ class EntityService:
         assert isinstance(persistence, PersistenceService)  # `actors` cannot name the class
         return persistence
 
-    def serve(self, cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any], *, manages_itself: bool = False) -> None:
-        """See `ClusteredActorSystem.serve`, and `ObjectClass` for ``manages_itself``."""
+    def serve(
+        self, cls: Any, args: tuple[object, ...], kwargs: Mapping[str, object], *, manages_itself: bool = False
+    ) -> None:
+        """Spawn the sharded type of an entity class, and register the handlers of its queries.
+
+        ``args`` and ``kwargs`` are for the constructor of the class. `ObjectClass` describes ``manages_itself``.
+        """
         entity_type = self.gateway.type_of(cls)
         name, class_name = entity_type.name, entity_type.cls.__name__
         if self._runtime.persistence is None:
@@ -101,7 +106,7 @@ class EntityService:
         return await self._persistence.events.histories.read(name, entity_id, query.after, query.seen)
 
 
-def constructor_of(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[object], None]:
+def constructor_of(cls: Any, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Callable[[object], None]:
     """Return a function that calls the constructor of a served class with a new object.
 
     Raises:

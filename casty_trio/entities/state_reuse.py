@@ -26,7 +26,10 @@ STANDARD_MODULES: Final = frozenset({"builtins", "collections", "collections.abc
 
 
 def is_contained(instance: object, name: str, state_members: frozenset[str] | None) -> bool:
-    """Whether a method assigns nothing, and uses only the state, its arguments, classes, constants and such methods.
+    """Whether the bytecode of a method shows that it cannot share a part of the state with other code.
+
+    Such a method assigns no attributes or items. It uses only the state, its arguments, classes, constants, and methods
+    that follow the same rules.
 
     Parameters:
         instance: the object of the entity class.
@@ -64,7 +67,10 @@ def _may_have_own_code(cls: object) -> bool:
 
 @lru_cache(maxsize=10_000)
 def _used_names(cls: type, method: object) -> frozenset[str] | None:
-    """The names in a method, and in the members of the class that it names. None if one of them has a way out."""
+    """The global and attribute names in the code of a method, and of the members of the class that it uses.
+
+    None if this code might share a part of the state, for example through an assignment, a closure or a global object.
+    """
     members, names = [method], {"state", "ctx"}
     for member in members:  # the loop adds further ones
         function = member.fget if isinstance(member, property) else getattr(member, "__func__", member)

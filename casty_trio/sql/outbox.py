@@ -1,6 +1,6 @@
 """`Outbox`: starts workflows and calls entities with the commit of the user's own transaction.
 
-It encodes a call as ``ctx.tell`` does, and inserts it into ``casty_outbox``. The search of `PersistenceService` turns the
+It encodes a call as ``ctx.tell`` does, and inserts it into ``casty_outbox``. `StoredMessageDelivery` turns the
 committed rows into stored messages, and from there they take the usual way.
 """
 
@@ -104,7 +104,7 @@ class Outbox:
         self, session: object, cls: type[WorkflowShape[A, Any]], id: str, argument: A, /, **options: Unpack[StartKeywords]
     ) -> Coroutine[Any, Any, None]: ...
     def start(
-        self, session: object, cls: Any, id: str, argument: Any = None, /, **options: Unpack[StartKeywords]
+        self, session: object, cls: Any, id: str, argument: object = None, /, **options: Unpack[StartKeywords]
     ) -> Coroutine[Any, Any, None]:
         """Start a workflow if the transaction commits. Await it. If a workflow with this id exists, nothing happens.
 
@@ -138,7 +138,7 @@ class Outbox:
         self, session: object, cls: type[WorkflowShape[A, Any]], id: str, argument: A, /, **options: Unpack[StartKeywords]
     ) -> None: ...
     def start_sync(
-        self, session: object, cls: Any, id: str, argument: Any = None, /, **options: Unpack[StartKeywords]
+        self, session: object, cls: Any, id: str, argument: object = None, /, **options: Unpack[StartKeywords]
     ) -> None:
         """The form of `start` for a synchronous session.
 
@@ -212,7 +212,7 @@ class Outbox:
             raise UsageError(NO_TRANSACTION)
         await self._table.insert(driver, messages, run_blocking)
 
-    def _encode(self, method: object, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> list[StoredMessage]:
+    def _encode(self, method: object, args: tuple[object, ...], kwargs: Mapping[str, object]) -> list[StoredMessage]:
         with self._lock():
             if inspect.ismethod(method) and isinstance(method.__self__, ProxyWrapper):
                 calls = method.__self__.as_tell(method.__name__, args, kwargs)
@@ -233,7 +233,7 @@ class Outbox:
 
 
 def take_rows(outbox: Outbox) -> list[StoredMessage]:
-    """See `OutboxTable.take`."""
+    """Delete and return the committed rows of an outbox, for a `TestSystem`. This blocks."""
     return outbox._table.take()  # pyright: ignore[reportPrivateUsage] # only the test kit may do this
 
 

@@ -118,7 +118,10 @@ class _Place(NamedTuple):
 
 
 class PostgresOutbox(OutboxTable):
-    """Connects to the store only to learn its `_Place`: at the first insert, and after a restart of the server."""
+    """The outbox table in PostgreSQL.
+
+    It opens a connection of its own only to locate the table: at the first insert, and after a restart of the server.
+    """
 
     def __init__(self, store: PostgresStore) -> None:
         self._store = store
@@ -138,7 +141,9 @@ class PostgresOutbox(OutboxTable):
         await _insert(driver, self._place.table, messages)
 
     def _wait_for_place(self, database: Row, outdated: _Place | None) -> None:
-        """Run `_find_place` in a thread. Behind a full pooler, it cannot end before the transaction of the caller does."""
+        """Locate the outbox table in a thread, and wait for at most `MAX_WAIT` seconds."""
+        # A full pooler has no session for the thread until the transaction of the caller ends. So the thread continues after
+        # the timeout, and its result serves the next call.
         outcome: Future[None] = Future()
 
         def find() -> None:
@@ -202,7 +207,7 @@ def _has_table(connection: PostgresConnection) -> bool:
 
 
 async def _insert(driver: Driver, table: str, messages: Sequence[StoredMessage]) -> None:
-    """One statement, so that a cancellation cannot separate the messages of one start."""
+    """Insert messages into the outbox table in one statement, so that a cancellation cannot separate them."""
     rows = [{f"v{row}_{place}": value for place, value in enumerate(posted_row(each))} for row, each in enumerate(messages)]
     marks = ", ".join(f"({', '.join(f':{name}' for name in row)})" for row in rows)
     values = {name: value for row in rows for name, value in row.items()}
@@ -210,7 +215,7 @@ async def _insert(driver: Driver, table: str, messages: Sequence[StoredMessage])
 
 
 def _is_same_file(first: str, second: str) -> bool:
-    """Opens neither file: closing it would end the locks of SQLite in this process."""
+    """Whether two paths name the same file. It opens neither: closing it would end SQLite's locks in this process."""
     try:
         return bool(first) and Path(first).samefile(second)
     except FileNotFoundError:

@@ -34,7 +34,7 @@ SELECT greatest(max(position), -min(position), CASE WHEN has_sequence_privilege(
     THEN pg_sequence_last_value('casty_event_position') END, 0)
 FROM casty_event
 """
-"""A role for backups may only have the right to read tables."""
+"""Finds the highest position of an event. It skips the sequence if the role may only read tables, as for backups."""
 
 
 class BulkAccess(ABC):
@@ -80,7 +80,7 @@ class BulkAccess(ABC):
 
     @abstractmethod
     def set_last_position(self, position: int) -> None:
-        """Count the positions of new events on from this one, and those of new messages from the last stored message."""
+        """Set the sequences: new events get positions after this one, and new messages after the last stored message."""
 
 
 @contextmanager
@@ -138,7 +138,7 @@ class SqliteAccess(BulkAccess):
 
 
 class PostgresAccess(BulkAccess):
-    """Prepares no statement, and its settings end with their transactions. So it also works through a pooler."""
+    """Bulk access to PostgreSQL. It prepares nothing and changes no session setting, so it works through a pooler."""
 
     RANDOM_ID: ClassVar[str] = "md5(random()::text || clock_timestamp()::text)"
 

@@ -31,7 +31,7 @@ CLAIM_COLUMNS: Final = frozenset({"cluster", "term", "number", "claim", "interru
 """The columns of ``casty_entity`` that describe its owner. They are 0 in the copy, so any node can claim the row."""
 
 HAS_COMMIT: Final = "(revision, last_commit) <> (origin, 0) OR state IS NOT NULL"
-"""Other rows of ``casty_entity`` contain only a claim."""
+"""Selects the rows of ``casty_entity`` that are copied. The others contain only a claim."""
 
 ACTIVITY: Final = frozenset({"casty_message", "casty_outbox", "casty_running"})
 """The tables that make nodes act by themselves: messages, timers, the outbox and remembered entities."""

@@ -55,7 +55,7 @@ class StoreDirectory:
         return self._secrets
 
     def without_connection(self) -> AbstractAsyncContextManager[object]:
-        """Return a block that waits for the current read, and delays the next one."""
+        """Return a context manager inside which no connection to the store is open. It waits for the current read."""
         return self._turn
 
     async def addresses(self) -> list[tuple[str, int]]:
@@ -78,7 +78,7 @@ class StoreDirectory:
         return found
 
     async def find_cluster(self) -> bool:
-        """Return `has_cluster`. If it is False, read the store first.
+        """Return whether nodes of this cluster have ever used the store. This reads the store unless that is known.
 
         Raises:
             WrongStoreError: the store belongs to another system.
@@ -103,7 +103,10 @@ class StoreDirectory:
 
     @asynccontextmanager
     async def open_for_cluster(self) -> AsyncGenerator[StateStore]:
-        """Open the store for reading, in turn with all other reads. The errors are those of `existing_table`."""
+        """Open the store for reading, and check that this cluster has used it. Other reads wait until the block ends.
+
+        The errors are those of `existing_table`.
+        """
         async with self._turn, _opened(self._store) as store:
             await existing_table(store, self._system)
             yield store
@@ -128,7 +131,7 @@ async def _opened(original: StateStore) -> AsyncGenerator[StateStore]:
         await store.open_read_only()
         yield store
     finally:
-        with anyio.move_on_after(CLOSE_TIMEOUT, shield=True):
+        with anyio.move_on_after(CLOSE_TIMEOUT, shield=True):  # a cancelled read must not leave its connection open
             await store.close()
 
 

@@ -26,7 +26,7 @@ class _Row(NamedTuple):
 
 
 def in_order(rows: Iterable[tuple[Any, ...]], limit: int) -> list[StoredMessage]:
-    """Return the result of `StateStore.messages`.
+    """Turn the rows of a query into the messages and timers of each actor, in the order in which it handles them.
 
     Parameters:
         rows: the time at which a message was first due, followed by the fields of a `StoredMessage`. For each actor, they
@@ -55,7 +55,10 @@ def _of_one_actor(rows: list[_Row], limit: int) -> list[StoredMessage]:
 
 
 def _merge(messages: list[_Row], timers: deque[_Row]) -> Iterator[StoredMessage]:
-    """A timer precedes a message if it was set and was due before the message was stored."""
+    """Merge sorted messages with sorted timers that have fired.
+
+    A timer precedes a message if it was set and was due before the message was stored.
+    """
     for stored_at, message in messages:
         while timers and timers[0].first_due < stored_at and timers[0].message.position < message.position:
             yield timers.popleft().message

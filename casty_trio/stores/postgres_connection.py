@@ -35,7 +35,7 @@ SELECT set_config(name, value, {is_local}) FROM (VALUES
     ('DateStyle', 'ISO'), ('extra_float_digits', '3'), ('array_nulls', 'on')
 ) AS setting(name, value);
 """
-"""The lines have these reasons:
+"""Sets the parameters of the server that the statements depend on. The four lines have these reasons:
 
 1. The planner does not know how few rows the arrays contain, and would read whole tables. A scan that it cannot avoid then
    seems so expensive that the server would compile the statement, for a second.
@@ -44,7 +44,8 @@ SELECT set_config(name, value, {is_local}) FROM (VALUES
 4. These are the usual values. With others, values would change on their way."""
 
 TABLE_NAME: Final = re.compile(r'"[^"\n]*"|(?<!INDEX )(?<!INDEX IF NOT EXISTS )(?<!CONSTRAINT )\b(casty_\w+)')
-"""A quoted name, which stays as it is, or one that gets the schema. A new index or constraint has that of its table."""
+"""Matches the names that `qualify` puts the schema before, and quoted names, which it skips. A new index or constraint
+gets the schema of its table, so it does not match."""
 
 
 class PostgresConnection:
@@ -65,7 +66,7 @@ class PostgresConnection:
     def __init__(self, parameters: Mapping[str, Any], read_only: bool) -> None:
         self.schema: str = ""
         mode = "TRANSACTION ISOLATION LEVEL READ COMMITTED" + (", READ ONLY" if read_only else "")
-        self._begin = f"SET {mode};" + SETTINGS.format(is_local=True)
+        self._preamble = f"SET {mode};" + SETTINGS.format(is_local=True)
         self._prepared: PreparedStatements | None = None  # None behind a pooler
         self.driver: psycopg.Connection = _connect(parameters)
         try:
@@ -96,8 +97,9 @@ class PostgresConnection:
         return self._send(qualify(script, self.schema if arguments is None else self.schema.replace("%", "%%")), arguments)
 
     def _send(self, script: str, arguments: Any = None) -> list[tuple[Any, ...]]:
+        # The pipelines of psycopg are no alternative, because they send the commit in a later message.
         cursor = psycopg.ClientCursor(self.driver)  # other cursors cannot send several statements with arguments
-        cursor.execute((self._begin + script).encode(), arguments)
+        cursor.execute((self._preamble + script).encode(), arguments)
         while cursor.nextset():
             pass
         return [] if cursor.rownumber is None else cursor.fetchall()

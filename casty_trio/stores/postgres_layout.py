@@ -43,7 +43,7 @@ DO $migration$ BEGIN IF (SELECT layout FROM casty_store) = {layout} - 1 THEN
 UPDATE casty_store SET layout = {layout};
 END IF; END $migration$;
 """
-"""The server checks the layout again, because another node may have had the lock before."""
+"""Applies one migration. The server checks the layout again, because another node may have had the lock before."""
 
 GRANT: Final = r"""DO $grant$ DECLARE relation record; BEGIN
 FOR relation IN
@@ -63,7 +63,7 @@ def find_schema(connection: PostgresConnection) -> str:
     """Return the schema for a store without ``schema=``: the one on the search path that has the tables, else the first.
 
     Raises:
-        StoreLayoutError: actors might begin anew, or get the state of another program.
+        StoreLayoutError: actors might start anew, or get the state of another program.
     """
     stores = _stores(connection)
     on_path = [schema for schema, is_on_path in stores.items() if is_on_path]

@@ -20,7 +20,8 @@ from psycopg.pq import DiagnosticField, ExecStatus, Format
 from psycopg.pq.abc import PGconn, PGresult
 
 MAX_PREPARED: Final = 100
-"""The server keeps a plan for each prepared statement, and the parts of a commit have many combinations."""
+"""The maximum number of prepared statements of a connection. The server keeps a plan for each, and the parts of a commit
+have many combinations."""
 
 INFERRED: Final = 0
 """In place of the OID of a type: the server takes the type from the statement."""
@@ -35,7 +36,7 @@ NULL_ITEM: Final = (-1).to_bytes(4, signed=True)
 
 
 class PreparedStatements:
-    """The prepared statements of a connection that has a session of its own."""
+    """Prepares and runs the statements of one connection that does not go through a pooler."""
 
     def __init__(self, driver: psycopg.Connection) -> None:
         self._connection = driver.pgconn
@@ -73,7 +74,7 @@ class PreparedStatements:
         self._names[statement, types] = name
 
     def _dump_all(self, arguments: Sequence[object]) -> tuple[tuple[Any, ...], ...]:
-        """The three columns of `_dump`."""
+        """Encode the arguments of a statement. Returns three tuples: the OIDs of their types, their formats, their bytes."""
         return tuple(zip(*map(self._dump, arguments), strict=True)) or ((), (), ())
 
     def _dump(self, value: Any) -> tuple[int, Format, Buffer | None]:
@@ -128,7 +129,8 @@ class SentStatement:
 
 
 def _dump_array(items: list[Any]) -> tuple[Format, bytes]:
-    """Numbers are sent as text, which fits types of any width. Strings and bytes are binary, which needs no escapes."""
+    """Encode a list as an array of PostgreSQL, and return the format with the bytes."""
+    # Numbers are sent as text, which fits types of any width. Strings and bytes are binary, which needs no escapes.
     first = next((item for item in items if item is not None), None)
     if first is None or isinstance(first, int | float):
         return Format.TEXT, ("{" + ",".join(map(str, items)).replace("None", "NULL") + "}").encode()

@@ -143,7 +143,7 @@ INSERT INTO casty_head DEFAULT VALUES ON CONFLICT DO NOTHING;
 MIGRATIONS: Final = (TABLES.replace(" text", ' text COLLATE "C"'),)
 """See `stores.layout`. They run again if somebody has emptied the tables, so each must do no harm the second time.
 
-Texts are sorted by their bytes. Other orders differ between operating systems, and an index that has moved misses rows."""
+Strings are sorted by their bytes. Other orders differ between operating systems, so a moved index would miss rows."""
 
 CHANGE_MEMBERS: Final = """
 WITH raised AS (
@@ -168,7 +168,7 @@ WITH raised AS (
 )
 SELECT 1 FROM raised
 """
-"""Locks the row of the cluster first, so that two changes cannot wait for each other."""
+"""Changes the table of members. It locks the row of the cluster first, so that two changes cannot deadlock."""
 
 IS_NOT_DOWN: Final = "(w.member = 0 OR (SELECT true FROM casty_writer WHERE uid = w.member))"
 """Whether the node of the claim ``w`` is in the table of members, if it has to be.
@@ -201,7 +201,8 @@ SELECT w.n - 1, is_large, revision, last_commit, CASE WHEN NOT is_large THEN sta
     (SELECT 1 FROM casty_message m WHERE (m.kind, m.id) = (w.kind, w.id) LIMIT 1) IS NOT NULL -- EXISTS may read all rows
 FROM claimed JOIN w USING (kind, id), LATERAL (SELECT length(state) > ?::int) AS size(is_large)
 """
-"""Returns neither ids nor large states: the rows stay locked until the result has left the server."""
+"""Writes a batch of claims. It returns neither ids nor large states, because the rows stay locked until the result has
+left the server."""
 
 CLAIM_BYTES: Final = 16 * 1024
 """The size of all states that `CLAIM` returns. They have to fit into the buffers of the socket."""
@@ -222,7 +223,7 @@ WITH ended AS MATERIALIZED (
 )
 UPDATE casty_entity e SET claim = 0 FROM ended w WHERE (e.kind, e.id) = (w.kind, w.id) AND NOT w.is_empty RETURNING 1
 """
-"""Skips the rows that their next owner is claiming, so that two nodes cannot wait for each other."""
+"""Ends a batch of claims. It skips the rows that their next owner is claiming, so that two nodes cannot deadlock."""
 
 LIST_REPLIES: Final = """
 WITH replied AS MATERIALIZED (
@@ -271,7 +272,7 @@ CHANGE_ROWS: Final = f"""
     {UPDATE_ROW} FROM locked w WHERE (e.kind, e.id) = (w.kind, w.id) RETURNING w.n, e.kind, e.id
 )
 """
-"""Locks the rows in one order first, so that nodes cannot wait for each other."""
+"""Updates the rows of several actors. It locks them in one order first, so that nodes cannot deadlock."""
 
 CHANGE_ONE_ROW: Final = f"""
 , accepted AS (
@@ -281,7 +282,8 @@ CHANGE_ONE_ROW: Final = f"""
     WHERE {MAY_COMMIT} RETURNING w.n, e.kind, e.id
 )
 """
-"""For a single actor, which is usual on a node that is not busy. It takes a fifth less time than `CHANGE_ROWS`."""
+"""Updates the row of a single actor, which is usual on a node that is not busy. It takes a fifth less time than
+`CHANGE_ROWS`."""
 
 ADD_REPLIES: Final = f"""
 , stored_replies AS (
@@ -307,7 +309,8 @@ SET_ENTRIES: Final = """
     ON CONFLICT (kind, id, field) DO UPDATE SET entry = excluded.entry WHERE i.entry <> excluded.entry
 )
 """
-"""Unlike a query, ``ON CONFLICT`` also sees the entries that `EXTEND_INDEX` has added while the commit waited."""
+"""Writes the index entries of the accepted actors. Unlike a query, ``ON CONFLICT`` also sees the entries that
+`EXTEND_INDEX` has added while the commit waited."""
 
 REMOVE_ENTRIES: Final = """
 , unindexed AS (
@@ -333,7 +336,7 @@ WITH locked AS MATERIALIZED (
 {SET_ENTRIES}
 SELECT count(*) FROM accepted
 """
-"""Skips the rows that a commit or the same statement of another node has locked."""
+"""Adds fields to the index of unchanged rows. It skips the rows that a commit or another node has locked."""
 
 ADD_EVENTS: Final = """
 , new AS MATERIALIZED (
@@ -356,8 +359,9 @@ ADD_EVENTS: Final = """
     SELECT DISTINCT w.tag, placed.position FROM unnest(?::int[], ?::text[]) AS w(m, tag) JOIN placed USING (m)
 )
 """
-"""Locks the row of ``casty_head`` until the end of the commit, so positions appear in the order of the commits. The counter
-is a sequence: an updated row would keep all its versions while another transaction is open, and each commit would read them.
+"""Inserts events with their tags. It locks the row of ``casty_head`` until the end of the commit, so positions appear in
+the order of the commits. Otherwise, a reader would skip events whose commit ends late. The counter is a sequence: an
+updated row would keep all its versions while another transaction is open, and each commit would read them.
 
 A position is at least the time in microseconds. After a failover or a restored backup, the database may lack the last
 events, but readers continue after the positions that they have seen. It is also above all stored positions, because logical
@@ -370,8 +374,8 @@ ADD_PRIVATE_EVENTS: Final = """
     FROM unnest(?::int[], ?::bigint[], ?::float8[], ?::bytea[]) AS w(n, revision, at, event) JOIN accepted USING (n)
 )
 """
-"""Takes no lock: readers of all events start after 0, so they never see a negative position. It needs a sequence of its own,
-because the ``setval`` of `ADD_EVENTS` could undo a concurrent ``nextval``."""
+"""Inserts private events. It takes no lock: readers of all events start after 0, so they never see a negative position.
+It needs a sequence of its own, because the ``setval`` of `ADD_EVENTS` could undo a concurrent ``nextval``."""
 
 NOW: Final = "extract(epoch FROM now())::float8"
 
@@ -425,8 +429,9 @@ WITH found AS MATERIALIZED (
 )
 SELECT count(*) = ? OR bool_or(NOT fits) FROM found
 """
-"""Only one node moves rows at a time, so none overtakes another. The others do not wait, because their commits would wait,
-too. The snapshot may be older than the lock: then ``DELETE`` skips the rows that the previous node has moved."""
+"""Turns rows of the outbox into stored messages. Only one node moves rows at a time: with ``SKIP LOCKED``, a second node
+could deliver the second half of a transaction first. The others do not wait, because their commits share the connection.
+The snapshot may be older than the lock: then ``DELETE`` skips the rows that the previous node has moved."""
 
 CHANGE_RUNNING: Final = """
 , started AS (
@@ -452,7 +457,7 @@ CHANGE_ITEMS: Final = """
     ))
 )
 """
-"""It has no join with ``casty_item``, for the same reason as `CHANGE_MESSAGES`."""
+"""Sets and deletes items. It has no join with ``casty_item``, for the same reason as `CHANGE_MESSAGES`."""
 
 LIST_DELETED: Final = """
 , deleted AS MATERIALIZED (
@@ -488,7 +493,8 @@ ERASE: Final = f"""
     ON CONFLICT (kind, id) DO UPDATE SET revision = greatest(x.revision, excluded.revision), has_rest = excluded.has_rest
 )
 """
-"""It has no joins, for the same reason as `CHANGE_MESSAGES`. It does not see the rows that the same commit adds."""
+"""Deletes the timers, messages and events of the actors in ``deleted``. It has no joins, for the same reason as
+`CHANGE_MESSAGES`. It does not see the rows that the same commit adds."""
 
 DELETE: Final = f"""
 SELECT FROM casty_entity WHERE (kind, id) = (%(kind)s, %(id)s) FOR UPDATE;
@@ -517,8 +523,9 @@ WITH deleted AS (SELECT %(kind)s::text AS kind, %(id)s::text AS id, {LAST_POSITI
 )
 SELECT 1 FROM found
 """
-"""Waits for a commit of the actor first: a statement does not see what is committed after its start. Both statements are one
-transaction, which the server gets in one message, so a node cannot pause between them."""
+"""Deletes everything about one actor. It waits for a commit of the actor first: a statement does not see what is
+committed after its start. Both statements are one transaction, which the server gets in one message, so a node cannot
+pause between them."""
 
 REMOVE_EMPTY: Final = f"""
 WITH old AS MATERIALIZED (
@@ -539,14 +546,14 @@ WITH old AS MATERIALIZED (
 )
 SELECT count(*) FROM old
 """
-"""Skips the rows that a claim, a commit or the same statement of another node has locked."""
+"""Removes old rows without a state. It skips the rows that a claim, a commit or another node has locked."""
 
 TAGGED_EVENTS: Final = """
 SELECT position, kind, id, revision, at, event FROM casty_event
 WHERE position = ANY(ARRAY(SELECT position FROM casty_tag WHERE tag = ? AND position > ? ORDER BY position LIMIT ?))
 ORDER BY position
 """
-"""For a join, the planner would read all events from the first one."""
+"""Reads the next events with a tag. With a join, the planner would read all events from the first one."""
 
 COVERED_EVENTS: Final = """
 SELECT v.* FROM (SELECT ?::text AS kind, unnest(?::text[]) AS id) AS w CROSS JOIN LATERAL (
@@ -576,7 +583,7 @@ WITH removed AS (
 )
 SELECT count(*) FROM removed
 """
-"""Skips the events that another node is deleting, so that two nodes cannot wait for each other."""
+"""Deletes events with their tags. It skips those that another node is deleting, so that two nodes cannot deadlock."""
 
 FORGET: Final = f"""
 WITH removed AS (
@@ -601,7 +608,7 @@ SEQUENCES: Final = {
 """The sequences for `RAISE_SEQUENCE`, each with the query for its highest stored value."""
 
 REFUSALS: Final = ("22", "23", "54", "P0", "XX001", "XX002")
-"""The beginnings of the SQLSTATE codes about data: invalid values, violated constraints, exceeded limits, exceptions of
+"""The prefixes of the SQLSTATE codes about data: invalid values, violated constraints, exceeded limits, exceptions of
 triggers, and damaged rows or indexes."""
 
 MESSAGE_COLUMNS: Final = (
@@ -684,7 +691,7 @@ class PostgresStore(SqlStore):
         return await self._connection.open(self._check_tables, read_only=True)
 
     def connect(self, read_only: bool) -> PostgresConnection:
-        """Open a connection of its own, for commands such as ``state copy``. This blocks."""
+        """Open a separate connection that the caller has to close, for commands such as ``state copy``. This blocks."""
         connection = self._connect(read_only)
         try:
             self._set_schema(connection)
@@ -777,7 +784,7 @@ class PostgresStore(SqlStore):
         replies = _reply_rows(commits, replaces=False)
         change_rows, values = (CHANGE_ONE_ROW, changes[0]) if len(commits) == 1 else (CHANGE_ROWS, _columns(11, changes))
         statement = LIST_REPLIES + change_rows + (ADD_REPLIES if replies else "")
-        arguments: list[Any] = [*_columns(5, replies), *values]
+        arguments: list[object] = [*_columns(5, replies), *values]
         if replacing := _reply_rows(commits, replaces=True):
             statement += REPLACE_REPLIES
             arguments += _columns(5, replacing)
@@ -888,8 +895,11 @@ class PostgresStore(SqlStore):
         return await self._connection.run(lambda connection: connection.execute_script(script, arguments))
 
 
-def _message_changes(commits: Sequence[StateCommit]) -> list[list[Any]]:
-    """The arguments of `CHANGE_MESSAGES`. NaN and 0 stand for None, because psycopg needs one type for each list."""
+def _message_changes(commits: Sequence[StateCommit]) -> list[list[object]]:
+    """The arrays of handled, failed, cancelled and new messages of a batch, as arguments of `CHANGE_MESSAGES`.
+
+    NaN and 0 stand for None, because psycopg needs one type for each list.
+    """
     own = [(n, position, False, 0.0, "") for n, c in enumerate(commits) for position in c.handled]
     own += [(n, m.position, True, _seconds(m.retry_in), m.error) for n, c in enumerate(commits) for m in c.failed]
     cancelled = [(n, name) for n, c in enumerate(commits) for name in c.cancelled]
@@ -905,12 +915,12 @@ def _seconds(value: float | None) -> float:
     return math.nan if value is None else float(value)
 
 
-def _columns(count: int, rows: Sequence[tuple[Any, ...]]) -> list[list[Any]]:
-    """The columns of rows, for ``unnest``. There may be no rows."""
+def _columns(count: int, rows: Sequence[tuple[object, ...]]) -> list[list[object]]:
+    """Transpose rows into ``count`` lists, one for each column, for ``unnest``. There may be no rows."""
     return [[row[place] for row in rows] for place in range(count)]
 
 
-def _reply_rows(commits: Sequence[StateCommit], *, replaces: bool) -> list[tuple[Any, ...]]:
+def _reply_rows(commits: Sequence[StateCommit], *, replaces: bool) -> list[tuple[object, ...]]:
     replies = ((n, each) for n, commit in enumerate(commits) for each in commit.replies if each.replaces is replaces)
     return [(n, each.ask_id, each.reply, each.keep, each.message) for n, each in replies]
 
@@ -925,14 +935,14 @@ def _event_rows(commits: Sequence[StateCommit], *, are_private: bool) -> list[tu
     ]
 
 
-def _row_change(commit: StateCommit) -> tuple[Any, ...]:
-    """The values of a commit for `ROW_COLUMNS`, from ``kind`` on."""
+def _row_change(commit: StateCommit) -> tuple[object, ...]:
+    """The values with which a commit updates the row of its actor: the `ROW_COLUMNS` from ``kind`` on."""
     claim = commit.claim
     state = commit.revision, commit.number, commit.state, commit.state_revision, commit.last_commit
     return claim.kind, claim.entity_id, claim.number, *state, claim.member, commit.index_fields
 
 
-def _index_change(commits: Sequence[StateCommit]) -> tuple[LiteralString, list[list[Any]]]:
+def _index_change(commits: Sequence[StateCommit]) -> tuple[LiteralString, list[list[object]]]:
     """The part of a commit's statement that changes ``casty_index``, and its arguments. Most commits need none."""
     changed = [(n, c) for n, c in enumerate(commits) if c.state_revision != UNCHANGED and (c.index or c.state is None)]
     if not changed:

@@ -13,8 +13,9 @@ from casty_trio.stores.state_index import (
 )
 
 MAX_BLOCKING_FAILURES: Final = 2
-"""Failures after which a stored message still holds back all later ones. After more, it is *postponed* until its next
-attempt, and holds back only the later messages of its sender."""
+"""Failures after which a stored message still holds back all later ones, so that a brief fault reorders nothing. After
+more, it is *postponed* until its next attempt, and holds back only the later messages of its sender. Otherwise, one bad
+tell would stop the timers of its entity and all other senders for an hour."""
 
 
 class StateClaim(msgspec.Struct, frozen=True):
@@ -169,7 +170,7 @@ class StoredReply(msgspec.Struct, frozen=True):
     Attributes:
         ask_id: id of the ask.
         reply: the encoded reply; empty if it is not known.
-        keep: seconds of the age counter after the commit at which the reply begins to age.
+        keep: seconds of the age counter after the commit at which the reply starts to age.
         message: position of a stored message, or 0. The reply stays as long as this message, also if that is set aside.
         replaces: whether it replaces a stored reply with this id. Otherwise, such a reply refuses the commit.
     """
@@ -299,7 +300,10 @@ class StoredHistory(msgspec.Struct, frozen=True):
 
 
 class CoveredEvent(msgspec.Struct, frozen=True):
-    """An event that its actor does not need to start, without its content. The attributes are those of `StoredEvent`."""
+    """An event that the stored state of its actor already includes, so it may be deleted.
+
+    See `StoredEvent` for the fields.
+    """
 
     position: int
     entity_id: str

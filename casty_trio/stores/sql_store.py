@@ -48,7 +48,8 @@ def literal(statement: str) -> LiteralString:
 IS_SET_ASIDE: Final = "set_aside = 1"
 
 IS_RETRYING: Final = "failures > 0 AND set_aside = 0"
-"""Indexes have this condition and `IS_SET_ASIDE`. SQLite uses them only for queries that have the same words."""
+"""Selects the messages that are tried again. Partial indexes have this condition and `IS_SET_ASIDE`, so millions of
+timers do not slow the counts down. SQLite uses these indexes only for queries that have the same words."""
 
 
 def channel_of(sender: StateClaim, message: StoredMessage) -> int | None:
@@ -60,7 +61,8 @@ def channel_of(sender: StateClaim, message: StoredMessage) -> int | None:
 
 
 OUTSIDE: Final = StateClaim("", "", 0)
-"""The sender of the messages of `StateStore.post` and of the outbox. No actor has an empty id."""
+"""The sender of the messages of `StateStore.post` and of the outbox. No actor has an empty id. With one sender, a failing
+call holds back the later ones for its entity: a withdrawal must not overtake the deposit before it."""
 
 POSTED_COLUMNS: Final = "kind, id, message, channel"
 """The columns that ``casty_outbox`` and ``casty_message`` have in common."""
@@ -72,11 +74,12 @@ NEXT_IN_OUTBOX: Final = literal(f"""
 SELECT position, sum(size) OVER (ORDER BY position) - size < {MAX_MOVED_BYTES} AS fits
 FROM (SELECT position, length(message) AS size FROM casty_outbox ORDER BY position LIMIT ?) AS sizes
 """)
-"""Always starts at the first row. A cursor would miss the rows of a transaction that commits after later ones."""
+"""Selects the next rows of the outbox, always from the first one. A cursor would miss the rows of a transaction that
+commits after later ones."""
 
 
 def posted_row(message: StoredMessage) -> tuple[str, str, bytes, int | None]:
-    """The values of `POSTED_COLUMNS`."""
+    """The values of `POSTED_COLUMNS` for a message whose sender is no actor."""
     return message.kind, message.entity_id, message.message, channel_of(OUTSIDE, message)
 
 
@@ -98,7 +101,7 @@ FIRST_DUE: Final = "coalesce(first_due, due)"
 COUNT_FAILURE: Final = literal(
     f"first_due = CASE WHEN failures < {MAX_BLOCKING_FAILURES} THEN {FIRST_DUE} END, failures = failures + 1"
 )
-"""A postponed timer loses its place. Otherwise, many of them would hide the timers that are due."""
+"""Counts a failure of a message. A postponed timer loses its place: otherwise, many would hide the timers that are due."""
 
 RETRY_NOW: Final = f"""
 UPDATE casty_message SET due = now(), first_due = CASE WHEN due < now() THEN {FIRST_DUE} ELSE first_due END,
@@ -135,7 +138,8 @@ ON CONFLICT (id) DO UPDATE SET seconds = ? WHERE age.seconds >= ? AND age.second
 """
 
 REMOVED_REVISION: Final = "coalesce((SELECT revision FROM casty_removed WHERE id = 1), 0)"
-"""The highest revision that a removed row has had. A new row starts with it, and keeps it in its column ``origin``."""
+"""The highest revision that a removed row has had. A new row starts with it, because readers identify events by their
+revisions. The row keeps it in its column ``origin``."""
 
 WAS_CHANGED: Final = "(revision > origin OR state IS NOT NULL)"
 """Whether an actor has stored more in its row than a claim."""
@@ -147,8 +151,9 @@ RETURNING 1
 """
 
 MAX_ERASED: Final = 1_000
-"""The events of one actor that one transaction deletes. ``casty_erasure`` has `StoredHistory.deleted` for each actor that
-has lost events, and ``has_rest`` while some of them are still there."""
+"""The maximum number of an actor's events that one transaction deletes, because a statement has a time limit.
+``casty_erasure`` has `StoredHistory.deleted` for each actor that has lost events, and ``has_rest`` while some of them are
+still there."""
 
 HISTORY: Final = f"""
 SELECT coalesce(e.revision, {REMOVED_REVISION}), coalesce(e.origin, {REMOVED_REVISION}), coalesce(x.revision, 0),
@@ -165,7 +170,8 @@ LEFT JOIN (
 ) AS page ON page.total <= ? OR page.total = page.size
 ORDER BY page.revision
 """
-"""One statement, so that no deletion comes between its parts. It returns one row also if there are no events."""
+"""Reads a `StoredHistory` in one statement, so that no deletion comes between its parts. It returns one row also if there
+are no events."""
 
 ERASED_EVENTS: Final = "FROM casty_event WHERE kind = %(kind)s AND id = %(id)s AND revision <= %(until)s"
 
@@ -191,21 +197,26 @@ SELECT 1, revision FROM casty_entity WHERE kind = %(kind)s AND id = %(id)s AND {
 ON CONFLICT (id) DO UPDATE SET revision = excluded.revision WHERE r.revision < excluded.revision;
 SELECT 1 WHERE {IS_MOVED}
 """
-"""The row of the actor counts as removed, so its revisions do not repeat if a program uses its id again."""
+"""Gives the rows of an actor to an entity. The old row counts as removed, so its revisions do not repeat if a program
+uses its id again."""
 
 OLD_REPLIES: Final = f"""
 SELECT ask FROM casty_reply a WHERE at < {AGE_COUNTER} - CAST(? AS bigint)
 AND (a.message = 0 OR (SELECT 1 FROM casty_message m WHERE m.position = a.message) IS NULL)
 ORDER BY at LIMIT ?
 """
-"""``at`` includes `StoredReply.keep`, so the index skips the replies that have not expired."""
+"""Selects expired replies. ``at`` includes `StoredReply.keep`, so one index serves replies of any lifetime. Replies stay
+until then also if their actor is deleted: an index by actor would cost a quarter of all asks per second."""
 
 MAX_FORGOTTEN: Final = 10_000
 """Old replies that one statement deletes. Millions of them would exceed its time limit."""
 
 
 def claimed_state(*columns: Any) -> StoredState:
-    """The result of a claim. The last two columns are whether the row was still claimed, and whether messages wait."""
+    """Build a `StoredState` from the row that a claim has returned.
+
+    The last two columns are whether the row was still claimed, and whether messages wait.
+    """
     *row, was_claimed, has_messages = columns
     return replace(StoredState(*row), has_messages=bool(has_messages), interrupted=bool(has_messages and was_claimed))
 
@@ -342,7 +353,7 @@ class SqlStore(StateStore):
 
     @abstractmethod
     async def _move(self, limit: int) -> bool:
-        """`move_outbox`, when the outbox has rows."""
+        """Turn at most ``limit`` rows of the outbox into stored messages. Returns whether more rows may wait."""
 
     async def current_time(self) -> float:
         [(now,)] = await self._execute(f"SELECT {self._NOW}")
@@ -384,7 +395,10 @@ class SqlStore(StateStore):
         return await self._page_of_messages("kind = ? AND id = ?" if key else "true", *key or (), after, limit)
 
     async def _page_of_messages(self, condition: LiteralString, *arguments: object) -> list[StoredMessage]:
-        """The last two arguments are the position after which the page starts, and its length."""
+        """Read a page of the stored messages that match a condition.
+
+        The last two arguments are the position after which the page starts, and its length.
+        """
         query = (
             f"SELECT set_aside, kind, id, message, name, {self._DELAY}, position, failures, attempts, error "
             f"FROM casty_message WHERE {condition} AND position > ? ORDER BY position LIMIT ?"

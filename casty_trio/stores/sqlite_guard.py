@@ -124,7 +124,10 @@ class FileGuard:
         return True
 
     def remove_log_of_moved_database(self) -> None:
-        """Call this when the log is empty. Another database at the same path must not share the files with this one."""
+        """Delete the files ``-wal`` and ``-shm`` if their database was moved or replaced. The log has to be empty.
+
+        Another database at the same path must not share the files with this one.
+        """
         changed = self.changed_files()
         if self._database in changed:
             for path in {self._log, self._index}.difference(changed):
@@ -138,7 +141,7 @@ class FileGuard:
             self._locks.pop().release()
 
     def close(self) -> None:
-        """Call this after the connection was closed."""
+        """Release the locks, and close the descriptors that nobody needs. Call this after the connection was closed."""
         self.release()
         _TwinLock.close_unused()
 
@@ -196,7 +199,7 @@ class _TwinLock:
         return self._call(fcntl.F_OFD_GETLK, fcntl.F_WRLCK, place) != fcntl.F_UNLCK
 
     def set_probe(self, place: Bytes) -> None:
-        """Set a POSIX lock, which ends together with those of SQLite."""
+        """Set a POSIX lock as a probe: if it is gone later, this process has lost the locks of SQLite, too."""
         self._call(fcntl.F_SETLK, fcntl.F_RDLCK, place)
 
     def remove_probe(self, place: Bytes) -> None:

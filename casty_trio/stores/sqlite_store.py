@@ -80,7 +80,7 @@ NO_PATHS: Final = {
     r"\$[\w{(]|%[a-z_]\w*%|\{.*\}|\A~": "contains a variable or ~ that was not expanded",
     r"://|\A[^/\\]*[:=@]|\A(postgres(ql)?(//.*)?|sqlite)\Z": "looks like a connection string",
 }
-"""Patterns of texts that were probably not meant as paths, with the reasons. A new, empty file would hide the mistake."""
+"""Patterns of strings that were probably not meant as paths, with the reasons. A new, empty file would hide the mistake."""
 
 BUSY_TIMEOUT: Final = 10.0
 """Seconds that a transaction waits for another process. A process that is stopped inside a transaction blocks the others."""
@@ -210,8 +210,9 @@ MESSAGES: Final = f"""
 SELECT * FROM ({OWN_MESSAGES} AND name = '' AND NOT {is_held(ROUNDED_DELAY)} ORDER BY position LIMIT :limit)
 UNION ALL SELECT * FROM ({OWN_MESSAGES} AND name <> '' ORDER BY {FIRST_DUE}, position LIMIT 2 * :limit)
 """
-"""Delays are rounded. Otherwise, a rounding error could leave a tiny delay when a timer is due. The clock of a test would
-never pass it, because such a clock advances only while all tasks sleep."""
+"""Reads the next messages and timers of one actor. Delays are rounded. Otherwise, a rounding error could leave a tiny
+delay when a timer is due. The clock of a test would never pass it, because such a clock advances only while all tasks
+sleep."""
 
 COVERED_EVENTS: Final = """
 SELECT position, id, at FROM casty_event
@@ -237,7 +238,7 @@ ON CONFLICT DO UPDATE SET revision = max(x.revision, excluded.revision), has_res
 
 
 class SqliteTables(SqlStore):
-    """Reads and writes the tables of a database, for both stores."""
+    """The queries that `SqliteStore` and `MemoryStore` have in common."""
 
     _DELAY = "due - now()"
     _NOW = "now()"
@@ -352,7 +353,7 @@ class SqliteStore(SqliteTables):
     nodes on several machines, use `PostgresStore`: SQLite does not work on network drives.
 
     Parameters:
-        path: path of the file; the system creates it. Up to three more files with the same beginning appear beside it.
+        path: path of the file; the system creates it. Up to three more files with the same prefix appear beside it.
 
     Raises:
         SettingsError: the path looks like a mistake, such as a connection string or ``$DATABASE_URL``.
@@ -384,7 +385,7 @@ class SqliteStore(SqliteTables):
         return await self._connection.open(Database.check_tables, read_only=True)
 
     def connect(self, read_only: bool) -> Database:
-        """Open a connection of its own, for commands such as ``state copy``. This blocks."""
+        """Open a separate connection that the caller has to close, for commands such as ``state copy``. This blocks."""
         return Database(self._path, RealEnv().wall_time, read_only)
 
     def migrate(self) -> None:
@@ -473,7 +474,7 @@ def _check_path(path: str | PathLike[str]) -> None:
     if reasons or may_contain_password(name):
         raise SettingsError(
             f"the store {safe_repr(text):.200} {reasons[0] if reasons else 'looks like a connection string'}. For SQLite, "
-            "write the path of a file, such as 'shop.db' or './name=unusual.db'. For PostgreSQL, pass store= a text such "
+            "write the path of a file, such as 'shop.db' or './name=unusual.db'. For PostgreSQL, pass store= a URL such "
             "as 'postgresql://user@host/database'."
         )
 
@@ -555,7 +556,7 @@ class Database:
             self._lock_file = open(f"{path}-lock", "ab", opener=opener)  # noqa: SIM115 - `close` closes it
 
     def _guard_files(self) -> None:
-        """Create the guard if there is a log."""
+        """Create the `FileGuard`, if the database uses a write-ahead log."""
         self.connection.execute("PRAGMA schema_version").fetchall()  # opens the log
         if self.connection.execute("PRAGMA journal_mode").fetchall() == [("wal",)]:
             self._guard = FileGuard(self._real_path())
@@ -572,7 +573,9 @@ class Database:
                 guard.release()
 
     def _save_log(self, guard: FileGuard) -> None:
-        """Copy confirmed changes from a log that no new connection would find into the database."""
+        """Checkpoint the write-ahead log if files were deleted or replaced, so that a new connection would miss its
+        commits.
+        """
         with self._turn(), suppress(self.connection.Error):
             if guard.has_orphaned_log():
                 [(is_busy, _, _)] = self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
@@ -631,7 +634,10 @@ class Database:
 
     @contextmanager
     def _turn(self) -> Generator[None]:
-        """Wait in the queue of a lock. SQLite itself retries after growing delays, and may starve a process."""
+        """Hold the file lock for which writers queue.
+
+        SQLite itself retries after growing delays, and may starve a process.
+        """
         if fcntl is None or self._lock_file is None:
             yield
             return
@@ -679,6 +685,7 @@ def _missing_migrations(found: int) -> list[str]:
 def _claim(database: sqlite3.Connection, claim: StateClaim) -> StoredState | None:
     if _is_down(database, claim.member):
         return None
+    # A renewal never creates a row, because the removed row may have had the commit that is in doubt.
     has_row = "SELECT 1 FROM casty_entity WHERE kind = ? AND id = ?"
     if claim.previous and not database.execute(has_row, (claim.kind, claim.entity_id)).fetchone():
         return None
@@ -695,7 +702,8 @@ def _release(database: sqlite3.Connection, claims: Sequence[StateClaim]) -> None
 
 
 def _commit_all(database: sqlite3.Connection, commits: Sequence[StateCommit]) -> list[bool]:
-    """Store the changes that are accepted. This takes few statements, because each has to wait for Python's lock again."""
+    """Store a batch of commits with their replies, and return for each whether it was accepted."""
+    # This uses few statements, because each has to wait for the GIL again.
     down = {member for member in {commit.claim.member for commit in commits} if _is_down(database, member)}
     asks = [each.ask_id for commit in commits for each in commit.replies]
     replied: set[str] = set()
@@ -834,7 +842,10 @@ def _move_outbox(database: sqlite3.Connection, limit: int) -> bool:
 
 
 def _erase(database: sqlite3.Connection, key: tuple[str, str], until: int) -> bool:
-    """See `StateCommit.erases_until`. Returns whether there was anything."""
+    """Delete the timers and events of an actor, and its messages up to a position. Returns whether there were any.
+
+    `StateCommit.erases_until` has the details.
+    """
     before = database.total_changes
     is_erased = f"name <> '' OR {IS_SET_ASIDE} OR position <= ?"
     database.execute(f"DELETE FROM casty_message WHERE kind = ? AND id = ? AND ({is_erased})", (*key, until))

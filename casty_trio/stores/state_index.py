@@ -27,7 +27,7 @@ class StateQuery(msgspec.Struct, frozen=True):
     Attributes:
         kind: see `StateClaim`.
         values: only actors whose `StateCommit.index` has all these fields and values.
-        prefix: only actors whose ids begin with this text.
+        prefix: only actors whose ids start with this string.
         after: only actors with a greater id.
         limit: the largest number of actors.
         max_bytes: the page ends with the state at which it reaches this size.
@@ -87,7 +87,7 @@ EXAMINED: Final = 10
 MAX_UNINDEXED_BYTES: Final = 4 * 2**20
 
 LAST_SUFFIX: Final = "\U0010ffff" * 250
-"""No id sorts after this text; see `MAX_KEY_BYTES`."""
+"""No id sorts after this string; see `MAX_KEY_BYTES`."""
 
 FIELD_LISTS: Final = """
 WITH RECURSIVE lists(fields) AS (
@@ -130,12 +130,12 @@ SELECT * FROM (
 
 
 def field_list(fields: Iterable[str]) -> str:
-    """The column ``index_fields``."""
+    """Join the sorted names of fields with spaces, for the column ``index_fields``."""
     return " ".join(sorted(set(fields)))
 
 
 def entries(kind: str, entity_id: str, values: IndexValues) -> list[tuple[str, bytes]]:
-    """The columns ``field`` and ``entry`` of an actor."""
+    """The columns ``field`` and ``entry`` of ``casty_index``, for each indexed value of an actor."""
     return [(field, _term(kind, field, value) + entity_id.encode()) for field, value in values]
 
 
@@ -144,7 +144,7 @@ def _term(kind: str, field: str, value: bytes) -> bytes:
 
 
 async def find_states(execute: Execute, query: StateQuery) -> StatePage | None:
-    """See `StateStore.find`."""
+    """Read one page of the states that match a query; None if the index lacks a field. See `StateStore.find`."""
     first, last = max(query.prefix, query.after + "\x01"), query.prefix + LAST_SUFFIX  # ids contain no NUL
     horizon: str | None = None
     page: LiteralString = BY_ID
@@ -171,7 +171,10 @@ async def find_states(execute: Execute, query: StateQuery) -> StatePage | None:
 async def _rarest_field(
     execute: Execute, terms: dict[str, bytes], first: str, last: str, count: int
 ) -> tuple[str, str | None]:
-    """The field whose next ``count`` entries reach furthest, and the id at which they end; None if they reach all."""
+    """Choose the most selective field of a search: the one whose next ``count`` index entries cover the most ids.
+
+    Also returns the id at which these entries end; None if the field has no further entries up to ``last``.
+    """
     if len(terms) == 1:
         return next(iter(terms)), None
     horizons: dict[str, str] = {}
@@ -184,12 +187,12 @@ async def _rarest_field(
 
 
 def _incomplete(lists: Iterable[str], fields: Sequence[str]) -> list[str]:
-    """The lists that lack one of the fields."""
+    """Select the values of the column ``index_fields`` that lack one of ``fields``."""
     return [each for each in lists if not set(fields).issubset(each.split())]
 
 
 async def find_unindexed(execute: Execute, kind: str, fields: Sequence[str], after: str, limit: int) -> list[UnindexedState]:
-    """See `StateStore.unindexed`."""
+    """Read the next states after an id whose index lacks one of the fields; see `StateStore.unindexed`."""
     found = await execute(f"SELECT fields FROM ({FIELD_LISTS}) AS lists", kind, kind)
     lists = _incomplete([each for (each,) in found], fields)
     if not lists:

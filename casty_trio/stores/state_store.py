@@ -43,10 +43,11 @@ from casty_trio.stores.state_index import (
 )
 
 MAX_KEY_BYTES: Final = 1_000
-"""The length of ids and tags in UTF-8. PostgreSQL has no index for texts of more than 2 704 bytes."""
+"""The length of ids and tags in UTF-8. PostgreSQL has no index for strings of more than 2 704 bytes."""
 
 MAX_ATTEMPTS: Final = 2
-"""Recorded attempts that have not ended, after which a message is set aside; see `durable.poison_messages`."""
+"""Recorded attempts that have not ended, after which a message is set aside; see `durable.poison_messages`. One would not
+be enough, because any crash may hit a healthy message."""
 
 MessageId: TypeAlias = int | str
 """The position of a stored message, or the id of an ask."""
@@ -62,12 +63,12 @@ def is_storable(key: str) -> bool:
     """Whether stores can keep an id or a tag."""
     try:
         return "\0" not in key and len(key.encode()) <= MAX_KEY_BYTES
-    except (TypeError, AttributeError, UnicodeEncodeError):  # no text, or one with half a character
+    except (TypeError, AttributeError, UnicodeEncodeError):  # no string, or one with a lone surrogate
         return False
 
 
 def check_key(path: str, what: str, key: str, error: type[UsageError] = UsageError) -> None:
-    """Check an id or a tag.
+    """Check that stores can keep an id, a tag or a name. ``path`` and ``what`` describe it in the error message.
 
     Raises:
         UsageError: stores cannot keep it. ``error`` may be a subclass.
@@ -105,7 +106,7 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def open(self) -> str:
-        """Connect, create missing tables, and return the id of the database: a random text that was stored with them.
+        """Connect, create missing tables, and return the id of the database: a random string that was stored with them.
 
         The system calls this first, and again whenever the store was unavailable. If the id has changed since, the system
         waits until the previous database is back.
@@ -297,7 +298,7 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def record_attempts(self, claim: StateClaim, message: MessageId, count: int, error: str = "") -> None:
-        """Store how many attempts to handle a message have begun and have not ended.
+        """Store how many attempts to handle a message have started and have not ended.
 
         Parameters:
             claim: the claim of the actor that handles the message. The call has no effect if the row has another cluster or
@@ -344,7 +345,7 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def count_retrying(self, limit: int) -> int:
-        """Like `count_set_aside`, for the messages of `retrying`."""
+        """Count the messages that have failed and are tried again, up to a limit. It must not read the other messages."""
 
     @abstractmethod
     async def list_messages(self, key: tuple[str, str] | None, after: int, limit: int) -> list[StoredMessage]:
@@ -360,7 +361,7 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def resolve(self, position: int, *, retry: bool) -> bool:
-        """Make a message due now that has failed or is set aside, or delete it. Returns whether there was one.
+        """Retry a failed or set-aside message now, or delete it if ``retry`` is False. Returns whether there was one.
 
         A message that was set aside starts again without failures, attempts and error. Another one keeps them.
         """
@@ -379,7 +380,7 @@ class StateStore(MemberStore):
     async def states(self, kind: str | None, after: tuple[str, str], limit: int) -> list[StateSummary]:
         """Return the next actors after a pair of kind and id, in any fixed order; None stands for all kinds.
 
-        The first call has two empty texts, and each further one the last actor of the call before.
+        The first call has two empty strings, and each further one the last actor of the call before.
         """
 
     @abstractmethod
@@ -395,9 +396,10 @@ class StateStore(MemberStore):
         """
 
     async def read_with_mail(self, kind: str, entity_id: str) -> tuple[StoredState | None, bool]:
-        """Like `read`. Also return whether `messages` has one that is no timer, or the outbox has a row for the actor.
+        """Return the row of an actor as `read` does, and whether a message waits for it in the store or in the outbox.
 
-        If not, the row contains the effect of each message that was stored before this call and is not set aside or held.
+        Timers and the messages that `messages` leaves out do not count. If none waits, the row contains the effect of
+        each other message that was stored before this call.
         """
         has_mail = any(not message.name for message in await self.messages([(kind, entity_id)], 100))
         return await self.read(kind, entity_id), has_mail  # in this order, a commit between the two calls hides nothing
@@ -449,7 +451,7 @@ class StateStore(MemberStore):
     async def remove_empty(self, age: int, limit: int) -> int:
         """Remove old rows of actors that have their initial state and no events, and old notices of deletions.
 
-        The age of a row begins anew with each claim, commit and deletion. It may also begin anew when this method finds that
+        The age of a row starts anew with each claim, commit and deletion. It may also start anew when this method finds that
         the actor has events. The method also deletes the events that commits have left; see `StateCommit.erases_until`.
 
         Parameters:

@@ -32,4 +32,4 @@ def parse_store(value: StateStore | str | PathLike[str]) -> StateStore:
         refuse("store", value, "a StateStore, a path or a connection string")
     if isinstance(value, str) and is_dsn(value) and value == value.strip():
         return PostgresStore(value)
-    return SqliteStore(value)  # it refuses each text that was probably not meant as a path
+    return SqliteStore(value)  # it refuses each string that was probably not meant as a path

@@ -54,7 +54,10 @@ async def rename_system(store: StateStore, old: str, new: str) -> None:
 
 
 async def _remove_crashed_nodes(store: StateStore, system: str, table: MemberTable) -> None:
-    """Delete all rows, unless one changes meanwhile. A node that was only paused can commit nothing without its row."""
+    """Empty the table of members after `CRASHED_AFTER` seconds without a heartbeat; otherwise raise a `SettingsError`.
+
+    A node that was only paused can commit nothing without its row.
+    """
     deadline = anyio.current_time() + CRASHED_AFTER
     while anyio.current_time() < deadline and await store.members(system) == table:  # noqa: ASYNC110 - other processes write
         await anyio.sleep(POLL_INTERVAL)

@@ -37,7 +37,7 @@ async def check_state_store(create: Callable[[], StateStore]) -> None:
         create: returns a new object for the same, empty database at each call, as two nodes would use it.
 
     Raises:
-        AssertionError: the store violates the contract. The text says how.
+        AssertionError: the store violates the contract. The error message says how.
 
     Examples:
         >>> async def test_my_store(tmp_path: Path) -> None:
@@ -70,7 +70,7 @@ def _state(claim: StateClaim, revision: int, state: bytes | None) -> StateCommit
 
 
 async def _commit(store: StateStore, *commits: StateCommit) -> None:
-    """Store changes with valid claims."""
+    """Commit changes, and require that the store accepts all of them."""
     _expect(await store.commit(commits), [True] * len(commits), "a commit with the current claim is accepted")
 
 
@@ -157,7 +157,7 @@ async def _check_commits(one: StateStore, other: StateStore) -> None:
 
 
 SIMILAR: Final = ("key", "KEY", "kéy", "key ", "k" * (MAX_KEY_BYTES - 1), "k" * MAX_KEY_BYTES)
-"""Different ids, tags and names. In some databases, texts ignore case, accents or spaces at the end, or are cut."""
+"""Different ids, tags and names. In some databases, strings ignore case, accents or spaces at the end, or are cut."""
 
 
 async def _check_similar_keys(one: StateStore, other: StateStore) -> None:
@@ -193,7 +193,7 @@ async def _check_deletion(one: StateStore, other: StateStore) -> None:
 
 
 async def _store_past(store: StateStore, claim: StateClaim) -> list[int]:
-    """Store one thing of each sort for an actor. Returns the positions of its two waiting messages."""
+    """Store a state, an event, messages, a timer and a reply for an actor. Returns the positions of its two due messages."""
     key, name = (claim.kind, claim.entity_id), claim.entity_id
     messages = *(StoredMessage(*key, text) for text in (b"1", b"2", b"aside")), StoredMessage(*key, b"timer", "soon", 1e6)
     await store.claim([claim])
@@ -207,7 +207,7 @@ async def _store_past(store: StateStore, claim: StateClaim) -> list[int]:
 
 
 async def _find_past(store: StateStore, claim: StateClaim) -> list[bytes]:
-    """The contents of `_store_past` that are still there."""
+    """Return the sorted contents of the messages and events that an actor still has, and check its tags and its reply."""
     key, name = (claim.kind, claim.entity_id), claim.entity_id
     aside = [each for each in await store.set_aside(0, 100) if (each.kind, each.entity_id) == key]
     messages = [each.message for each in (*await store.messages([key], 10), *aside)]
@@ -229,12 +229,12 @@ async def _check_message_lists(one: StateStore, other: StateStore) -> None:
 
 async def _check_posts(one: StateStore, other: StateStore) -> None:
     claim = _claim("posted", 1)
-    key, texts = (claim.kind, claim.entity_id), [b"%d" % number for number in range(20, 0, -1)]
+    key, contents = (claim.kind, claim.entity_id), [b"%d" % number for number in range(20, 0, -1)]
     await one.post([])
-    await one.post([StoredMessage(*key, text) for text in texts[:-1]])
-    await other.post([StoredMessage(*key, texts[-1])])
+    await one.post([StoredMessage(*key, text) for text in contents[:-1]])
+    await other.post([StoredMessage(*key, contents[-1])])
     found = await other.messages([key], 100)
-    _expect([(each.message, each.delay) for each in found], [(text, 0) for text in texts], "post() keeps the order")
+    _expect([(each.message, each.delay) for each in found], [(text, 0) for text in contents], "post() keeps the order")
     _require(found[0].position in [each.position for each in await other.waiting(None, 1_000)], "posted messages are due")
     await one.claim([claim])
     _expect(await other.read_with_mail(*key), (None, True), "read_with_mail() finds messages")
@@ -285,7 +285,7 @@ async def _check_long_histories(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_erasure_with_new_state(one: StateStore, other: StateStore) -> None:
-    """A workflow whose id is used again erases its journal and starts the next one in one commit."""
+    """Check a commit that erases the past and stores a new state, as that of a workflow whose id is used again."""
     for count, are_private in ((2, False), (2, True), (1_001, False), (1_001, True)):
         claim = _claim(f"{count} {are_private}", 1, kind="reused")
         key = claim.kind, claim.entity_id
@@ -436,7 +436,7 @@ async def _check_unindexed(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_removal(one: StateStore, other: StateStore) -> None:
-    """The last check, because new rows start with a higher revision afterwards."""
+    """Check `StateStore.remove_empty`. This runs last, because new rows start with a higher revision afterwards."""
     names = "deleted", "crashed", "forwards", "alive", "history", "claimed", "committed"
     claims = {name: _claim(name, 1, kind="removed", token=2) for name in names}
     claims["shard"] = _claim("0/1", 1, kind="removed/running", token=2)
@@ -587,7 +587,7 @@ async def _check_messages(one: StateStore, other: StateStore) -> None:
     key = "letters", "bob"
     await one.claim([ann, bob])
 
-    async def texts(limit: int = 100) -> list[bytes]:
+    async def contents(limit: int = 100) -> list[bytes]:
         return [each.message for each in await other.messages([key], limit)]
 
     def to_bob(text: bytes, name: str = "", delay: float = 0.0) -> StoredMessage:
@@ -597,7 +597,7 @@ async def _check_messages(one: StateStore, other: StateStore) -> None:
     await _commit(one, StateCommit(ann, 0, 2, messages=(to_bob(b"3"),)))
     found = await other.messages([("letters", "ann"), key], 100)
     _expect([each.message for each in found], [b"1", b"2", b"3"], "messages() returns them in the order of their commits")
-    _expect(await texts(limit=2), [b"1", b"2"], "messages() returns at most limit")
+    _expect(await contents(limit=2), [b"1", b"2"], "messages() returns at most limit")
     _expect(found[0], StoredMessage(*key, b"1", position=found[0].position), "a message keeps its fields")
     first, second, third = (each.position for each in found)
     await _commit(one, StateCommit(ann, 0, 3, handled=(first,), failed=(FailedMessage(second, 1),)))
@@ -608,19 +608,19 @@ async def _check_messages(one: StateStore, other: StateStore) -> None:
     await _commit(one, StateCommit(bob, 0, 3, handled=(first,), messages=timers))
     await _commit(one, StateCommit(bob, 0, 3, messages=(to_bob(b"never", "never", MAX_DURATION),)))
     await _commit(one, StateCommit(bob, 0, 3, cancelled=("never",)))
-    _expect(await texts(), [b"2", b"3", b"now", b"soon", b"late"], "messages() also returns the next timers")
-    _expect(await texts(limit=1), [b"2", b"soon"], "messages() returns the timers that are due first")
+    _expect(await contents(), [b"2", b"3", b"now", b"soon", b"late"], "messages() also returns the next timers")
+    _expect(await contents(limit=1), [b"2", b"soon"], "messages() returns the timers that are due first")
     late = (await other.messages([key], 100))[-1].delay
     _require(2e6 - 1e3 < late <= 2e6, f"messages() returns the remaining delay, not {late}")
     await _commit(one, StateCommit(bob, 0, 4, cancelled=("now", "soon"), messages=(to_bob(b"again", "soon", 1e6),)))
-    _expect(await texts(), [b"2", b"3", b"again", b"late"], "a commit replaces and cancels timers")
+    _expect(await contents(), [b"2", b"3", b"again", b"late"], "a commit replaces and cancels timers")
 
     [row] = await other.claim([replace(bob, number=9)])
     _require(row is not None and row.has_messages, "claim() tells whether messages wait")
     failed = (FailedMessage(third, None),)
     refused = StateCommit(bob, 0, 5, handled=(second,), failed=failed, cancelled=("late",), messages=(to_bob(b"no"),))
     _require(await one.commit([refused]) == [False], "a commit with a previous claim is refused")
-    _expect(await texts(), [b"2", b"3", b"again", b"late"], "a refused commit changes no message")
+    _expect(await contents(), [b"2", b"3", b"again", b"late"], "a refused commit changes no message")
 
 
 async def _check_replies(one: StateStore, other: StateStore) -> None:
@@ -657,7 +657,7 @@ async def _check_kept_replies(one: StateStore, other: StateStore) -> None:
     await _commit(one, StateCommit(claim, 1, 2, replies=replies))
     await one.record_attempts(claim, outer.position, MAX_ATTEMPTS + 1)
     await one.forget_replies(-100)
-    _expect(await other.replies(["k.0.1"]), [b"day"], "a reply begins to age after its seconds of keep")
+    _expect(await other.replies(["k.0.1"]), [b"day"], "a reply starts to age after its seconds of keep")
     await one.forget_replies(-101)
     _expect(await other.replies(["k.0.1"]), [None], "a reply with seconds of keep expires")
     _expect(await other.replies(["k.0.2"]), [b"nested"], "a reply stays as long as its message, also if that is set aside")
@@ -683,7 +683,7 @@ async def _check_age(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_refusals(one: StateStore, other: StateStore) -> None:
-    """Each reason to refuse a change, alone and in a batch: a store may have different statements for the two."""
+    """Check each reason to refuse a change, alone and in a batch: a store may have different statements for the two."""
     claim, beside = _claim("refused", 1, kind="refusing"), _claim("beside", 2, kind="refusing")
     key = claim.kind, claim.entity_id
     await one.claim([claim, beside])
@@ -731,7 +731,7 @@ async def _check_due_messages(one: StateStore, other: StateStore) -> None:
 async def _check_order(one: StateStore, other: StateStore) -> None:
     bob, key = _claim("bob", 1, kind="ordered"), ("ordered", "bob")
 
-    async def texts(limit: int) -> list[bytes]:
+    async def contents(limit: int) -> list[bytes]:
         return [each.message for each in await other.messages([key], limit)]
 
     await one.claim([bob])
@@ -740,17 +740,17 @@ async def _check_order(one: StateStore, other: StateStore) -> None:
     await _commit(one, StateCommit(bob, 0, 2, messages=(StoredMessage(*key, b"last"),)))
     expected = [b"first", b"1", b"2", b"3", b"4", b"5", b"last"]
     for limit in (10, 2):
-        _expect(await texts(limit), expected[:limit], "timers follow earlier messages, in the order of their due times")
+        _expect(await contents(limit), expected[:limit], "timers follow earlier messages, in the order of their due times")
     first = await one.take_messages(*key, 2)
     _expect([each.message for each in first], expected[:2], "take_messages() has the order of messages()")
     await _commit(one, StateCommit(bob, 0, 3, failed=(FailedMessage((await other.messages([key], 1))[0].position, 1.0),)))
-    _expect(await texts(10), expected[2:], "a timer keeps its place after a failure")
+    _expect(await contents(10), expected[2:], "a timer keeps its place after a failure")
 
 
 async def _check_failed_messages(one: StateStore, other: StateStore) -> None:
     bob, key = _claim("bob", 9, kind="failing"), ("failing", "bob")
 
-    async def texts() -> list[bytes]:
+    async def contents() -> list[bytes]:
         return [each.message for each in await other.messages([key], 100)]
 
     await one.claim([bob])
@@ -767,7 +767,7 @@ async def _check_failed_messages(one: StateStore, other: StateStore) -> None:
     before = await other.count_retrying(100)
     await _commit(one, StateCommit(bob, 0, 6, failed=(FailedMessage(second, None, "last error"),)))
     _expect(await other.count_retrying(100), before - 1, "count_retrying() does not count messages that are set aside")
-    _expect(await texts(), [b"3", b"timer", b"later"], "a failed message without retry_in is set aside")
+    _expect(await contents(), [b"3", b"timer", b"later"], "a failed message without retry_in is set aside")
     [aside] = await other.set_aside(0, 10)
     found = aside.position, aside.message, aside.error, aside.is_set_aside
     _expect(found, (second, b"2", "last error", True), "set_aside() returns these messages")
@@ -782,7 +782,7 @@ async def _check_failed_messages(one: StateStore, other: StateStore) -> None:
     taken = await one.take_messages(*key, 3)
     _require([each.message for each in taken] == [b"2", b"3", b"timer"], "take_messages() returns the first messages")
     _require(not await one.take_messages(*key, 3), "take_messages() returns no timers that are not due")
-    _require(await texts() == [b"later"], "take_messages() deletes what it returns")
+    _require(await contents() == [b"later"], "take_messages() deletes what it returns")
 
 
 async def _check_postponed_messages(one: StateStore, other: StateStore) -> None:

@@ -203,7 +203,7 @@ async def test_tag_that_no_store_can_keep_is_refused() -> None:
     """PostgreSQL would fail at each attempt to search for it."""
     async with ActorSystem(store=MemoryStore()) as system:
         for tag in ("a\0b", "x" * 1001):
-            with pytest.raises(SettingsError, match="tag must be a text of at most 1000 bytes without NUL characters"):
+            with pytest.raises(SettingsError, match="tag must be a string of at most 1000 bytes without NUL characters"):
                 system.persisted_events(Sold, tag=tag)
 
 

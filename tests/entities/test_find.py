@@ -227,8 +227,8 @@ async def test_values_are_compared_as_python_compares_them(entity_system: TestSy
         ({"size": 1}, "Size"),
         ({"stage": "Final"}, "pass 'draft' or 'final'"),
         ({"day": datetime(2000, 1, 1, tzinfo=UTC)}, "date"),
-        ({"prefix": "\0"}, "prefix must be a text"),
-        ({"after": 1}, "after must be a text"),
+        ({"prefix": "\0"}, "prefix must be a string"),
+        ({"after": 1}, "after must be a string"),
     ],
 )
 async def test_value_that_no_state_can_have_is_refused(entity_system: TestSystem, fields: dict[str, Any], text: str) -> None:

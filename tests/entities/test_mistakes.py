@@ -93,7 +93,7 @@ class Hiding(Entity[Page]):
 
 
 WRONG_CLASSES: dict[Any, str] = {
-    NotAsync: r"NotAsync\.size is public.*add 'async', or begin its name with an underscore",
+    NotAsync: r"NotAsync\.size is public.*add 'async', or start its name with an underscore",
     Generator: r"Generator\.lines .* returns its result",
     NoParameterType: r"NoParameterType\.write needs an annotation for the parameter 'line'",
     NoResultType: r"NoResultType\.write needs an annotation for the result \(write '-> None'",
