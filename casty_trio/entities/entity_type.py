@@ -104,9 +104,7 @@ class Method:
         return values
 
     def without_defaults(self, values: Mapping[str, object]) -> dict[str, Any]:
-        """Leave out the arguments that equal their defaults, so that a call has the same fingerprint with and without
-        them.
-        """
+        """Leave out the arguments that equal their defaults, so that they do not change the fingerprint of a call."""
         return {name: value for name, value in values.items() if name not in self._defaults or value != self._defaults[name]}
 
     def encode_arguments(self, values: Mapping[str, object], *, check: bool = False) -> dict[str, bytes]:

@@ -187,8 +187,7 @@ class NestedCalls:
         return call
 
     async def send(self, call: NestedCall, ask: Callable[[AskKey], Awaitable[object]]) -> object:
-        """Send a nested call through ``ask`` with its idempotency key, record whether it had an effect, and return the
-        reply.
+        """Send a nested call with its idempotency key, record whether it had an effect, and return the reply.
 
         Raises:
             UnsafeRetryError: the call might double or contradict what a failed attempt has done.
@@ -233,8 +232,7 @@ class NestedCalls:
         return AskKey(text, call.fingerprint, self.keep, self.position, number)
 
     def _match(self, target: CalledMethod, number: int, fingerprint: bytes) -> CallName:
-        """Return the name of a failed attempt's call with the same arguments, or else the next unused name from
-        ``number``.
+        """Return the name of a failed attempt's call with the same arguments, or else the next unused name.
 
         Arguments count before numbers, because concurrent calls may start in another order.
         """
@@ -245,8 +243,7 @@ class NestedCalls:
         return CallName(target, number)
 
     def _check_new_call(self, target: CalledMethod, record: FailureRecord) -> None:
-        """Raise an `UnsafeRetryError` if a failed attempt has called the same method of another entity instead, with
-        effect.
+        """Raise an `UnsafeRetryError` if a call replaces a failed attempt's call of this method on another entity.
 
         An example is a retry that would charge a different card.
         """

@@ -106,9 +106,7 @@ class RecurringTimers:
             self._actor.timers.cancel(stored_name)
 
     def on_tick(self, tick: Tick) -> None:
-        """Handle a recurring timer that is due: schedule the call of its method and the next tick, and report skipped
-        runs.
-        """
+        """Handle a recurring timer that is due: schedule its method and its next tick, and report skipped runs."""
         now, name, runtime = self._now(), tick.name, self._gateway.runtime
         due = due_times(tick.when, tick.due, now)
         runs = not is_skipped(tick.when, due.latest, now)

@@ -573,9 +573,7 @@ class Database:
                 guard.release()
 
     def _save_log(self, guard: FileGuard) -> None:
-        """Checkpoint the write-ahead log if files were deleted or replaced, so that a new connection would miss its
-        commits.
-        """
+        """Checkpoint the write-ahead log if a new connection would miss its commits, because a file was replaced."""
         with self._turn(), suppress(self.connection.Error):
             if guard.has_orphaned_log():
                 [(is_busy, _, _)] = self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")

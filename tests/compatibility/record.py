@@ -71,7 +71,7 @@ async def record_calls() -> list[Line]:
 
 
 class PastEnv(RealEnv):
-    """An environment whose wall clock begins in June 2020."""
+    """An environment whose wall clock starts in June 2020."""
 
     def __init__(self) -> None:
         super().__init__()

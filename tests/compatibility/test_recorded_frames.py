@@ -61,9 +61,9 @@ async def test_node_gives_a_recorded_client_the_recorded_replies(release: str) -
         system.serve(Account)
         async with await anyio.connect_tcp(*system.self_node.address) as stream:
             received = BufferedByteReceiveStream(stream)
-            for name, answer in [("to node HELLO", FrameKind.WELCOME), ("to node CONFIRM", FrameKind.READY)]:
+            for name, reply in [("to node HELLO", FrameKind.WELCOME), ("to node CONFIRM", FrameKind.READY)]:
                 await stream.send(named(name, lines)[0])
-                await next_frame(received, answer)
+                await next_frame(received, reply)
             for call in named("to node ENTITY", lines):
                 await stream.send(call)
                 replies.append(await next_frame(received, FrameKind.REPLY))

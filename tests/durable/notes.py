@@ -14,7 +14,7 @@ Notes: TypeAlias = tuple[str, ...]
 
 @dataclass(frozen=True)
 class Do:
-    """Several commands, such as ``note secret``, or ``tell bob:note secret``. The reply is the former state."""
+    """Several commands, such as ``note secret``, or ``tell bob:note secret``. The reply is the previous state."""
 
     commands: tuple[str, ...]
     reply_to: ActorRef[Notes] | None = None

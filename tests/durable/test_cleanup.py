@@ -128,7 +128,7 @@ def test_deletion_leaves_nothing_about_a_person(person: Person, way: Way) -> Non
 
 @both_sorts
 @both_ways
-def test_running_entity_forgets_at_once(person: Person, way: Way) -> None:
+def test_running_entity_forgets_immediately(person: Person, way: Way) -> None:
     """D14."""
 
     async def program(office: Office) -> None:
@@ -268,7 +268,7 @@ def test_timer_of_the_deleting_handler_fires(command: str) -> None:
 
 @both_sorts
 def test_stored_messages_after_the_deleting_one_take_effect(person: Person) -> None:
-    """D8: more than the entity reads at once."""
+    """D8: more than the entity reads in one query."""
 
     async def program(office: Office) -> None:
         notes = tuple(map(str, range(150)))
@@ -302,15 +302,15 @@ def test_changes_that_wait_for_one_commit_are_erased_in_their_order() -> None:
 # --- Removal of rows --------------------------------------------------------------------------------------------------
 
 
-def test_row_of_a_deleted_entity_keeps_out_former_owners_until_it_is_removed() -> None:
+def test_row_of_a_deleted_entity_keeps_out_previous_owners_until_it_is_removed() -> None:
     """D15."""
 
     async def program(office: Office) -> None:
         await office.do("ann", "note old")
         await office.do("ann", "delete")
         await trio.sleep(KEEP - 1)
-        former_owner = StateClaim("person", "ann", 1, tables(office.store)["casty_entity"][0][2])
-        assert await office.store.claim([former_owner]) == [None]
+        previous_owner = StateClaim("person", "ann", 1, tables(office.store)["casty_entity"][0][2])
+        assert await office.store.claim([previous_owner]) == [None]
         await trio.sleep(REMOVED)
         assert rows_of(office.store, "person") == []
 
@@ -359,20 +359,20 @@ def test_running_entity_continues_after_its_row_was_removed(
     assert not [record for record in caplog.records if record.levelname != "INFO"]
 
 
-def test_former_owner_of_a_removed_row_does_not_overwrite_a_new_state() -> None:
+def test_previous_owner_of_a_removed_row_does_not_overwrite_a_new_state() -> None:
     """D2."""
 
     async def scenario(sim: Simulation) -> None:
         store = MemoryStore()
-        async with ActorSystem(env=sim.env("n1"), store=store, settings=SETTINGS) as former:
-            former_ref = former.spawn(with_state("main"))
-            await ask(former, former_ref)
+        async with ActorSystem(env=sim.env("n1"), store=store, settings=SETTINGS) as previous:
+            previous_ref = previous.spawn(with_state("main"))
+            await ask(previous, previous_ref)
             await trio.sleep(REMOVED)
-            async with ActorSystem(env=sim.env("n2"), store=store) as present:
-                await ask(present, present.spawn(with_state("main")), "note confirmed")
+            async with ActorSystem(env=sim.env("n2"), store=store) as current:
+                await ask(current, current.spawn(with_state("main")), "note confirmed")
             with pytest.raises(OutcomeUnknownError):
-                await ask(former, former_ref, "note late")
-            assert await ask(former, former.spawn(with_state("main"))) == ("confirmed",)
+                await ask(previous, previous_ref, "note late")
+            assert await ask(previous, previous.spawn(with_state("main"))) == ("confirmed",)
 
     simulate(scenario, 1, quiet=True)
 

@@ -281,8 +281,8 @@ async def test_timers_tasks_and_messages_wait_for_the_commit() -> None:
         assert {await probe.expect(str) for _ in range(4)} == {"timer", "piped", "task", "self"}
 
 
-@pytest.mark.parametrize("answers_first", [True, False])
-async def test_message_that_is_replied_to_and_stashed_is_handled_again(answers_first: bool) -> None:
+@pytest.mark.parametrize("replies_first", [True, False])
+async def test_message_that_is_replied_to_and_stashed_is_handled_again(replies_first: bool) -> None:
     """L4: the reply has not left yet when the message is stashed."""
     handled: list[str] = []
 
@@ -290,10 +290,10 @@ async def test_message_that_is_replied_to_and_stashed_is_handled_again(answers_f
         if message == "open":
             ctx.stash.unstash_all()
         elif count == 0:
-            if answers_first:
+            if replies_first:
                 message.tell("accepted")
             ctx.stash.add(message)
-            if not answers_first:
+            if not replies_first:
                 message.tell("accepted")
         else:
             handled.append("again")
@@ -307,7 +307,7 @@ async def test_message_that_is_replied_to_and_stashed_is_handled_again(answers_f
         assert handled == ["again"]
 
 
-async def test_message_that_is_answered_and_unstashed_at_once_is_handled_again() -> None:
+async def test_message_that_is_replied_to_and_unstashed_immediately_is_handled_again() -> None:
     """L4: without a change to store, the reply leaves before the message is handled again."""
     handled: list[ActorRef[str]] = []
 
@@ -403,7 +403,7 @@ async def test_actor_starts_with_the_initial_state_after_a_deletion() -> None:
 
 
 async def test_second_owner_stops_the_first() -> None:
-    """D2: the last to load the state wins, and a change of the former owner is refused."""
+    """D2: the last to load the state wins, and a change of the previous owner is refused."""
     store = MemoryStore()
     async with ActorSystem(store=store) as one, ActorSystem(store=store) as two:
         first = one.spawn(account("ann"))
@@ -417,7 +417,7 @@ async def test_second_owner_stops_the_first() -> None:
 
 
 @pytest.mark.parametrize("failure", ["before", "after"])
-async def test_unclear_commit_takes_effect_once(failure: Any) -> None:
+async def test_commit_in_doubt_takes_effect_once(failure: Any) -> None:
     """D4: after a failed commit, the actor checks whether it has taken effect."""
     store = FaultyStore()
     async with ActorSystem(store=store) as system:
@@ -431,7 +431,7 @@ async def test_unclear_commit_takes_effect_once(failure: Any) -> None:
     assert stored.revision == 2
 
 
-async def test_unclear_commit_is_lost_if_another_owner_has_written() -> None:
+async def test_commit_in_doubt_is_lost_if_another_owner_has_written() -> None:
     """D2, D4: the other owner keeps its claim."""
     store = FaultyStore()
     async with ActorSystem(store=store) as one, ActorSystem(store=store) as two:

@@ -143,7 +143,7 @@ def test_passivated_entity_keeps_its_state() -> None:
 
 
 def test_entity_stores_a_last_change_on_its_stop_message_and_ends() -> None:
-    """S7: the ask is answered by the next instance."""
+    """S7: the ask is handled by the next instance."""
     got_stop_message = anyio.Event()
 
     def on_command(ctx: ActorContext[Any], stops: int, message: str | ActorRef[int]) -> int:

@@ -217,7 +217,7 @@ async def test_report_counts_commits() -> None:
 
 async def test_events_of_an_unknown_class_are_skipped_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     class OldStore(MemoryStore):
-        """A store whose events have the former name of their class."""
+        """A store whose events have the previous name of their class."""
 
         async def events(self, tag: str | None, after: int, limit: int) -> list[StoredEvent]:
             found = await super().events(tag, after, limit)

@@ -112,7 +112,7 @@ async def test_command_without_events_stores_nothing() -> None:
     assert await store.events(None, 0, 10) == []
 
 
-async def test_deleted_actor_begins_with_its_initial_state_and_keeps_its_events() -> None:
+async def test_deleted_actor_starts_with_its_initial_state_and_keeps_its_events() -> None:
     def on_command(ctx: Any, count: int, command: ActorRef[int] | str) -> Behavior[Any]:
         if not isinstance(command, str):
             return Behaviors.persisted([], reply=lambda: command.tell(count))
@@ -190,7 +190,7 @@ def _profile(fields: type, state: Any) -> Behavior[Any]:
 
 
 def _define(upcasters: list[Any], fields: dict[str, Any], wire_name: str = "test.Profile") -> Any:
-    """Define a new version of the class `Profile`, which replaces the former version."""
+    """Define a new version of the class `Profile`, which replaces the previous version."""
     namespace: dict[str, Any] = {"__annotations__": {name: type(value) for name, value in fields.items()}, **fields}
     cls: Any = dataclass(frozen=True)(type("Profile", (), {**namespace, "__module__": __name__, "__qualname__": "Profile"}))
     type_names._named.pop("test.Profile", None)

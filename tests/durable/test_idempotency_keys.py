@@ -183,8 +183,8 @@ async def test_reply_that_cannot_be_stored_fails_the_handler(system: ActorSystem
     assert await system.ask(system.spawn(scripted(count)), itself) == 0
 
 
-async def test_ask_that_another_actor_has_answered_is_not_handled_again(system: ActorSystem) -> None:
-    def answer(ctx: ActorContext[Any], reply_to: ActorRef[int]) -> Behavior[Any]:
+async def test_ask_that_another_actor_has_replied_to_is_not_handled_again(system: ActorSystem) -> None:
+    def reply(ctx: ActorContext[Any], reply_to: ActorRef[int]) -> Behavior[Any]:
         reply_to.tell(1)
         return Behaviors.same()
 
@@ -192,7 +192,7 @@ async def test_ask_that_another_actor_has_answered_is_not_handled_again(system: 
         helper.tell(reply_to)
         return Behaviors.same()
 
-    helper, ref = system.spawn(Behaviors.receive(answer)), system.spawn(scripted(pass_on))
+    helper, ref = system.spawn(Behaviors.receive(reply)), system.spawn(scripted(pass_on))
     assert await system.ask(ref, itself, idempotency_key="a") == 1
     with pytest.raises(ReplyNotSentError, match="has handled the message"):
         await system.ask(ref, itself, idempotency_key="a")
@@ -213,12 +213,12 @@ async def test_ask_id_follows_from_the_key(system: ActorSystem) -> None:
 
 
 async def test_key_passes_an_adapter(system: ActorSystem) -> None:
-    def begin(ctx: ActorContext[Command]) -> Behavior[Command]:
+    def setup(ctx: ActorContext[Command]) -> Behavior[Command]:
         adapters.append(ctx.adapter(partial(Deposit, 5)))
         return account("ann")
 
     adapters: list[ActorRef[ActorRef[int]]] = []
-    await system.ask(system.spawn(Behaviors.setup(begin)), Balance)
+    await system.ask(system.spawn(Behaviors.setup(setup)), Balance)
     assert [await system.ask(adapters[0], itself, idempotency_key=key) for key in "aab"] == [5, 5, 10]
 
 
@@ -238,7 +238,7 @@ async def test_actor_that_is_not_durable_refuses_a_key_and_the_dead_letter_has_t
 
 
 @pytest.mark.parametrize("key", ["", 5, "\ud800"], ids=["empty", "number", "surrogate"])
-async def test_key_is_a_text(system: ActorSystem, key: Any) -> None:
+async def test_key_is_a_string(system: ActorSystem, key: Any) -> None:
     with pytest.raises(SettingsError, match="idempotency_key"):
         await system.ask(system.spawn(account("ann")), Balance, idempotency_key=key)
 
@@ -303,7 +303,7 @@ class Enter:
 
 
 def door(entity_id: str) -> Behavior[Enter | str]:
-    """Counts those who enter. They wait in the stash until the door gets a text."""
+    """Counts those who enter. They wait in the stash until the door gets a string."""
 
     def on_command(ctx: ActorContext[Enter | str], count: int, message: Enter | str) -> int | Behavior[Enter | str]:
         if isinstance(message, str):

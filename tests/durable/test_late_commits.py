@@ -56,25 +56,25 @@ async def test_late_commit_does_not_restore_a_forgotten_entity(autojump_clock: M
         assert not await entities.claim(claim)
 
 
-async def test_former_owner_of_a_shard_does_not_take_it_back(autojump_clock: MockClock) -> None:
+async def test_previous_owner_of_a_shard_does_not_take_it_back(autojump_clock: MockClock) -> None:
     """D2: a cluster has claimed the shard while another one waits after a failed commit."""
     store = LateStore()
     async with ActorSystem("shop", store=store) as system:
-        former, present = (entity_store(system) for _ in range(2))
+        previous, current = (entity_store(system) for _ in range(2))
         first, second = ShardClaim(0, 1, (1, 1)), ShardClaim(0, 2, (1, 1))
-        await former.claim(first)
+        await previous.claim(first)
 
         async def update() -> None:
             with pytest.raises(StaleOwnerError):
-                await former.update(first, ["ann"], [])
+                await previous.update(first, ["ann"], [])
 
         async with anyio.create_task_group() as nursery:
             store.lose_next = True
             nursery.start_soon(update)
             await wait_all_tasks_blocked()
-            await present.claim(second)
-        await present.update(second, ["bob"], [])
-        assert await present.claim(second) == ["bob"]
+            await current.claim(second)
+        await current.update(second, ["bob"], [])
+        assert await current.claim(second) == ["bob"]
 
 
 async def test_shard_may_be_released_while_its_changes_are_stored(autojump_clock: MockClock) -> None:

@@ -206,7 +206,7 @@ def test_ask_whose_commit_has_failed_takes_effect_once_at_the_new_owner(is_store
 
 
 @pytest.mark.parametrize("asker", ["n1", "n2"])
-def test_ask_of_an_entity_that_cannot_load_its_state_is_answered_by_the_new_owner(asker: str) -> None:
+def test_ask_of_an_entity_that_cannot_load_its_state_is_handled_by_the_new_owner(asker: str) -> None:
     async def test(cluster: Cluster) -> None:
         cluster.lose_store()
         assert await cluster.append(asker, cluster.id_on_n1(), 1) == [1]

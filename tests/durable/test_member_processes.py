@@ -28,7 +28,7 @@ ROOT: Final = Path(__file__).parents[2]
 ENTITIES: Final = 30
 
 TAKE_OVER: Final = 15.0
-"""Seconds in which the last node has to answer for all entities."""
+"""Seconds in which the last node has to reply for all entities."""
 
 
 class Cluster:
@@ -48,7 +48,7 @@ class Cluster:
         self.counts = [0] * ENTITIES
 
     async def start(self, count: int) -> None:
-        """Start nodes at once, and wait until they have printed their ids. They run on each event loop in turn."""
+        """Start nodes concurrently, and wait until they have printed their ids. They run on each event loop in turn."""
         command = [sys.executable, "-m", "casty_trio", "node", "tests.cli.program:spawn_many_counters"]
         command += ["--system", "shop", "--store", self.store, "--frozen-after", "inf"]
         for _ in range(count):
@@ -121,7 +121,7 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 
 @pytest.mark.long
-async def test_last_of_five_nodes_answers_after_four_are_killed_together(store: str) -> None:
+async def test_last_of_five_nodes_replies_after_four_are_killed_together(store: str) -> None:
     async with five_nodes(store) as cluster:
         assert (await cluster.uids()).keys() == cluster.processes.keys()
         cluster.kill(*cluster.oldest_first()[:4])
@@ -129,7 +129,7 @@ async def test_last_of_five_nodes_answers_after_four_are_killed_together(store: 
 
 
 @pytest.mark.long
-async def test_last_of_five_nodes_answers_after_four_are_killed_one_by_one(store: str) -> None:
+async def test_last_of_five_nodes_replies_after_four_are_killed_one_by_one(store: str) -> None:
     async with five_nodes(store) as cluster:
         for node_id in cluster.oldest_first()[:4]:
             cluster.kill(node_id)
@@ -164,7 +164,7 @@ async def stop_outside_a_commit(cluster: Cluster, node_id: str) -> None:
 async def test_node_that_is_stopped_for_a_minute_removes_nobody(store: str) -> None:
     async with five_nodes(store) as cluster:
         stopped, others = cluster.oldest_first()[0], await cluster.uids()
-        former_uid = others.pop(stopped)
+        previous_uid = others.pop(stopped)
         await stop_outside_a_commit(cluster, stopped)
         end = trio.current_time() + 60
         await cluster.ask_all()
@@ -174,7 +174,7 @@ async def test_node_that_is_stopped_for_a_minute_removes_nobody(store: str) -> N
         await cluster.formed()
         await cluster.ask_all()
         after = await cluster.uids()
-        assert after.pop(stopped) != former_uid
+        assert after.pop(stopped) != previous_uid
         assert after == others
 
 

@@ -235,7 +235,7 @@ async def cut_off(sim: Simulation) -> AsyncGenerator[tuple[Cluster, ClusteredAct
         yield nodes, await nodes.wait_started("n2")
 
 
-def test_node_that_cannot_join_says_so_and_fails_calls_immediately(caplog: pytest.LogCaptureFixture) -> None:
+def test_node_that_cannot_join_reports_it_and_fails_calls_immediately(caplog: pytest.LogCaptureFixture) -> None:
     """C12."""
 
     async def scenario(sim: Simulation) -> None:

@@ -47,7 +47,7 @@ PORT = 25520
 
 @dataclass(frozen=True)
 class Note:
-    """The entity appends the text to its state. Some texts have further effects; see `Office.on_command`."""
+    """The entity appends the text to its state. Some strings have further effects; see `Office.on_command`."""
 
     text: str
     reply_to: ActorRef[int] | None = None
@@ -55,7 +55,7 @@ class Note:
 
 @dataclass(frozen=True)
 class Forward:
-    """The entity sends stored messages: pairs of an entity id and a text."""
+    """The entity sends stored messages: pairs of an entity id and a string."""
 
     notes: tuple[tuple[str, str], ...]
 
@@ -299,8 +299,8 @@ def test_messages_that_are_under_way_during_many_crashes_are_not_blamed() -> Non
 
     async def scenario(sim: Simulation) -> None:
         async with open_office(sim) as office:
-            texts = [str(number) for number in range(300)]
-            office.tell("sender", Forward(tuple(("ann", text) for text in texts)))
+            entries = [str(number) for number in range(300)]
+            office.tell("sender", Forward(tuple(("ann", text) for text in entries)))
             for handled in range(0, 50, 5):
                 while len(await office.notes("ann")) <= handled:  # noqa: ASYNC110 - in virtual time
                     await anyio.sleep(0.0007)
@@ -308,7 +308,7 @@ def test_messages_that_are_under_way_during_many_crashes_are_not_blamed() -> Non
                 await anyio.sleep(0.5)
             await anyio.sleep(30)
             assert office.records
-            assert await office.notes("ann") == texts
+            assert await office.notes("ann") == entries
 
     simulate(scenario, 1)
 
@@ -355,7 +355,7 @@ def test_nothing_is_recorded_without_a_crash() -> None:
 @pytest.mark.parametrize("database", ["sqlite", "postgres"])
 @pytest.mark.parametrize("outcome", ["succeeds", "fails once"])
 async def test_blocking_handler_is_recorded_until_it_ends(database: str, outcome: str, tmp_path: Path) -> None:
-    """D9: the next owner would set the message aside at once. But the handler ends, so the message takes effect."""
+    """D9: the next owner would set the message aside immediately. But the handler ends, so the message takes effect."""
     store = SqliteStore(tmp_path / "db") if database == "sqlite" else PostgresStore(new_database())
     observer, results, done = store.duplicate(), list[int](), anyio.Event()
 

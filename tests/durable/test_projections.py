@@ -98,7 +98,7 @@ async def test_projection_waits_while_the_store_is_unavailable(autojump_clock: M
 
 
 @pytest.mark.parametrize("is_running", [True, False])
-async def test_projection_begins_again_after_a_reset_by_another_system(is_running: bool, autojump_clock: MockClock) -> None:
+async def test_projection_starts_again_after_a_reset_by_another_system(is_running: bool, autojump_clock: MockClock) -> None:
     store, sales = MemoryStore(), Sales()
     async with ActorSystem(store=store) as system, ActorSystem(store=store) as other:
         ref = system.spawn(sales.projection(), "sales")
@@ -186,7 +186,7 @@ def test_one_projection_runs_in_a_cluster_and_continues_on_another_node(crashes:
     simulate(scenario, 1)
 
 
-async def test_mistakes_are_refused_at_once() -> None:
+async def test_mistakes_are_refused_immediately() -> None:
     projection = Sales().projection()
     async with ActorSystem() as system:
         with pytest.raises(UsageError, match="has no store"):

@@ -273,7 +273,7 @@ def test_client_repeats_an_ask_until_there_is_room_for_it() -> None:
     simulate(scenario, 1)
 
 
-def test_client_repeats_an_ask_at_once_when_its_contact_is_removed_from_the_cluster() -> None:
+def test_client_repeats_an_ask_immediately_when_its_contact_is_removed_from_the_cluster() -> None:
     """K5: the contact has sent the message to a node that it cannot reach any more. It is down after 8 s."""
 
     async def scenario(sim: Simulation) -> None:
@@ -305,7 +305,7 @@ def test_client_repeats_an_ask_at_once_when_its_contact_is_removed_from_the_clus
 
 
 def test_client_repeats_asks_whose_node_goes_down_because_the_majority_is_lost() -> None:
-    """D6: the last node has received the asks before it goes down. They are answered when another node is back."""
+    """D6: the last node has received the asks before it goes down. They get replies when another node is back."""
 
     async def scenario(sim: Simulation) -> None:
         async with anyio.create_task_group() as nursery:
@@ -346,7 +346,7 @@ def test_nodes_that_stop_together_do_not_wait_for_asks_of_their_entities(pause: 
             ctx.self.tell("again")
 
         def start(ctx: ActorContext[str]) -> Behavior[str]:
-            ctx.self.tell("begin")
+            ctx.self.tell("start")
             return Behaviors.receive(ask_all)
 
         return Behaviors.setup(start)
@@ -409,7 +409,7 @@ def test_watched_ask_is_not_repeated_when_its_entity_stops() -> None:
     with_counters(one_reply, program)
 
 
-def test_ask_of_an_id_that_the_factory_refuses_fails_at_once() -> None:
+def test_ask_of_an_id_that_the_factory_refuses_fails_immediately() -> None:
     """L5: the next actor would stop, too."""
 
     def counter(entity_id: str) -> Behavior[ActorRef[int]]:
@@ -438,8 +438,8 @@ def shorten_times(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(routing, "REPEAT_FOR", 20.0)
 
 
-def test_client_does_not_repeat_an_ask_whose_answer_may_be_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
-    """D6: it has no connection for longer than the store has the answer."""
+def test_client_does_not_repeat_an_ask_whose_reply_may_be_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """D6: it has no connection for longer than the store has the reply."""
     shorten_times(monkeypatch)
 
     async def scenario(sim: Simulation) -> None:
@@ -475,8 +475,8 @@ def test_client_does_not_repeat_an_ask_whose_answer_may_be_deleted(monkeypatch: 
     simulate(scenario, 1)
 
 
-def test_node_does_not_repeat_an_ask_whose_answer_may_be_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
-    """D6: the asker's node is cut off from the others for longer than the store has the answer."""
+def test_node_does_not_repeat_an_ask_whose_reply_may_be_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """D6: the asker's node is cut off from the others for longer than the store has the reply."""
     shorten_times(monkeypatch)
 
     async def scenario(sim: Simulation) -> None:
@@ -587,7 +587,7 @@ def test_node_repeats_an_ask_until_there_is_room_for_it() -> None:
 
 
 def test_repeated_ask_replaces_its_first_message_in_the_stash() -> None:
-    """The first message has lost its connection. It would become a dead letter, although its ask is answered."""
+    """The first message has lost its connection. It would become a dead letter, although its ask gets a reply."""
 
     def door(entity_id: str) -> Behavior[str | ActorRef[str]]:
         def on_command(
@@ -821,7 +821,7 @@ async def test_second_copy_of_an_ask_that_arrives_before_the_commit_gets_the_fir
     assert replies == [5, 5]
 
 
-async def test_actor_does_not_keep_the_ids_of_answered_asks() -> None:
+async def test_actor_does_not_keep_the_ids_of_completed_asks() -> None:
     async with ActorSystem(store=MemoryStore()) as system:
         ref = system.spawn(account("ann"))
         await system.ask(ref, deposit_with_id)

@@ -112,7 +112,7 @@ async def test_projection_is_reset_only_by_force_after_events_were_deleted(autoj
 
 
 async def test_running_projection_that_is_removed_keeps_its_read_model(autojump_clock: MockClock) -> None:
-    """Otherwise, it would begin again, without the deleted events."""
+    """Otherwise, it would start again, without the deleted events."""
     store, sales = MemoryStore(), Sales()
     async with ActorSystem(store=store) as system:
         system.spawn(sales.projection(), "sales")

@@ -20,7 +20,7 @@ TOKYO = timezone(timedelta(hours=9))
 
 
 def journal(initial: Any, on_event: Callable[[Any, Any], Any], *, version: int = 1, every: int = 3) -> Behavior[Any]:
-    """An actor that stores each message as an event. It deletes its state at None, and answers a ref with its state."""
+    """An actor that stores each message as an event. It deletes its state at None, and replies to a ref with its state."""
 
     def on_command(ctx: Any, state: Any, command: Any) -> Behavior[Any]:
         if isinstance(command, ActorRef):

@@ -112,7 +112,7 @@ class SmallDisk(SqliteStore):
 
     async def _transaction(self, work: Callable[[sqlite3.Connection], T]) -> T:
         def limited(database: sqlite3.Connection) -> T:
-            database.execute(f"PRAGMA max_page_count = {1 if self.is_full else 1_000_000}")  # at least the present size
+            database.execute(f"PRAGMA max_page_count = {1 if self.is_full else 1_000_000}")  # at least the current size
             return work(database)
 
         return await super()._transaction(limited)
@@ -235,7 +235,7 @@ async def test_call_of_a_hanging_store_is_cancelled(autojump_clock: MockClock) -
         assert await system.ask(ann, deposit(3)) == 6
 
 
-async def test_actor_waits_instead_of_beginning_anew_in_another_database(autojump_clock: MockClock) -> None:
+async def test_actor_waits_instead_of_starting_anew_in_another_database(autojump_clock: MockClock) -> None:
     """For example, its connection string now leads to an empty server."""
     store = FaultyStore()
     async with ActorSystem(store=store) as system:
@@ -250,7 +250,7 @@ async def test_actor_waits_instead_of_beginning_anew_in_another_database(autojum
 
 
 async def test_all_actors_continue_when_the_store_is_available_again(autojump_clock: MockClock) -> None:
-    """More actors wait than may load at once. Asks with a long time-out succeed, and the others fail with the reason."""
+    """More actors wait than may load concurrently. Asks with a long time-out succeed, and the others fail with the reason."""
     store, replies = FaultyStore(), list[int]()
 
     async def ask(name: str) -> None:
@@ -450,7 +450,7 @@ async def test_id_that_cannot_be_stored_is_logged_without_a_traceback(caplog: py
 
 
 async def test_entity_with_a_later_owner_is_logged_without_a_traceback(caplog: pytest.LogCaptureFixture) -> None:
-    """A node that was paused may refuse hundreds of entities at once."""
+    """A node that was paused may refuse hundreds of entities concurrently."""
 
     class TakenStore(MemoryStore):
         async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
@@ -659,18 +659,18 @@ async def read_event(system: ActorSystem) -> None:
 async def test_store_that_returns_a_wrong_value_counts_as_unavailable(
     method: str, result: object, autojump_clock: MockClock
 ) -> None:
-    async def answer(*_: object) -> object:
+    async def reply(*_: object) -> object:
         await anyio.lowlevel.checkpoint()
         return result
 
     store = MemoryStore()
-    answer.__qualname__ = f"WrongStore.{method}"
+    reply.__qualname__ = f"WrongStore.{method}"
     async with (
         ClusteredActorSystem("bank", "127.0.0.1", 0, "n1", store=store) as system,
         system.events(StoreUnavailable) as failures,
         anyio.create_task_group() as nursery,
     ):
-        setattr(store, method, answer)
+        setattr(store, method, reply)
         nursery.start_soon(read_event, system)
         system.spawn(Behaviors.sharded(account_entity, num_shards=1, remember_entities=True), "account")
         system.entity_ref("account", "ann").tell(Balance(system.dead_letters))

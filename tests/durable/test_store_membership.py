@@ -62,7 +62,7 @@ def run(scenario: Callable[[Simulation, MemoryStore], Awaitable[None]], seed: in
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_nodes_that_start_at_once_form_one_cluster(seed: int) -> None:
+def test_nodes_that_start_concurrently_form_one_cluster(seed: int) -> None:
     """C11."""
 
     async def scenario(sim: Simulation, store: MemoryStore) -> None:
@@ -73,7 +73,7 @@ def test_nodes_that_start_at_once_form_one_cluster(seed: int) -> None:
     run(scenario, seed)
 
 
-def test_node_without_seeds_is_a_member_when_its_block_begins() -> None:
+def test_node_without_seeds_is_a_member_when_its_block_starts() -> None:
     sizes: list[int] = []
 
     async def scenario(sim: Simulation, store: MemoryStore) -> None:
@@ -180,7 +180,7 @@ def test_node_without_a_store_is_not_admitted(caplog: pytest.LogCaptureFixture) 
 
 @pytest.mark.parametrize("secret", [None, bytes(range(32))], ids=["same secret", "another secret"])
 def test_node_whose_seed_has_another_store_founds_no_cluster(secret: bytes | None, caplog: pytest.LogCaptureFixture) -> None:
-    """C11: its entities would begin anew."""
+    """C11: its entities would start anew."""
 
     async def scenario(sim: Simulation, store: MemoryStore) -> None:
         async with cluster(sim) as nodes:
@@ -263,7 +263,7 @@ def test_row_of_a_node_that_crashes_before_it_joins_is_deleted() -> None:
 
 @pytest.mark.parametrize("reset", [True, False], ids=["processes", "machines"])
 @pytest.mark.parametrize("interval", long_after(1, [0, 2, 12]))
-def test_last_of_five_nodes_answers_for_all_entities(interval: float, reset: bool) -> None:
+def test_last_of_five_nodes_replies_for_all_entities(interval: float, reset: bool) -> None:
     """C12."""
 
     async def scenario(sim: Simulation, store: MemoryStore) -> None:
@@ -319,7 +319,7 @@ def test_node_that_continues_after_a_long_pause_marks_nobody() -> None:
     run(scenario)
 
 
-def test_only_member_answers_nothing_from_old_states_after_another_node_has_replaced_it() -> None:
+def test_only_member_sends_no_replies_from_old_states_after_another_node_has_replaced_it() -> None:
     """C12."""
 
     async def scenario(sim: Simulation, store: MemoryStore) -> None:
@@ -354,7 +354,7 @@ def test_outage_of_the_store_during_a_partition_does_not_count_against_the_other
     run(scenario)
 
 
-def test_entities_without_a_state_answer_while_all_nodes_have_lost_the_store() -> None:
+def test_entities_without_a_state_reply_while_all_nodes_have_lost_the_store() -> None:
     """D5."""
 
     async def scenario(sim: Simulation, store: MemoryStore) -> None:
@@ -474,7 +474,7 @@ class SlowTable(MemoryStore):
 
 
 @pytest.mark.parametrize(("kind", "reason"), [(ForbiddenTable, "no access to the members"), (SlowTable, "too slow")])
-def test_node_says_why_only_the_table_of_members_does_not_work(
+def test_node_logs_why_only_the_table_of_members_does_not_work(
     kind: type[MemoryStore], reason: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario(sim: Simulation, store: MemoryStore) -> None:
@@ -497,7 +497,7 @@ def test_outage_of_the_whole_store_is_reported_once(caplog: pytest.LogCaptureFix
 
 
 def test_members_that_have_lost_the_store_stop_when_a_new_node_replaces_them(caplog: pytest.LogCaptureFixture) -> None:
-    """C12: otherwise, they would answer from old states. The log does not blame different stores."""
+    """C12: otherwise, they would reply from old states. The log does not blame different stores."""
 
     async def scenario(sim: Simulation, store: MemoryStore) -> None:
         async with formed(sim, store, THREE) as nodes:

@@ -47,7 +47,7 @@ def short_back_off(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def diary(on_command: Handler) -> Callable[[str], Behavior[str]]:
-    """The function of a sharded type whose state is a list of texts."""
+    """The function of a sharded type whose state is a list of strings."""
 
     def entity(entity_id: str) -> Behavior[str]:
         durable = Behaviors.durable_state(initial_state=tuple[str, ...](), on_command=on_command)
@@ -116,10 +116,10 @@ def tell(entity_id: str, message: str, seconds: float) -> Callable[[ClusteredAct
 
 
 def test_message_is_delivered_once_after_a_crash() -> None:
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
         if message.startswith("for bob"):
             ctx.system.entity_ref("diary", "bob").tell("from ann")
-        return (*texts, message)
+        return (*entries, message)
 
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, diary(on_command))
@@ -140,7 +140,7 @@ def test_message_is_delivered_once_after_a_crash() -> None:
 
 
 def test_timer_fires_after_a_crash() -> None:
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
         if message == "set":
             ctx.timers.once("kept", 60, "kept")
             ctx.timers.once("replaced", 60, "wrong")
@@ -148,7 +148,7 @@ def test_timer_fires_after_a_crash() -> None:
         if message == "change":
             ctx.timers.cancel("cancelled")
             ctx.timers.once("replaced", 90, "replaced")
-        return (*texts, message)
+        return (*entries, message)
 
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, diary(on_command))
@@ -167,14 +167,14 @@ def test_timer_fires_after_a_crash() -> None:
     simulate(scenario, 1)
 
 
-def test_timers_that_are_due_together_do_not_start_all_entities_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_timers_that_are_due_together_do_not_start_all_entities_concurrently(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stored_messages, "BATCH", 100)
     started, handled, starting = 0, 0, 0
 
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
         nonlocal handled
         handled += 1
-        return (*texts, message)
+        return (*entries, message)
 
     def entity(entity_id: str) -> Behavior[str]:
         nonlocal started, starting
@@ -195,16 +195,16 @@ def test_timers_that_are_due_together_do_not_start_all_entities_at_once(monkeypa
     assert starting < 160
 
 
-def test_handler_that_tells_many_entities_does_not_start_them_all_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_handler_that_tells_many_entities_does_not_start_them_all_concurrently(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transaction, "MAX_STARTED", 100)
     monkeypatch.setattr(stored_messages, "BATCH", 100)
     handled, starting = 0, set[str]()
-    most_starting = 0
+    max_starting = 0
 
     def entity(entity_id: str) -> Behavior[str]:
-        nonlocal most_starting
+        nonlocal max_starting
 
-        def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
+        def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
             nonlocal handled
             starting.discard(entity_id)
             if message == "send":
@@ -212,15 +212,15 @@ def test_handler_that_tells_many_entities_does_not_start_them_all_at_once(monkey
                     ctx.system.entity_ref("diary", str(number)).tell("interest")
             else:
                 handled += 1
-            return (*texts, message)
+            return (*entries, message)
 
         starting.add(entity_id)
-        most_starting = max(most_starting, len(starting))
+        max_starting = max(max_starting, len(starting))
         return diary(on_command)(entity_id)
 
     simulate(lambda sim: Node(sim, entity).run(tell("bank", "send", 10)), 1)
     assert handled == 250
-    assert most_starting <= 200
+    assert max_starting <= 200
 
 
 @pytest.mark.parametrize("failure", [ValueError, Panic])
@@ -228,7 +228,7 @@ def test_handler_that_tells_many_entities_does_not_start_them_all_at_once(monkey
 def test_failing_message_is_set_aside_before_later_ones_are_handled(failure: type[BaseException]) -> None:
     attempts: list[str] = []
 
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
         if message == "send":
             for recipient in ("bob", "supervised"):
                 for text in ("1", "bad", "2"):
@@ -238,7 +238,7 @@ def test_failing_message_is_set_aside_before_later_ones_are_handled(failure: typ
             raise failure(message)
         elif message == "2":
             assert len(attempts) >= 5
-        return (*texts, message)
+        return (*entries, message)
 
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, diary(on_command))
@@ -255,7 +255,7 @@ def test_failing_message_is_set_aside_before_later_ones_are_handled(failure: typ
 
 @pytest.mark.usefixtures("short_back_off")
 def test_log_says_how_to_retry_a_message_that_is_set_aside(caplog: pytest.LogCaptureFixture) -> None:
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> None:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> None:
         raise ValueError(message)
 
     async def scenario(sim: Simulation) -> None:
@@ -270,13 +270,13 @@ def test_log_says_how_to_retry_a_message_that_is_set_aside(caplog: pytest.LogCap
     simulate(scenario, 1)
 
 
-@pytest.mark.parametrize("texts", [["bad"] * 3 + ["good"], ["bad"] + ["good"] * 120], ids=["several bad", "many good"])
+@pytest.mark.parametrize("entries", [["bad"] * 3 + ["good"], ["bad"] + ["good"] * 120], ids=["several bad", "many good"])
 @pytest.mark.parametrize("recipient", ["bob", "supervised"])
 @pytest.mark.usefixtures("short_back_off")
-def test_failing_messages_delay_later_ones_only_until_they_are_set_aside(recipient: str, texts: list[str]) -> None:
+def test_failing_messages_delay_later_ones_only_until_they_are_set_aside(recipient: str, entries: list[str]) -> None:
     def on_command(ctx: ActorContext[str], state: tuple[str, ...], message: str) -> tuple[str, ...]:
         if message == "send":
-            for text in texts:
+            for text in entries:
                 ctx.system.entity_ref("diary", recipient).tell(text)
         elif message == "bad":
             raise ValueError(message)
@@ -286,7 +286,7 @@ def test_failing_messages_delay_later_ones_only_until_they_are_set_aside(recipie
         node = Node(sim, diary(on_command))
 
         await node.run(tell("ann", "send", 30))
-        assert await node.read(recipient) == [text for text in texts if text == "good"]
+        assert await node.read(recipient) == [text for text in entries if text == "good"]
 
     simulate(scenario, 1)
 
@@ -295,10 +295,10 @@ def test_failing_messages_delay_later_ones_only_until_they_are_set_aside(recipie
 def test_behaviour_handles_other_messages_during_the_back_off_of_a_stored_one(recipient: str) -> None:
     """D8: without a supervisor, each failure stops the entity."""
 
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
-        if message == "bad" and "repair" not in texts:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
+        if message == "bad" and "repair" not in entries:
             raise ValueError(message)
-        return (*texts, message)
+        return (*entries, message)
 
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, diary(on_command))
@@ -319,7 +319,7 @@ def test_behaviour_handles_other_messages_during_the_back_off_of_a_stored_one(re
 @pytest.mark.parametrize("recipient", ["bob", "supervised"])
 def test_message_of_a_newer_version_waits_until_the_node_is_updated(recipient: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(sim: Simulation) -> None:
-        node = Node(sim, diary(lambda ctx, texts, message: (*texts, message)))
+        node = Node(sim, diary(lambda ctx, entries, message: (*entries, message)))
         await node.store_unannounced(recipient, encode(("str", 2, "newer")), encode(("str", 1, "later")))
         await node.run(tell(recipient, "direct", 15))
         assert await node.read(recipient) == ["later", "direct"]
@@ -337,7 +337,7 @@ def test_message_of_an_unknown_class_waits_until_the_node_knows_it(recipient: st
     """In a rolling deploy, a new node sends an object of a new class to an entity on an old node."""
 
     async def scenario(sim: Simulation) -> None:
-        node = Node(sim, diary(lambda ctx, texts, message: (*texts, str(message))))
+        node = Node(sim, diary(lambda ctx, entries, message: (*entries, str(message))))
         await node.store_unannounced(recipient, encode(("diary.Note", 1, {"text": "new"})), encode(("str", 1, "later")))
         await node.run(sleep(15))
         assert await node.read(recipient) == ["later"]
@@ -360,7 +360,7 @@ def test_message_of_an_unknown_class_waits_until_the_node_knows_it(recipient: st
 @pytest.mark.parametrize("timer", ["", "alarm"])
 def test_stored_message_of_an_older_version_is_converted(timer: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(sim: Simulation) -> None:
-        node = Node(sim, diary(lambda ctx, texts, message: (*texts, message)))
+        node = Node(sim, diary(lambda ctx, entries, message: (*entries, message)))
         await node.store_unannounced("bob", encode(("str", 1, "older")), timer=timer)
         upcasters = {str: [str.upper]}
         monkeypatch.setattr("casty_trio.serialization.state_codec.upcasters_of", lambda cls: upcasters.get(cls, []))
@@ -372,7 +372,7 @@ def test_stored_message_of_an_older_version_is_converted(timer: str, monkeypatch
 
 def test_messages_of_a_newer_version_cause_one_warning(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(sim: Simulation) -> None:
-        node = Node(sim, diary(lambda ctx, texts, message: (*texts, message)))
+        node = Node(sim, diary(lambda ctx, entries, message: (*entries, message)))
         for recipient in ("ann", "bob"):
             await node.store_unannounced(recipient, *[encode(("str", 2, "newer"))] * 3)
         await node.run(sleep(5))
@@ -387,7 +387,7 @@ def test_passivated_entity_is_not_started_each_second_for_a_message_of_a_newer_v
 
     def entity(entity_id: str) -> Behavior[str]:
         starts.append(entity_id)
-        return diary(lambda ctx, texts, message: (*texts, message))(entity_id)
+        return diary(lambda ctx, entries, message: (*entries, message))(entity_id)
 
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, entity, Passivation(idle=1.0))
@@ -402,14 +402,14 @@ def test_message_takes_effect_once_after_an_unencodable_send() -> None:
     """The first attempt fails after the handler has returned its new state."""
     attempts: list[str] = []
 
-    def on_command(ctx: ActorContext[Any], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
+    def on_command(ctx: ActorContext[Any], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
         if message == "send":
             ctx.system.entity_ref("diary", "supervised").tell("note")
         elif message == "note":
             attempts.append(message)
             if len(attempts) == 1:
                 ctx.system.entity_ref("diary", "ann").tell(object())
-        return (*texts, message)
+        return (*entries, message)
 
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, diary(on_command))
@@ -422,15 +422,15 @@ def test_message_takes_effect_once_after_an_unencodable_send() -> None:
 
 
 def test_stashed_message_survives_a_crash() -> None:
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> Any:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> Any:
         if message == "send":
             ctx.system.entity_ref("diary", "bob").tell("early")
-        elif message == "early" and "ready" not in texts:
+        elif message == "early" and "ready" not in entries:
             ctx.stash.add(message)
             return Behaviors.same()
         elif message == "ready":
             ctx.stash.unstash_all()
-        return (*texts, message)
+        return (*entries, message)
 
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, diary(on_command))
@@ -453,16 +453,16 @@ def test_message_that_a_failed_handler_has_stashed_takes_effect_once(directive: 
     """D8: the handler gets it again because of the failure, and not also from the stash."""
     attempts: list[str] = []
 
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
         if ctx.entity.entity_id == "ann":
             ctx.system.entity_ref("diary", "bob").tell(message)
-            return texts
+            return entries
         attempts.append(message)
         if len(attempts) == 1:
             ctx.stash.add(message)
             raise ValueError(message)
         ctx.stash.unstash_all()
-        return (*texts, message)
+        return (*entries, message)
 
     def entity(entity_id: str) -> Behavior[str]:
         return Behaviors.supervise(diary(on_command)(entity_id), OneForOneStrategy(decider=lambda failure: directive))
@@ -501,17 +501,17 @@ async def test_failed_handler_of_a_stored_message_leaves_an_equal_one_in_the_sta
 def test_new_message_does_not_overtake_stashed_ones_after_a_restart() -> None:
     """D8: it arrives during the back-off."""
 
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> Any:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> Any:
         if ctx.entity.entity_id == "ann":
             ctx.system.entity_ref("diary", "bob").tell(message)
         elif message == "bad":
             raise ValueError(message)
         elif message == "ready":
             ctx.stash.unstash_all()
-        elif "ready" not in texts:
+        elif "ready" not in entries:
             ctx.stash.add(message)
             return Behaviors.same()
-        return (*texts, message)
+        return (*entries, message)
 
     def entity(entity_id: str) -> Behavior[str]:
         return Behaviors.supervise(diary(on_command)(entity_id), OneForOneStrategy(backoff=Backoff(1.0, 1.0, jitter=0.0)))
@@ -536,20 +536,20 @@ def test_new_message_does_not_overtake_stashed_ones_after_a_restart() -> None:
 
 
 def test_stashed_message_does_not_delay_messages_and_timers() -> None:
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> Any:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> Any:
         bob: ActorRef[str] = ctx.system.entity_ref("diary", "bob")
         if message == "send":
             bob.tell("early")
             bob.tell("set")
             bob.tell("note")
-        elif message == "early" and "timer" not in texts:
+        elif message == "early" and "timer" not in entries:
             ctx.stash.add(message)
             return Behaviors.same()
         elif message == "set":
             ctx.timers.once("timer", 5, "timer")
         elif message == "timer":
             ctx.stash.unstash_all()
-        return (*texts, message)
+        return (*entries, message)
 
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, diary(on_command))
@@ -561,13 +561,13 @@ def test_stashed_message_does_not_delay_messages_and_timers() -> None:
 
 
 def test_handler_can_cancel_a_timer_that_is_also_due() -> None:
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
         if message == "set":
             ctx.timers.once("one", 5, "one")
             ctx.timers.once("two", 5, "two")
         else:
             ctx.timers.cancel("two" if message == "one" else "one")
-        return (*texts, message)
+        return (*entries, message)
 
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, diary(on_command))
@@ -581,35 +581,35 @@ def test_handler_can_cancel_a_timer_that_is_also_due() -> None:
 
 @pytest.mark.parametrize("recipient", ["ann", "$plain"])
 def test_timer_is_set_again_by_the_handler_of_its_message(recipient: str) -> None:
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
-        if len(texts) < 3:
-            ctx.timers.once("daily", 10, f"day {len(texts) + 1}")
-        return (*texts, message)
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
+        if len(entries) < 3:
+            ctx.timers.once("daily", 10, f"day {len(entries) + 1}")
+        return (*entries, message)
 
     assert run_timer(on_command, recipient) == ["set", "day 1", "day 2", "day 3"]
 
 
 @pytest.mark.parametrize("recipient", ["ann", "$plain"])
 def test_timer_is_cancelled_by_the_handler_of_its_message(recipient: str) -> None:
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
         if message == "set":
             ctx.timers.once("daily", 10, "day 1")
         else:
             ctx.timers.cancel("daily")
-        return (*texts, message)
+        return (*entries, message)
 
     assert run_timer(on_command, recipient) == ["set", "day 1"]
 
 
 @pytest.mark.parametrize("crashes", [False, True])
 def test_deletion_cancels_the_timers_of_earlier_messages(*, crashes: bool) -> None:
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> Any:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> Any:
         if message == "set":
             ctx.timers.once("old", 10, "old")
         if message == "delete":
             ctx.timers.once("new", 10, "new")
             return Behaviors.deleted()
-        return (*texts, message)
+        return (*entries, message)
 
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, diary(on_command))
@@ -635,9 +635,9 @@ class Expired:
 def test_timer_is_refused_if_a_restarted_node_could_not_read_its_message() -> None:
     """D7: the message would be set aside when the timer fires."""
 
-    def on_command(ctx: Any, texts: Any, message: Any) -> tuple[str, ...]:
+    def on_command(ctx: Any, entries: Any, message: Any) -> tuple[str, ...]:
         ctx.timers.once("expire", 60, Expired())
-        return (*texts, message)
+        return (*entries, message)
 
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, diary(on_command))
@@ -648,8 +648,8 @@ def test_timer_is_refused_if_a_restarted_node_could_not_read_its_message() -> No
 
 
 def run_timer(on_command: Handler, recipient: str) -> list[str]:
-    """Send "set" to an entity or another actor. Returns its texts after a minute, when no message waits in the store."""
-    texts: list[str] = []
+    """Send "set" to an entity or another actor. Returns its entries after a minute, when no message waits in the store."""
+    entries: list[str] = []
 
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, diary(on_command))
@@ -662,11 +662,11 @@ def run_timer(on_command: Handler, recipient: str) -> list[str]:
 
         await node.run(send)
         kind = "" if recipient == "$plain" else "diary"
-        texts.extend(await node.read(recipient, kind))
+        entries.extend(await node.read(recipient, kind))
         assert await node.store.messages([(kind, recipient)], 10) == []
 
     simulate(scenario, 1)
-    return texts
+    return entries
 
 
 def test_later_ask_does_not_overtake_a_message() -> None:
@@ -677,12 +677,12 @@ def test_later_ask_does_not_overtake_a_message() -> None:
             await anyio.sleep(0.5)
             return await super().messages(keys, limit)
 
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
         if message == "send":
             bob: ActorRef[str] = ctx.system.entity_ref("diary", "bob")
             bob.tell("first")
             ctx.pipe_to_self(bob.send("second"), mapper=lambda _: "sent")
-        return (*texts, message)
+        return (*entries, message)
 
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, diary(on_command))
@@ -702,7 +702,7 @@ def test_later_ask_does_not_overtake_messages_that_are_read_in_several_parts() -
             await anyio.sleep(0.5)
             return await super().messages(keys, limit)
 
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
         bob: ActorRef[str] = ctx.system.entity_ref("diary", "bob")
         if message == "send":
             for number in range(250):
@@ -710,7 +710,7 @@ def test_later_ask_does_not_overtake_messages_that_are_read_in_several_parts() -
             ctx.pipe_to_self(bob.send("after"), mapper=lambda _: "sent")
         elif message == "send more":
             bob.tell("later")
-        return (*texts, message)
+        return (*entries, message)
 
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, diary(on_command))
@@ -721,8 +721,8 @@ def test_later_ask_does_not_overtake_messages_that_are_read_in_several_parts() -
             await tell("ann", "send more", 20)(system)
 
         await node.run(send)
-        texts = await node.read("bob")
-        assert texts.index("after") > texts.index("249")
+        entries = await node.read("bob")
+        assert entries.index("after") > entries.index("249")
 
     simulate(scenario, 1)
 
@@ -731,13 +731,13 @@ def test_later_ask_does_not_overtake_one_of_many_messages(monkeypatch: pytest.Mo
     """L1: also if the handler has sent so many messages that the entity does not start for this one."""
     monkeypatch.setattr(transaction, "MAX_STARTED", 1)
 
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
         if message == "send":
             bob: ActorRef[str] = ctx.system.entity_ref("diary", "bob")
             ctx.system.entity_ref("diary", "carl").tell("first")
             bob.tell("first")
             ctx.pipe_to_self(bob.send("second"), mapper=lambda _: "sent")
-        return (*texts, message)
+        return (*entries, message)
 
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, diary(on_command))
@@ -757,12 +757,12 @@ def test_later_message_does_not_overtake_one_of_many_for_a_nondurable_entity(mon
     monkeypatch.setattr(transaction, "MAX_STARTED", 0)
     received: list[str] = []
 
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
         if message == "send":
             bob: ActorRef[str] = ctx.system.entity_ref("diary", "bob")
             bob.tell("first")
             ctx.pipe_to_self(bob.send("second"), mapper=lambda _: "sent")
-        return (*texts, message)
+        return (*entries, message)
 
     def entity(entity_id: str) -> Behavior[str]:
         if entity_id == "ann":
@@ -801,9 +801,9 @@ def test_entity_can_forward_the_reply_ref_of_an_ask() -> None:
 def test_nondurable_entity_gets_a_stored_message_once() -> None:
     received: list[str] = []
 
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
         ctx.system.entity_ref("diary", "plain").tell(message)
-        return (*texts, message)
+        return (*entries, message)
 
     def entity(entity_id: str) -> Behavior[str]:
         if entity_id == "plain":
@@ -853,10 +853,10 @@ def test_nondurable_entity_takes_many_stored_messages_with_few_calls() -> None:
             calls += 1
             return await super().take_messages(kind, entity_id, limit)
 
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
         for number in range(300):
             ctx.system.entity_ref("diary", "plain").tell(str(number))
-        return (*texts, message)
+        return (*entries, message)
 
     def entity(entity_id: str) -> Behavior[str]:
         if entity_id == "plain":
@@ -877,12 +877,12 @@ def test_stored_timer_of_a_type_that_is_no_longer_durable_fires_at_its_time() ->
     is_durable = True
     received: list[tuple[str, float]] = []
 
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
         if message == "open":
             ctx.timers.once("close", 100, "close")
         else:
             ctx.system.entity_ref("diary", "ann").tell(message)
-        return (*texts, message)
+        return (*entries, message)
 
     def entity(entity_id: str) -> Behavior[str]:
         if is_durable or entity_id == "sender":
@@ -910,13 +910,13 @@ def test_wrongly_addressed_message_raises_in_the_handler() -> None:
     """Without the error, the message would be stored, and could never be delivered."""
     errors: list[str] = []
 
-    def on_command(ctx: ActorContext[Any], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
+    def on_command(ctx: ActorContext[Any], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
         diaries: Any = ctx.system.lookup("/diary")
         for ref, entity_id in ((diaries, ""), (ctx.system.entity_ref("diary", "bob"), "bob")):
             with pytest.raises(UsageError) as caught:
                 ref.tell(ShardEnvelope(entity_id, "lost"))
             errors.append(str(caught.value))
-        return (*texts, message)
+        return (*entries, message)
 
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, diary(on_command))
@@ -933,7 +933,7 @@ def test_wrongly_addressed_message_raises_in_the_handler() -> None:
 
 def test_node_ignores_a_stored_message_without_an_entity_id() -> None:
     async def scenario(sim: Simulation) -> None:
-        node = Node(sim, diary(lambda ctx, texts, message: (*texts, message)))
+        node = Node(sim, diary(lambda ctx, entries, message: (*entries, message)))
         claim = StateClaim("diary", "bob", 1)
         await node.store.claim([claim])
         await node.store.commit([StateCommit(claim, 0, 1, messages=(StoredMessage("diary", "", b""),))])
@@ -945,7 +945,7 @@ def test_node_ignores_a_stored_message_without_an_entity_id() -> None:
     simulate(scenario, 1)
 
 
-def test_stored_message_arrives_while_the_store_deletes_old_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stored_message_arrives_while_the_store_deletes_old_replies(monkeypatch: pytest.MonkeyPatch) -> None:
     """After a long stop of the cluster, there may be millions of them."""
 
     async def forget_slowly(store: MemoryStore, age: float) -> None:
@@ -954,7 +954,7 @@ def test_stored_message_arrives_while_the_store_deletes_old_answers(monkeypatch:
     monkeypatch.setattr(MemoryStore, "forget_replies", forget_slowly)
 
     async def scenario(sim: Simulation) -> None:
-        node = Node(sim, diary(lambda ctx, texts, message: (*texts, message)))
+        node = Node(sim, diary(lambda ctx, entries, message: (*entries, message)))
 
         async def use(system: ClusteredActorSystem) -> None:
             await anyio.sleep(35)
@@ -971,9 +971,9 @@ def test_entity_that_was_busy_soon_gets_a_message_whose_sender_has_crashed() -> 
     """It is found by a search, also if earlier searches have woken the entity in vain."""
     received: list[str] = []
 
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
         ctx.system.entity_ref("diary", "busy").tell(message)
-        return (*texts, message)
+        return (*entries, message)
 
     def entity(entity_id: str) -> Behavior[str]:
         async def receive(ctx: ActorContext[str], message: str) -> None:
@@ -1002,13 +1002,13 @@ def test_entity_that_was_busy_soon_gets_a_message_whose_sender_has_crashed() -> 
 
 
 def test_entity_with_a_stashed_message_soon_gets_another_whose_sender_has_crashed() -> None:
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> Any:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> Any:
         if ctx.entity.entity_id == "ann":
             ctx.system.entity_ref("diary", "bob").tell(message)
         elif message == "early":
             ctx.stash.add(message)
             return Behaviors.same()
-        return (*texts, message)
+        return (*entries, message)
 
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, diary(on_command))
@@ -1034,10 +1034,10 @@ def test_stashed_message_is_not_read_again_while_it_waits() -> None:
             reads.append(anyio.current_time())
             return await super().messages(keys, limit)
 
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> Any:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> Any:
         if ctx.entity.entity_id == "ann":
             ctx.system.entity_ref("diary", "bob").tell(message)
-            return (*texts, message)
+            return (*entries, message)
         ctx.stash.add(message)
         return Behaviors.same()
 
@@ -1088,9 +1088,9 @@ def test_recipients_that_cannot_start_delay_the_messages_of_others_by_a_second_p
 def test_failing_recipient_is_started_less_and_less_often() -> None:
     starts: list[float] = []
 
-    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
+    def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
         ctx.system.entity_ref("diary", "broken").tell(message)
-        return texts
+        return entries
 
     def entity(entity_id: str) -> Behavior[str]:
         if entity_id == "broken":
@@ -1125,7 +1125,7 @@ def test_messages_that_nobody_takes_are_not_read_each_second() -> None:
             return found
 
     async def scenario(sim: Simulation) -> None:
-        node = Node(sim, diary(lambda ctx, texts, message: (*texts, message)))
+        node = Node(sim, diary(lambda ctx, entries, message: (*entries, message)))
         node.store = CountingStore()
         await store_for_removed_type(node.store)
         await node.run(sleep(30))
@@ -1137,7 +1137,7 @@ def test_messages_that_nobody_takes_are_not_read_each_second() -> None:
 @pytest.mark.parametrize(("delay", "seconds"), [(0.0, 3), (-60.0, 65)], ids=["new", "late commit"])
 def test_message_is_found_behind_others_that_nobody_takes(delay: float, seconds: float) -> None:
     async def scenario(sim: Simulation) -> None:
-        node = Node(sim, diary(lambda ctx, texts, message: (*texts, message)))
+        node = Node(sim, diary(lambda ctx, entries, message: (*entries, message)))
         await store_for_removed_type(node.store)
 
         async def use(system: ClusteredActorSystem) -> None:

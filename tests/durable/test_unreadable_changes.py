@@ -90,7 +90,7 @@ async def test_single_tag_without_a_list_is_refused() -> None:
     assert "tags returned 'transfer' for 5: return a list of tags" in await _failure(payments)
 
 
-async def test_durable_state_refuses_the_events_of_a_former_version() -> None:
+async def test_durable_state_refuses_the_events_of_a_previous_version() -> None:
     def on_event(total: int, event: Paid) -> int:
         return total + event.amount
 

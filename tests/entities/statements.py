@@ -43,8 +43,8 @@ class Statement(Entity[Total], num_shards=6, passivation=Passivation(5.0)):
     async def add_quietly(self, amount: int) -> None:
         self.state.amount += amount
 
-    async def note(self, texts: list[str]) -> None:
-        for text in texts:
+    async def note(self, entries: list[str]) -> None:
+        for text in entries:
             self.ctx.emit(Note(text))
 
     async def lines(self) -> list[int]:

@@ -27,7 +27,7 @@ class Outage:
     async def __call__(self, notebook: Notebook) -> None:
         self.times.append(notebook.ctx.now().timestamp())
         if not self.is_over:
-            raise ConnectionError("no\0answer")
+            raise ConnectionError("no\0reply")
         notebook.state.lines.append("done")
 
 
@@ -62,7 +62,7 @@ async def test_failing_message_is_tried_for_about_an_hour_with_growing_delays(ho
         [message] = (await desk.node.inspector.set_aside()).messages
     delays = [round(later - earlier) for earlier, later in pairwise(outage.times)]
     assert delays[1:] == [2, 4, 8, 16, 32, 64, 128, 256, *[300] * 10]
-    assert (message.failures, message.error) == (20, r"ConnectionError: no\0answer")
+    assert (message.failures, message.error) == (20, r"ConnectionError: no\0reply")
 
 
 @BOTH
@@ -77,7 +77,7 @@ async def test_message_takes_effect_once_within_minutes_after_an_outage(how: str
 
 
 @BOTH
-async def test_calls_are_answered_while_a_message_waits(how: str) -> None:
+async def test_calls_get_replies_while_a_message_waits(how: str) -> None:
     async with open_desk() as desk:
         await start(desk, how)
         for count in (1, 2, 3):
@@ -101,7 +101,7 @@ async def test_later_tells_of_the_same_sender_wait_for_a_failing_one() -> None:
 
 @BOTH
 async def test_other_senders_and_timers_wait_only_for_seconds(how: str) -> None:
-    """D8: more tells wait for the failing one than an entity reads at once."""
+    """D8: more tells wait for the failing one than an entity reads in one query."""
 
     async def schedule(self: Notebook) -> None:
         self.ctx.schedule("other", 1, self.write, "timer")

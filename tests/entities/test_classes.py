@@ -241,7 +241,7 @@ async def test_caller_gets_the_class_and_the_fields_of_an_error(
     assert parts(caught.value) == parts(create())
 
 
-async def test_error_of_a_task_of_the_method_is_the_answer() -> None:
+async def test_error_of_a_task_of_the_method_is_the_reply() -> None:
     async def refuse() -> None:
         raise PlainError
 
@@ -288,7 +288,7 @@ async def test_constructor_gets_the_arguments_of_serve_again_after_a_passivation
         assert (await session.count(), starts) == (8, ["one", "one"])
 
 
-async def test_call_fails_at_once_if_the_constructor_fails_and_the_next_one_tries_again() -> None:
+async def test_call_fails_immediately_if_the_constructor_fails_and_the_next_one_tries_again() -> None:
     problems = [ConnectionError("no pool")]
 
     class Fragile(Entity[None], num_shards=1):

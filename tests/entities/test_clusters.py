@@ -136,7 +136,7 @@ def test_method_that_outlasts_the_shutdown_of_its_node_takes_effect_once() -> No
     run(scenario)
 
 
-def test_calls_in_a_circle_over_two_nodes_fail_at_once() -> None:
+def test_calls_in_a_circle_over_two_nodes_fail_immediately() -> None:
     async def scenario(sim: Simulation) -> None:
         scripts: list[Script] = [lambda self: self._other(other).run(1), lambda self: self._other("ann").read()]
         async with notebooks(sim, scripts, "n1", "n2") as (nodes, client):

@@ -284,7 +284,7 @@ async def run_without_index(store: MemoryStore, **statuses: str) -> None:
             await system.entity(UnindexedOrder, order_id).change(status)
 
 
-async def test_find_raises_until_the_states_of_a_former_program_are_indexed(autojump_clock: object) -> None:
+async def test_find_raises_until_the_states_of_a_previous_program_are_indexed(autojump_clock: object) -> None:
     """E5."""
 
     class SlowStore(MemoryStore):

@@ -80,7 +80,7 @@ async def test_method_reads_the_history_of_its_entity(ann: Statement) -> None:
     assert await ann.lines() == [5, 6]
 
 
-async def test_follower_gets_a_new_event_at_once(system: TestSystem, ann: Statement) -> None:
+async def test_follower_gets_a_new_event_immediately(system: TestSystem, ann: Statement) -> None:
     await ann.add([5])
     found: list[tuple[int, Line]] = []
     async with anyio.create_task_group() as tasks:
@@ -201,7 +201,7 @@ async def test_follower_from_the_start_raises_if_it_has_missed_the_first_event(s
         await anext(events)
 
 
-async def test_reader_without_after_begins_with_the_oldest_event_that_exists(system: TestSystem, ann: Statement) -> None:
+async def test_reader_without_after_starts_with_the_oldest_event_that_exists(system: TestSystem, ann: Statement) -> None:
     await ann.add([5] * 1_100)  # more than one commit erases
     await ann.close()
     await ann.add([6])
@@ -365,14 +365,14 @@ async def test_persisted_events_and_projections_see_emitted_events(system: TestS
 async def test_client_follows_large_events_in_a_real_database(database: str, tmp_path: Path) -> None:
     """E4."""
     store = tmp_path / "state.db" if database == "sqlite" else new_database()
-    texts = [letter * 1_000_000 for letter in "abcde"]  # together, they exceed the limit for a message
+    entries = [letter * 1_000_000 for letter in "abcde"]  # together, they exceed the limit for a message
     async with ClusteredActorSystem("bank", "127.0.0.1", store=store) as system:
         system.serve(Statement)
-        await system.entity(Statement, "ann").note(texts)
+        await system.entity(Statement, "ann").note(entries)
         async with ClusterClient([("127.0.0.1", system.address.port or 0)], "bank", store=store) as client:
             ann = client.entity(Statement, "ann")
             events = client.follow(ann, Note)
-            assert [(await anext(events))[1].text for _ in texts] == texts
+            assert [(await anext(events))[1].text for _ in entries] == entries
             with anyio.fail_after(20):
                 async with anyio.create_task_group() as tasks:
                     tasks.start_soon(ann.note, ["new"])

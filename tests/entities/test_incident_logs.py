@@ -1,4 +1,4 @@
-"""The log of a method that keeps failing, of one that waits for ever, and of a store that does not answer."""
+"""The log of a method that keeps failing, of one that waits for ever, and of a store that does not reply."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_method_without_a_time_limit_is_logged_like_any_handler(caplog: pytest.L
     assert "has been handling one message for 10 s" in log_of(incident, caplog)[0].message
 
 
-def test_store_that_does_not_answer_is_logged_once_within_three_seconds(caplog: pytest.LogCaptureFixture) -> None:
+def test_store_that_does_not_reply_is_logged_once_within_three_seconds(caplog: pytest.LogCaptureFixture) -> None:
     async def incident(node: Any, store: StoppedStore) -> None:
         store.stopped_until = anyio.current_time() + 8
         await anyio.sleep(3.1)

@@ -157,10 +157,10 @@ async def test_clean_up_has_a_deadline() -> None:
 
     async with open_desk() as desk:
         await desk.ann.read()
-        began = anyio.current_time()
+        started_at = anyio.current_time()
         with pytest.raises(ActorFailedError, match="took more than"):
             await desk.run(never_end)
-        assert anyio.current_time() - began == pytest.approx(TIME_LIMIT + CLEAN_UP_TIME, abs=0.1)
+        assert anyio.current_time() - started_at == pytest.approx(TIME_LIMIT + CLEAN_UP_TIME, abs=0.1)
 
 
 async def test_time_limit_respects_a_shield_of_the_method() -> None:

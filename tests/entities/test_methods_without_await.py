@@ -1,4 +1,4 @@
-"""A method without an ``await`` runs at once, outside the task of its entity. Every way to wait keeps the time limit."""
+"""A method without an ``await`` runs immediately, outside the task of its entity. Every way to wait keeps the time limit."""
 
 import functools
 import inspect
@@ -21,7 +21,7 @@ async def slow_numbers() -> AsyncIterator[int]:
 
 
 class Waiter(Entity[None], timeout=1):
-    async def answer(self) -> int:
+    async def reply(self) -> int:
         return 1
 
     async def enter(self) -> int:
@@ -41,25 +41,25 @@ async def test_method_that_waits_without_the_word_await_has_the_time_limit(name:
 
 
 async def test_replacement_of_a_method_without_await_may_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def answer_later(self: Waiter) -> int:
+    async def reply_later(self: Waiter) -> int:
         await anyio.sleep(0.5)
         return 2
 
     async with TestSystem() as system:
         system.serve(Waiter)
-        assert await system.entity(Waiter, "one").answer() == 1
-        monkeypatch.setattr(Waiter, "answer", answer_later)
-        assert await system.entity(Waiter, "one").answer() == 2
+        assert await system.entity(Waiter, "one").reply() == 1
+        monkeypatch.setattr(Waiter, "reply", reply_later)
+        assert await system.entity(Waiter, "one").reply() == 2
 
 
 async def test_plain_function_that_is_marked_as_a_coroutine_function_may_wait() -> None:
-    async def answer_later(self: Waiter) -> int:
+    async def reply_later(self: Waiter) -> int:
         await anyio.sleep(0.5)
         return 2
 
-    @functools.wraps(answer_later)
+    @functools.wraps(reply_later)
     def wrapper(self: Waiter) -> object:
-        return answer_later(self)
+        return reply_later(self)
 
     class Decorated(Waiter):
         later = getattr(inspect, "markcoroutinefunction", lambda function: function)(wrapper)  # since Python 3.12

@@ -173,7 +173,7 @@ async def test_call_of_a_type_that_nobody_serves_names_serve() -> None:
             await node.entity(Notebook, "ann").read()
 
 
-async def test_call_of_a_sharded_behaviour_with_the_same_name_fails_at_once() -> None:
+async def test_call_of_a_sharded_behaviour_with_the_same_name_fails_immediately() -> None:
     async with TestSystem() as node:
         node.spawn(Behaviors.sharded(account_entity, num_shards=2), "Notebook")
         with pytest.raises(ActorFailedError):

@@ -150,7 +150,7 @@ async def test_error_that_follows_from_a_refused_change_does_not_reach_the_calle
             await getattr(shop.till, name)(5)
 
 
-async def test_refused_change_undoes_no_earlier_method_of_its_commit() -> None:
+async def test_refused_change_rolls_back_no_earlier_method_of_its_commit() -> None:
     """D4."""
     async with open_shop() as shop:
         pay = partial(shop.till.pay, 1)

@@ -136,7 +136,7 @@ async def test_no_reply_leaves_before_the_changes_that_it_has_seen_are_stored(na
         assert shop.results == []
 
 
-async def test_failure_undoes_no_other_method_of_its_commit() -> None:
+async def test_failure_rolls_back_no_other_method_of_its_commit() -> None:
     """E1."""
     async with open_shop() as shop:
         product = shop.product

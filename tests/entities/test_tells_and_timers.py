@@ -29,7 +29,7 @@ async def test_tells_arrive_in_order_also_at_the_sender_itself() -> None:
         assert await desk.ann.read() == await desk.bob.read() == ["a", "b", "c"]
 
 
-async def test_tell_is_set_aside_at_once_after_an_application_error(caplog: pytest.LogCaptureFixture) -> None:
+async def test_tell_is_set_aside_immediately_after_an_application_error(caplog: pytest.LogCaptureFixture) -> None:
     runs: list[str] = []
 
     async def refuse(self: Notebook) -> None:

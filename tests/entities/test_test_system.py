@@ -25,7 +25,7 @@ DAY = 86_400.0
 
 @dataclass
 class Notes:
-    texts: list[str] = field(default_factory=list)
+    entries: list[str] = field(default_factory=list)
     times: list[datetime] = field(default_factory=list)
 
 
@@ -40,7 +40,7 @@ class Diary(Entity[Notes]):
             raise ZeroDivisionError
         if text == "slow":
             await anyio.sleep(20)
-        self.state.texts.append(text)
+        self.state.entries.append(text)
         self.state.times.append(self.ctx.now())
         self._notes_since_start += 1
         return self._notes_since_start
@@ -71,8 +71,8 @@ def system(entity_system: TestSystem) -> TestSystem:
     return entity_system
 
 
-async def texts(system: ClusteredActorSystem, entity_id: str = "all") -> list[str]:
-    return (await system.entity(Diary, entity_id).read()).texts
+async def entries(system: ClusteredActorSystem, entity_id: str = "all") -> list[str]:
+    return (await system.entity(Diary, entity_id).read()).entries
 
 
 async def test_system_opens_no_socket(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -85,7 +85,7 @@ async def test_system_opens_no_socket(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_settle_waits_for_tells_that_follow_from_tells(system: TestSystem) -> None:
     await system.entity(Diary, "ann").pass_on("far", hops=5)
     await system.settle()
-    assert await texts(system) == ["far"]
+    assert await entries(system) == ["far"]
 
 
 async def test_settle_waits_for_a_method_that_sleeps(autojump_clock: MockClock, system: TestSystem) -> None:
@@ -98,13 +98,13 @@ async def test_timers_of_all_entities_fire_in_order_with_those_that_they_set(sys
     await system.entity(Diary, "ann").repeat("a", 2 * DAY)
     await system.entity(Diary, "bob").repeat("b", 5 * DAY)
     await system.advance(timedelta(days=8))
-    assert "".join(await texts(system)) == "ab" + "aabaa"
+    assert "".join(await entries(system)) == "ab" + "aabaa"
 
 
 async def test_no_timer_is_lost_to_rounding_on_virtual_time(autojump_clock: MockClock, system: TestSystem) -> None:
     await system.entity(Diary, "ann").repeat("a", 0.1)
     await system.advance(1.0)
-    assert len(await texts(system)) == 11
+    assert len(await entries(system)) == 11
 
 
 async def test_timer_with_a_datetime_fires_at_that_moved_time(autojump_clock: MockClock, system: TestSystem) -> None:
@@ -112,7 +112,7 @@ async def test_timer_with_a_datetime_fires_at_that_moved_time(autojump_clock: Mo
     ann, when = system.entity(Diary, "ann"), system.now() + timedelta(days=30)
     await ann.remind(when)
     await system.advance(30 * DAY - 1)
-    assert await texts(system, "ann") == []
+    assert await entries(system, "ann") == []
     await system.advance(DAY)
     [fired] = (await ann.read()).times
     assert when <= fired < when + timedelta(seconds=0.1)
@@ -125,7 +125,7 @@ async def test_bug_after_a_tell_is_a_failure_at_each_attempt(system: TestSystem,
     await system.settle()
     assert actor_failures.seen
     await system.advance(3_600)
-    assert (len(actor_failures.seen), await texts(system)) == (20, ["next"])
+    assert (len(actor_failures.seen), await entries(system)) == (20, ["next"])
 
 
 async def test_settle_does_not_wait_for_a_message_that_is_set_aside(system: TestSystem) -> None:
@@ -149,7 +149,7 @@ async def test_deleted_entity_works_after_its_row_has_expired(system: TestSystem
     await ann.clear()
     await system.advance(timedelta(days=365))
     await ann.note("two")
-    assert await texts(system, "ann") == ["two"]
+    assert await entries(system, "ann") == ["two"]
 
 
 async def test_restarted_entity_keeps_only_its_state(system: TestSystem) -> None:
@@ -157,7 +157,7 @@ async def test_restarted_entity_keeps_only_its_state(system: TestSystem) -> None
     await ann.note("one")
     await system.restart_entities()
     assert await ann.note("two") == 1
-    assert await texts(system, "ann") == ["one", "two"]
+    assert await entries(system, "ann") == ["one", "two"]
 
 
 async def test_next_system_continues_with_the_timers_and_the_time_of_its_store() -> None:
@@ -171,7 +171,7 @@ async def test_next_system_continues_with_the_timers_and_the_time_of_its_store()
             await second.advance(DAY)
         second.serve(Diary)
         await second.settle()
-        assert (await texts(second), (second.now() - start).days) == (["a", "a"], 10)
+        assert (await entries(second), (second.now() - start).days) == (["a", "a"], 10)
 
 
 async def test_endless_timers_raise_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -219,5 +219,5 @@ def test_entities_run_in_a_simulation_on_its_time() -> None:
             return await system.entity(Diary, "all").read()
 
     first, second = simulate(scenario, seed=1), simulate(scenario, seed=1)
-    assert first.value.texts == ["a", "a"]
+    assert first.value.entries == ["a", "a"]
     assert (first.value, first.digest) == (second.value, second.digest)

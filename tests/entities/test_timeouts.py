@@ -74,10 +74,10 @@ async def open_office(sim: Simulation, *, may_inspect: bool = False) -> AsyncGen
 
 
 async def timeout_of(call: Awaitable[object], seconds: float = 2) -> AskTimeoutError:
-    began = anyio.current_time()
+    started_at = anyio.current_time()
     with pytest.raises(AskTimeoutError) as caught:
         await call
-    assert anyio.current_time() - began == pytest.approx(seconds, abs=0.001)
+    assert anyio.current_time() - started_at == pytest.approx(seconds, abs=0.001)
     return caught.value
 
 

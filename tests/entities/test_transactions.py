@@ -157,7 +157,7 @@ async def test_result_and_sends_wait_for_the_commit() -> None:
 
 
 @virtual
-async def test_method_begins_when_the_earlier_changes_are_stored() -> None:
+async def test_method_starts_when_the_earlier_changes_are_stored() -> None:
     """E1."""
     store, seen = FaultyStore(), list[list[str]]()
 
@@ -244,17 +244,17 @@ async def test_method_is_cancelled_at_the_time_limit_of_its_type() -> None:
 @virtual
 async def test_awaited_call_stays_if_the_method_raises_afterwards() -> None:
     async def script(self: Notebook) -> None:
-        await self._other("bob").write("at once")
+        await self._other("bob").write("immediately")
         raise PageFullError
 
     async with open_desk() as desk:
         with pytest.raises(PageFullError):
             await desk.run(script)
-        assert await desk.bob.read() == ["at once"]
+        assert await desk.bob.read() == ["immediately"]
 
 
 @virtual
-async def test_awaited_send_and_its_dead_letter_leave_at_once() -> None:
+async def test_awaited_send_and_its_dead_letter_leave_immediately() -> None:
     async def script(self: Notebook) -> None:
         await probe.ref.send("one")
         await probe.expect("one")
@@ -291,7 +291,7 @@ async def test_tasks_of_asyncio_belong_to_the_method_and_their_cancellation_is_a
 
 
 @virtual
-async def test_publish_leaves_at_once() -> None:
+async def test_publish_leaves_immediately() -> None:
     async def script(self: Notebook) -> None:
         self.ctx.system.pubsub.publish("tokens", "one")
         await probe.expect("one")
@@ -306,7 +306,7 @@ async def test_publish_leaves_at_once() -> None:
 @virtual
 @pytest.mark.parametrize("owners", [["ann"], ["bob", "ann"], ["bob", "eve", "ann"]], ids=len)
 @pytest.mark.parametrize("in_task", [False, True])
-async def test_calls_in_a_circle_fail_at_once(owners: list[str], in_task: bool) -> None:
+async def test_calls_in_a_circle_fail_immediately(owners: list[str], in_task: bool) -> None:
     left, errors = owners.copy(), list[AskError]()
 
     async def call_next(self: Notebook) -> None:
@@ -351,7 +351,7 @@ async def test_application_error_is_not_logged_and_a_bug_is(caplog: pytest.LogCa
 
 
 @virtual
-async def test_calls_that_wait_behind_a_failing_method_are_answered() -> None:
+async def test_calls_that_wait_behind_a_failing_method_get_replies() -> None:
     async def fail_slowly(self: Notebook) -> None:
         await anyio.sleep(1)
         raise ValueError("a bug")

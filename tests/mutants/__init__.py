@@ -530,7 +530,7 @@ MUTANTS = [
     _mutant(
         "D15-early",
         "the row of a deleted actor is removed at once",
-        "durable/test_cleanup.py::test_row_of_a_deleted_entity_keeps_out_former_owners_until_it_is_removed",
+        "durable/test_cleanup.py::test_row_of_a_deleted_entity_keeps_out_previous_owners_until_it_is_removed",
         ("Cleanup.remove_empty_rows", "self._age", "0"),
     ),
     _mutant(
@@ -885,7 +885,7 @@ MUTANTS = [
     _mutant(
         "C12-join",
         "a node that cannot join lets its calls time out",
-        "durable/test_partitions.py::test_node_that_cannot_join_says_so_and_fails_calls_immediately",
+        "durable/test_partitions.py::test_node_that_cannot_join_reports_it_and_fails_calls_immediately",
         ("fail_if_not_joined", "slot.ask_id is None", "False"),
     ),
     _mutant(

@@ -68,8 +68,8 @@ def insert(connection: Any, messages: Sequence[StoredMessage]) -> None:
     connection.cursor().executemany(statement, [posted_row(each) for each in messages])
 
 
-def letters(*texts: bytes) -> list[StoredMessage]:
-    return [StoredMessage("letters", "ann", text) for text in texts]
+def letters(*contents: bytes) -> list[StoredMessage]:
+    return [StoredMessage("letters", "ann", text) for text in contents]
 
 
 async def has_rows(store: StateStore) -> bool:
@@ -86,9 +86,9 @@ async def moved(store: StateStore) -> list[bytes]:
 
 async def test_order_holds_when_a_batch_ends_inside_a_transaction(database: str) -> None:
     async with opened(database) as store:
-        for texts in ((b"e", b"d", b"c"), (b"b", b"a")):
+        for contents in ((b"e", b"d", b"c"), (b"b", b"a")):
             with session(database) as connection:
-                insert(connection, letters(*texts))
+                insert(connection, letters(*contents))
         assert [await store.read_with_mail("letters", name) for name in ("ann", "bob")] == [(None, True), (None, False)]
         assert [await store.move_outbox(2) for _ in range(4)] == [True, True, False, False]
         assert await moved(store) == [b"e", b"d", b"c", b"b", b"a"]
@@ -120,7 +120,7 @@ async def test_transaction_that_commits_after_later_ones_is_not_missed() -> None
 
 async def test_nodes_that_move_concurrently_keep_the_order_and_double_nothing(database: str) -> None:
     """J10."""
-    texts = [b"%d" % number for number in range(300)]
+    contents = [b"%d" % number for number in range(300)]
 
     async def move(store: StateStore, limit: int) -> None:
         while await has_rows(store):
@@ -128,11 +128,11 @@ async def test_nodes_that_move_concurrently_keep_the_order_and_double_nothing(da
 
     async with opened(database) as one, opened(database) as other:
         with session(database) as connection:
-            insert(connection, letters(*texts))
+            insert(connection, letters(*contents))
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(move, one, 3)
             tasks.start_soon(move, other, 7)
-        assert await moved(one) == texts
+        assert await moved(one) == contents
 
 
 async def test_node_neither_waits_for_nor_overtakes_another_one_that_is_moving() -> None:

@@ -102,7 +102,7 @@ def with_standby() -> Generator[tuple[Any, Any, str]]:
 
 
 def crash(server: Any) -> None:
-    """End a server at once, so that it has to recover at its next start."""
+    """End a server immediately, so that it has to recover at its next start."""
     os.kill(server.get_pid(), signal.SIGQUIT)
     _wait_until(lambda: not (server.pgdata / "postmaster.pid").exists())  # a server that starts earlier would give up
 

@@ -32,12 +32,12 @@ async def test_reply_stays_if_the_clock_of_the_store_jumps_forward(autojump_cloc
 @pytest.mark.parametrize("nodes", [1, 4])
 async def test_reply_stays_for_ten_minutes_with_any_number_of_nodes(autojump_clock: MockClock, nodes: int) -> None:
     """D6."""
-    store, began = await store_with_reply(), anyio.current_time()
+    store, started_at = await store_with_reply(), anyio.current_time()
     async with AsyncExitStack() as systems:
         for _ in range(nodes):
             await systems.enter_async_context(ActorSystem(store=store))
             await anyio.sleep(7)
-        await anyio.sleep_until(began + 599)
+        await anyio.sleep_until(started_at + 599)
         assert await store.replies(["a.0.1"]) == [b"yes"]
         await anyio.sleep(61)
         assert await store.replies(["a.0.1"]) == [None]

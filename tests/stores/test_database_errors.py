@@ -132,8 +132,8 @@ async def test_stored_message_whose_change_is_refused_is_set_aside(
     store = PostgresStore(database) if database else SqliteStore(tmp_path / "state.db")
     await store.open()
     await store.claim([CLAIM])
-    texts = {"a": "", "x" * 100: timer, "b": ""}
-    messages = tuple(StoredMessage("", "diary", encode(("str", 1, text)), name) for text, name in texts.items())
+    contents = {"a": "", "x" * 100: timer, "b": ""}
+    messages = tuple(StoredMessage("", "diary", encode(("str", 1, text)), name) for text, name in contents.items())
     await store.commit([StateCommit(CLAIM, 0, 1, messages=messages)])
     await store.release([CLAIM])
     if database:

@@ -244,13 +244,13 @@ async def test_new_first_schema_of_the_search_path_does_not_hide_the_state() -> 
     assert await add_one(f"{database}&options=-csearch_path%3Dreports,public") == 2
 
 
-async def test_node_refuses_to_begin_anew_if_the_store_has_left_the_search_path() -> None:
+async def test_node_refuses_to_start_anew_if_the_store_has_left_the_search_path() -> None:
     database = new_database()
     await add_one(database)
-    query(database, "ALTER SCHEMA public RENAME TO former; CREATE SCHEMA public")
-    with pytest.raises(StoreLayoutError, match=r"not on the search path \(former\): name the schema"):
+    query(database, "ALTER SCHEMA public RENAME TO previous; CREATE SCHEMA public")
+    with pytest.raises(StoreLayoutError, match=r"not on the search path \(previous\): name the schema"):
         await PostgresStore(database).open()
-    assert await add_one(PostgresStore(database, schema="former")) == 2
+    assert await add_one(PostgresStore(database, schema="previous")) == 2
 
 
 async def test_store_keeps_its_schema_when_the_choice_becomes_ambiguous() -> None:
@@ -302,7 +302,7 @@ async def test_every_table_has_a_key() -> None:
     assert query(database, f"SELECT relname FROM pg_stat_user_tables WHERE {without_key}") == []
 
 
-async def test_order_of_texts_does_not_depend_on_the_operating_system() -> None:
+async def test_order_of_strings_does_not_depend_on_the_operating_system() -> None:
     database = new_database()
     await identity_of(PostgresStore(database))
     columns = "information_schema.columns WHERE starts_with(table_name, 'casty_') AND table_name <> 'casty_store'"

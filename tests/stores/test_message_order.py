@@ -163,7 +163,7 @@ def late_planner(fired: list[str], *, is_durable: bool = False) -> Behavior[Any]
 
 
 @BOTH_KINDS
-async def test_timers_in_the_past_fire_at_once(autojump_clock: MockClock, *, is_durable: bool) -> None:
+async def test_timers_in_the_past_fire_immediately(autojump_clock: MockClock, *, is_durable: bool) -> None:
     fired: list[str] = []
     async with ActorSystem(store=MemoryStore()) as system:
         system.spawn(late_planner(fired, is_durable=is_durable)).tell("plan")
@@ -171,7 +171,7 @@ async def test_timers_in_the_past_fire_at_once(autojump_clock: MockClock, *, is_
         assert fired == ["ever", "yesterday", "just now", "now"]
 
 
-def test_timers_in_the_past_fire_at_once_in_a_client() -> None:
+def test_timers_in_the_past_fire_immediately_in_a_client() -> None:
     fired: list[str] = []
 
     async def scenario(sim: Simulation, node: ClusteredActorSystem, client: ClusterClient, carts: Carts) -> None:

@@ -156,7 +156,7 @@ async def test_commit_that_fails_after_its_rows_were_sent_is_not_accepted(databa
         assert await store.read("ledger", "ann") == StoredState(1, 1)
 
 
-async def test_commit_looks_up_each_answer_once() -> None:
+async def test_commit_looks_up_each_reply_once() -> None:
     claims = [StateClaim("ledger", str(number), 1) for number in range(20)]
     lookups: LiteralString = "SELECT idx_scan FROM pg_stat_xact_user_tables WHERE relid = ?::text::regclass"
     async with opened(new_database()) as store:
@@ -230,7 +230,7 @@ async def test_commits_do_not_read_the_rows_that_heartbeats_update() -> None:
 
 
 async def test_store_continues_after_its_rows_were_copied_without_the_sequences() -> None:
-    """Logical replication does this. The clock of the former server was ahead."""
+    """Logical replication does this. The clock of the previous server was ahead."""
     database, letter = new_database(), StoredMessage("ledger", "bob", b"")
     async with opened(database) as store:
         await store.claim([ANN])

@@ -59,16 +59,16 @@ class Notebook(Entity[int]):
     ids=["discarded", "table rewritten", "other result type", "killed when idle", "killed in commit", "cancelled in commit"],
 )
 async def test_calls_take_effect_once_after_a_session_was_disturbed(by_node: LiteralString, by_other: str) -> None:
-    database, texts = new_database(), [f"\0{number}" for number in range(20)]
+    database, contents = new_database(), [f"\0{number}" for number in range(20)]
     async with ClusteredActorSystem("office", store=(store := PostgresStore(database))) as node:
         node.serve(Notebook)
         await node.entity(Notebook, "prepares").note("")
         await (store._execute(by_node) if by_node else anyio.to_thread.run_sync(query, database, by_other))
         async with anyio.create_task_group() as tasks:
-            for text in 2 * texts:
+            for text in 2 * contents:
                 tasks.start_soon(node.entity(Notebook, "ann", idempotency_key=text, timeout=30).note, text)
         notes = [noted.text async for _, noted in node.history(node.entity(Notebook, "ann"), Noted)]
-    assert sorted(notes) == sorted(texts)
+    assert sorted(notes) == sorted(contents)
 
 
 READY_FOR_QUERY = b"Z\0\0\0\5I"
@@ -76,7 +76,7 @@ READY_FOR_QUERY = b"Z\0\0\0\5I"
 
 @contextmanager
 def tls_proxy(database: str) -> Generator[str]:
-    """Forward one connection. Replies are sent at once, in TLS records of 16 kB. Those of PostgreSQL have at most 8 kB."""
+    """Forward one connection. Replies are sent in one piece, in TLS records of 16 kB. Those of PostgreSQL have at most 8 kB."""
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     trustme.CA().issue_cert("127.0.0.1").configure_cert(context)
 

@@ -125,12 +125,12 @@ async def test_no_change_is_lost_if_the_log_is_deleted(tmp_path: Path, suffixes:
 
 
 async def test_store_does_not_join_a_connection_whose_index_was_replaced(tmp_path: Path) -> None:
-    former, store = await open_store(tmp_path / "bank.db"), SqliteStore(tmp_path / "bank.db")
+    previous, store = await open_store(tmp_path / "bank.db"), SqliteStore(tmp_path / "bank.db")
     (tmp_path / "bank.db-shm").unlink()
     with other_process(tmp_path / "bank.db"):
         with pytest.raises(ConnectionError, match="this program still has a connection"):
             await store.open()
-        await former.close()
+        await previous.close()
         await store.open()
     await store.close()
 

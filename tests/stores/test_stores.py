@@ -244,9 +244,9 @@ MISTAKES = {
     "ignores the due time of a timer": ("coalesce(?, now() + ?)", "coalesce(NULL + ?, now() + ?)"),
     "finds messages in the order of positions": ("ORDER BY due, position LIMIT", "ORDER BY position LIMIT"),
     "finds messages without a limit": ("ORDER BY due, position LIMIT ?", "ORDER BY due, position LIMIT 1000 + ?"),
-    "repeats failed messages at once": ("failures + 1, due = now() + ?", "failures + 1, due = now() + 0 * ?"),
+    "repeats failed messages immediately": ("failures + 1, due = now() + ?", "failures + 1, due = now() + 0 * ?"),
     "keeps released claims": ("UPDATE casty_entity SET claim = 0 WHERE", "UPDATE casty_entity SET claim = claim WHERE"),
-    "records attempts of former owners": ("(cluster, term, number) = (?", "(cluster, term, number) >= (?"),
+    "records attempts of previous owners": ("(cluster, term, number) = (?", "(cluster, term, number) >= (?"),
     "keeps attempts after resolve()": ("attempts * (1 - set_aside)", "attempts"),
     "lists actors of other kinds": ("kind = ? AND id > ?", "? <> '' AND id > ?"),
 }
@@ -320,7 +320,7 @@ async def test_sqlite_reads_only_failed_messages_to_count_them_and_to_find_held_
     assert "USING INDEX" in await plan_of(store.count_retrying(10), store, "EXPLAIN QUERY PLAN ")
 
 
-async def test_actor_with_many_stored_messages_does_not_read_them_all_at_once() -> None:
+async def test_actor_with_many_stored_messages_does_not_read_them_all_in_one_query() -> None:
     store, claim = MemoryStore(), StateClaim("diary", "ann", 1)
     await store.claim([claim])
     await store.commit([StateCommit(claim, 0, 1, messages=(StoredMessage("diary", "bob", b""),) * 20_000)])
@@ -368,7 +368,7 @@ async def test_postgres_finds_held_messages_by_their_channel_also_if_it_plans_wi
 
 
 @pytest.mark.slow
-async def test_search_of_postgres_does_not_read_former_pages_again() -> None:
+async def test_search_of_postgres_does_not_read_previous_pages_again() -> None:
     """All messages of a commit are due at the same time."""
     async with postgres_store() as (store, connection):
         add_messages(connection, 30_000)
@@ -377,7 +377,7 @@ async def test_search_of_postgres_does_not_read_former_pages_again() -> None:
 
 
 @pytest.mark.slow
-async def test_reader_of_a_tag_in_postgres_does_not_read_all_former_events() -> None:
+async def test_reader_of_a_tag_in_postgres_does_not_read_all_earlier_events() -> None:
     async with postgres_store() as (store, connection):
         connection.execute(
             "INSERT INTO casty_event (position, kind, id, revision, at, event) "
@@ -410,12 +410,12 @@ async def test_commit_in_postgres_replaces_an_index_entry_that_it_has_waited_for
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("former_events", [0, 1])
-async def test_deletion_in_postgres_includes_a_commit_that_it_has_waited_for(former_events: int) -> None:
+@pytest.mark.parametrize("earlier_events", [0, 1])
+async def test_deletion_in_postgres_includes_a_commit_that_it_has_waited_for(earlier_events: int) -> None:
     claim = StateClaim("ledger", "ann", 1)
     async with postgres_store() as (store, connection):
         await store.claim([claim])
-        if former_events:
+        if earlier_events:
             await store.commit([StateCommit(claim, 1, 1, events=(b"1",), tags=(("money",),))])
         async with anyio.create_task_group() as nursery:
             with connection.transaction():
@@ -451,7 +451,7 @@ async def test_deletion_in_postgres_does_not_read_the_tags_of_other_events() -> 
 
 
 async def test_remembered_ids_are_read_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Between two pages, the store answers other calls."""
+    """Between two pages, the store serves other calls."""
     monkeypatch.setattr(sql_store, "MAX_IDS", 10)
     store, claim = MemoryStore(), StateClaim("cart/running", "0/1", 1)
     execute, pages = store._execute, list[int]()
@@ -469,7 +469,7 @@ async def test_remembered_ids_are_read_in_pages(monkeypatch: pytest.MonkeyPatch)
     assert pages == [10, 10, 5]
 
 
-async def test_page_of_actors_of_a_type_does_not_read_the_former_pages() -> None:
+async def test_page_of_actors_of_a_type_does_not_read_the_previous_pages() -> None:
     store = MemoryStore()
     plan = await plan_of(store.states("ledger", ("ledger", "ann"), 10), store, "EXPLAIN QUERY PLAN ")
     assert "PRIMARY KEY (kind=? AND id>?)" in plan
@@ -517,7 +517,7 @@ async def test_reader_finds_new_events_after_a_backup_of_postgres_was_restored()
 
 @pytest.mark.slow
 async def test_postgres_takes_commits_while_all_tables_are_published() -> None:
-    """Upgrades by logical replication, and tools that follow changes, begin with such a publication."""
+    """Upgrades by logical replication, and tools that follow changes, start with such a publication."""
     claim = StateClaim("ledger", "ann", 1)
     async with postgres_store() as (store, connection):
         connection.execute("CREATE PUBLICATION everything FOR ALL TABLES")
@@ -526,8 +526,8 @@ async def test_postgres_takes_commits_while_all_tables_are_published() -> None:
 
 
 @pytest.mark.slow
-async def test_postgres_deletes_many_old_answers_in_several_statements() -> None:
-    """One statement for millions of answers would exceed its time limit, and be repeated for ever."""
+async def test_postgres_deletes_many_old_replies_in_several_statements() -> None:
+    """One statement for millions of replies would exceed its time limit, and be repeated for ever."""
     async with postgres_store() as (store, connection):
         connection.execute("INSERT INTO casty_reply SELECT number::text, '', 0 FROM generate_series(1, 25000) number")
         execute, deleted = store._execute, list[int]()

@@ -46,22 +46,22 @@ class Clients:
 
     Attributes:
         confirmed: the numbers of the deposits with a reply.
-        unclear: the numbers of the deposits whose ask has failed.
+        in_doubt: the numbers of the deposits whose ask has failed.
     """
 
     def __init__(self, entities: int) -> None:
         self.confirmed: dict[Entity, set[int]] = {}
-        self.unclear: dict[Entity, set[int]] = {}
+        self.in_doubt: dict[Entity, set[int]] = {}
         for kind in KINDS:
             for number in range(entities):
                 self.confirmed[kind, f"{kind}-{number}"] = set()
-                self.unclear[kind, f"{kind}-{number}"] = set()
+                self.in_doubt[kind, f"{kind}-{number}"] = set()
         self._clients: list[ClusterClient] = []
         self._numbers = count(1)
 
     def __repr__(self) -> str:
-        counts = [sum(map(len, each.values())) for each in (self.confirmed, self.unclear)]
-        return f"{counts[0]} confirmed and {counts[1]} unclear deposits"
+        counts = [sum(map(len, each.values())) for each in (self.confirmed, self.in_doubt)]
+        return f"{counts[0]} confirmed and {counts[1]} deposits in doubt"
 
     @property
     def confirmations(self) -> int:
@@ -98,7 +98,7 @@ class Clients:
             try:
                 await client.ask(refs[kind], deposit, timeout=TIMEOUT)
             except AskError:
-                self.unclear[entity].add(number)
+                self.in_doubt[entity].add(number)
             else:
                 self.confirmed[entity].add(number)
             await trio.sleep(PAUSE)
@@ -118,15 +118,15 @@ class Clients:
                 problems.append(f"{entity}: repeated: {sorted(number for number in found if numbers.count(number) > 1)}")
             if confirmed - found:
                 problems.append(f"{entity}: confirmed, and missing: {sorted(confirmed - found)}")
-            if found - confirmed - self.unclear[entity]:
-                problems.append(f"{entity}: unknown: {sorted(found - confirmed - self.unclear[entity])}")
+            if found - confirmed - self.in_doubt[entity]:
+                problems.append(f"{entity}: unknown: {sorted(found - confirmed - self.in_doubt[entity])}")
 
         with trio.move_on_after(within) as scope:
             async with trio.open_nursery() as nursery:
                 for entity in self.confirmed:
                     nursery.start_soon(compare, entity)
         if scope.cancelled_caught:
-            problems.append(f"some entities do not answer after {within:g} s")
+            problems.append(f"some entities do not reply after {within:g} s")
         if problems:
             raise ChaosError("\n".join([repr(self), *problems]))
 

@@ -21,7 +21,7 @@ __all__ = ["TransferClients", "wallet"]
 
 WALLETS: Final = tuple(f"wallet-{number}" for number in range(100))
 START: Final = 1_000
-"""The money in each wallet at the beginning."""
+"""The money in each wallet at the start."""
 
 CLIENTS: Final = 200
 PAUSE: Final = 1.0
