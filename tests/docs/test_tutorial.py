@@ -1,59 +1,126 @@
-"""The tutorial works as it is written: its files are created and its commands are run, in the order of the page."""
+"""The tutorials work as they are written: their files are created and their commands are run, in the order of the page.
+
+| Block | The test |
+| --- | --- |
+| `python title="a.py"` | writes the file |
+| `sh title="Terminal 1"` | starts or kills the server of this terminal; a server that still runs gets Ctrl-C first |
+| `text title="Terminal 1 shows"` | waits until the current server prints these lines; no later one may repeat the first |
+| `console` | runs each command, and compares its output; three dots stand for any string |
+"""
 
 import os
 import re
 import shlex
+import signal
+import socket
 import subprocess
 import sys
+import time
+import tomllib
+from collections import defaultdict
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).parents[2]
+PAGES = [ROOT / f"docs/tutorials/{name}.md" for name in ("web-api", "jobs", "actors")]
 BLOCK = re.compile(r'^```(\w+)(?: title="(.*?)")?\n(.*?)^```$', re.DOTALL | re.MULTILINE)
 COMMAND = re.compile(r"^\$ (.*)\n((?:[^$].*\n)*)", re.MULTILINE)
-PROGRAMS = {"python": [], "pytest": ["-m", "pytest"], "casty-trio": ["-m", "casty_trio"]}
+PORT = re.compile(r"\b8\d{3}\b")
+PROGRAMS = {
+    "python": [sys.executable],
+    "pytest": [sys.executable, "-m", "pytest"],
+    "uvicorn": [sys.executable, "-m", "uvicorn"],
+    "casty-trio": [sys.executable, "-m", "casty_trio"],
+    "curl": [sys.executable, str(Path(__file__).with_name("curl.py"))],
+}
 ENVIRONMENT = {**os.environ, "PYTHONPATH": str(ROOT)}
 
 
-def arguments_of(command: str) -> list[str]:
-    program, *arguments = shlex.split(command)
-    return [sys.executable, *PROGRAMS[program], *arguments]
+def free_port() -> str:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return str(listener.getsockname()[1])
 
 
-def start_node(command: str, folder: Path, stack: ExitStack) -> subprocess.Popen[str]:
-    """Start the node with a free port for its dashboard, and wait until it runs."""
-    arguments = arguments_of(re.sub(r":855\d", ":0", command))
-    node = stack.enter_context(subprocess.Popen(arguments, cwd=folder, env=ENVIRONMENT, stdout=subprocess.PIPE, text=True))
-    stack.callback(node.kill)
-    assert node.stdout is not None
-    assert any(" runs at " in line for line in node.stdout)
-    return node
+class Reader:
+    """Follows a tutorial in `folder`. The servers end with `stack`."""
 
+    def __init__(self, folder: Path, stack: ExitStack) -> None:
+        self.folder = folder
+        self.stack = stack
+        self.ports: dict[str, str] = defaultdict(free_port)
+        self.servers: dict[str, subprocess.Popen[bytes]] = {}
+        self.offsets: dict[str, int] = {}  # where the output of the current server starts
+        self.kills = 0
 
-def check_output(command: str, expected: str, folder: Path) -> None:
-    """Run the command. In the expected output, three dots stand for any text."""
-    result = subprocess.run(arguments_of(command), cwd=folder, env=ENVIRONMENT, capture_output=True, text=True, check=False)
-    assert result.returncode == 0, f"{command}\n{result.stdout}\n{result.stderr}"
-    assert re.fullmatch(".*".join(map(re.escape, expected.split("..."))), result.stdout, re.DOTALL), result.stdout
+    def arguments_of(self, command: str) -> list[str]:
+        program, *arguments = shlex.split(PORT.sub(lambda port: self.ports[port[0]], command))
+        return [*PROGRAMS[program], *arguments]
+
+    def output_of(self, terminal: str) -> str:
+        return (self.folder / f"{terminal}.log").read_text(encoding="utf-8")
+
+    def wait_for(self, terminal: str, pattern: str) -> None:
+        deadline = time.monotonic() + 120
+        while not re.search(pattern, output := self.output_of(terminal)[self.offsets[terminal] :]):
+            assert self.servers[terminal].poll() is None, output
+            assert time.monotonic() < deadline, output
+            time.sleep(0.1)
+
+    def enter(self, terminal: str, command: str) -> None:
+        if command == "kill -9 %%":
+            self.servers.pop(terminal).kill()
+            self.kills += 1
+            return
+        if previous := self.servers.get(terminal):
+            previous.send_signal(signal.SIGINT)
+            assert previous.wait(60) == 0, self.output_of(terminal)
+        with (self.folder / f"{terminal}.log").open("ab") as log:
+            self.offsets[terminal] = len(self.output_of(terminal))
+            server = subprocess.Popen(self.arguments_of(command), cwd=self.folder, env=ENVIRONMENT, stdout=log, stderr=log)
+        self.servers[terminal] = self.stack.enter_context(server)
+        self.stack.callback(server.kill)
+        self.wait_for(terminal, " runs at |Uvicorn running")
+
+    def check_output(self, command: str, expected: str) -> None:
+        arguments = self.arguments_of(command)
+        result = subprocess.run(arguments, cwd=self.folder, env=ENVIRONMENT, capture_output=True, text=True, check=False)
+        report = f"{command}\n{result.stdout}\n{result.stderr}"
+        assert result.returncode == 0, report
+        assert re.fullmatch(".*".join(map(re.escape, expected.strip().split("..."))), result.stdout.strip(), re.DOTALL), (
+            report
+        )
 
 
 @pytest.mark.slow
 @pytest.mark.long
-def test_commands_of_the_tutorial_print_the_documented_output(tmp_path: Path) -> None:
-    nodes: list[subprocess.Popen[str]] = []
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+def test_commands_of_the_tutorial_print_the_documented_output(page: Path, tmp_path: Path) -> None:
+    shown_once: list[tuple[str, str]] = []
     with ExitStack() as stack:
-        for language, title, text in BLOCK.findall((ROOT / "docs/tutorial.md").read_text(encoding="utf-8")):
-            if language in ("python", "ini"):
-                name, _, continued = title.partition(" ")
-                with (tmp_path / name).open("a" if continued else "w", encoding="utf-8") as file:
-                    file.write(text)
-            elif text.startswith("kill -9"):
-                nodes[0].kill()
-            elif title.startswith("Terminal"):
-                nodes.append(start_node(text, tmp_path, stack))
+        reader = Reader(tmp_path, stack)
+        for language, title, text in BLOCK.findall(page.read_text(encoding="utf-8")):
+            if language == "python":
+                (tmp_path / title).write_text(text, encoding="utf-8")
+            elif language == "sh" and title:
+                for command in text.replace("\\\n", "").splitlines():
+                    reader.enter(title, command)
+            elif language == "text":
+                terminal, lines = title.removesuffix(" shows"), text.splitlines()
+                reader.wait_for(terminal, "(?s)" + ".*".join(map(re.escape, lines)))
+                shown_once.append((terminal, lines[0]))
             elif language == "console":
                 for command, expected in COMMAND.findall(text):
-                    check_output(command, expected, tmp_path)
-    assert [node.returncode for node in nodes] == [-9, -9]
+                    reader.check_output(command, expected)
+        assert reader.kills == 1
+        for terminal, line in shown_once:
+            assert reader.output_of(terminal).splitlines().count(line) == 1
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+def test_tutorial_installs_extras_that_exist(page: Path) -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    [extras] = re.findall(r'pip install "/path/to/clone\[(.*?)\]"', page.read_text(encoding="utf-8"))
+    assert set(extras.split(",")) <= set(project["optional-dependencies"])
