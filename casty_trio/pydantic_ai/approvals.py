@@ -119,8 +119,8 @@ class PendingCalls(AbstractCapability[Any]):
         leaves: list[AbstractCapability[Any]] = []
         root.apply(leaves.append)
         return [
-            cls(each, leaves[:place])
-            for place, each in enumerate(leaves)
+            cls(each, leaves[:index])
+            for index, each in enumerate(leaves)
             if isinstance(each, HandleDeferredToolCalls) and each.get_ordering() is not None
         ]
 

@@ -2,7 +2,7 @@
 
 The tickets of one key form a *lane*, in the order of their arrival. Tickets without a key have a lane for each priority. A
 lane has a *turn* while its first ticket could start. After an admission, it gets a new turn behind all others of its
-priority: this is round robin.
+priority: this is round robin. So the next workflow is always the first row of `TURNS`, however many keys are blocked.
 
 | Key of an item | Value |
 | --- | --- |
@@ -51,7 +51,7 @@ class TicketStatus(Enum):
 
 
 class TicketRow(msgspec.Struct, array_like=True):
-    """A ticket in its queue.
+    """The stored row of one ticket, with its status in the queue.
 
     Attributes:
         since: the time at which it has got its status; while it is delayed, the end of the delay.
@@ -65,7 +65,10 @@ class TicketRow(msgspec.Struct, array_like=True):
 
 
 class _Lane(msgspec.Struct, array_like=True):
-    """The number of a lane's tickets that are waiting, and of the others. ``turn`` is the key of its turn, or empty."""
+    """The counts of the tickets with one key, or without a key and with one priority.
+
+    ``holding`` counts those that were admitted. ``turn`` is the lane's row in the round robin; empty if it has none.
+    """
 
     has_key: bool
     waiting: int = 0
@@ -79,7 +82,7 @@ class _InLane(msgspec.Struct, array_like=True):
 
 
 class DequeueOrder:
-    """One transaction of a queue. It changes the state and the items. ``now`` is in seconds since 1970."""
+    """Adds, removes and admits the tickets of a queue during one transaction. ``now`` is in seconds since 1970."""
 
     def __init__(self, state: QueueState, items: RowCache, now: float) -> None:
         self._state = state
@@ -87,7 +90,7 @@ class DequeueOrder:
         self._now = now
 
     async def prefetch(self, ticket: Ticket, following: Callable[[], list[Ticket]]) -> None:
-        """If the lane of a ticket has to be read, read those of the following messages, too.
+        """Load the rows for the key of a ticket if they are not cached, together with those for the ``following`` tickets.
 
         Each read waits behind the commits of the node. One for each message would let the jobs pass one by one, and they
         could no longer share their commits.
@@ -112,7 +115,10 @@ class DequeueOrder:
             await self._join_lane(ticket, self._now)
 
     async def end_delays(self, until: float, max_count: int) -> float | None:
-        """Move at most so many tickets that are due into their lanes. Returns the time at which the next one is due."""
+        """Let up to ``max_count`` tickets whose delay ends by ``until`` wait for a place.
+
+        Returns the next end of a delay.
+        """
         while self._state.delayed:
             if (item := await self._items.first(ENDS)) is None:
                 raise _changed_elsewhere()
@@ -137,19 +143,19 @@ class DequeueOrder:
             await self._store_lane(name, lane)
 
     async def give_way(self, ticket: Ticket) -> None:
-        """The workflow is paused. It keeps only the place of its key."""
+        """Free the place of a paused workflow. It still counts against ``limit_per_key``."""
         if (entry := await self._find(ticket.id)) is not None and entry.status is TicketStatus.RUNNING:
             await self._change(entry, TicketStatus.PAUSED, ticket)
 
     async def come_back(self, ticket: Ticket) -> None:
-        """The paused workflow needs a place again."""
+        """Let a resumed workflow wait for a place again, ahead of those that have never run."""
         if (entry := await self._find(ticket.id)) is None:  # an operator has deleted the queue
             await self._join_lane(ticket, self._now)
         elif entry.status not in (TicketStatus.WAITING, TicketStatus.DELAYED):
             await self._change(entry, TicketStatus.RETURNING, ticket)
 
     async def admit(self, max_count: int) -> tuple[list[Ticket], bool]:
-        """Give the free places to the next tickets. Returns them, and whether it has stopped after ``max_count`` turns."""
+        """Give the free places to the next tickets. Returns them, and whether it has stopped because of ``max_count``."""
         state, limit, admitted = self._state, self._state.limits.limit, list[Ticket]()
         for _ in range(max_count):
             if state.is_paused or state.declared is None or not state.queued or (limit and state.running >= limit):
@@ -168,13 +174,13 @@ class DequeueOrder:
         return admitted, True
 
     async def holders(self, after: str, max_count: int) -> list[TicketRow]:
-        """Return the next tickets after an id that hold the place of their key."""
+        """Return a page of the tickets that were admitted, including paused ones, with ids greater than ``after``."""
         return [
             decode(value, type=TicketRow) for _, value in await self._range(HOLDING, HOLDING + after.encode(), max_count)
         ]
 
     async def refresh_lane(self, ticket: Ticket) -> None:
-        """Give the lane of a ticket a turn, if a higher limit allows that."""
+        """Put the key of a ticket back into the round robin, if a raised ``limit_per_key`` lets its next workflow start."""
         name = _lane_key(ticket)
         if (lane := await self._require(name, _Lane)).waiting and not lane.turn:
             await self._store_lane(name, lane)
@@ -200,7 +206,10 @@ class DequeueOrder:
         await self._store_lane(name, lane)
 
     async def _take_turn(self, turn: bytes, name: bytes) -> TicketRow | None:
-        """End the turn of a lane, and return its first ticket. None if the limit was lowered since it got the turn."""
+        """Remove the lane ``name`` from the round robin, and return its first waiting ticket.
+
+        Returns None if a lowered ``limit_per_key`` no longer lets that ticket start.
+        """
         if not self._items.is_cached(name):  # see `prefetch`
             await self._items.prefetch([name, *(lane for _, lane in await self._range(TURNS, turn, READ_AHEAD))])
         lane = await self._require(name, _Lane)
@@ -221,7 +230,10 @@ class DequeueOrder:
         return decode(item[1], type=_InLane)
 
     async def _store_lane(self, name: bytes, lane: _Lane) -> None:
-        """Store a lane with the turn that it deserves. It keeps its turn unless its first ticket has another priority."""
+        """Write the counts of a lane, or delete an empty one. It is in the round robin only if its first ticket could start.
+
+        It keeps its position there, unless the priority of its first ticket has changed.
+        """
         first = await self._next_of(name, lane)
         rank = None if first is None else TURNS + _sortable(MAX_PRIORITY - first.priority)
         if lane.turn and (rank is None or not lane.turn.startswith(rank)):
@@ -316,7 +328,10 @@ def _end_key(entry: TicketRow) -> bytes:
 
 
 def _lane_key(ticket: Ticket) -> bytes:
-    """It ends with NUL, which no key contains. So it is no prefix of another lane."""
+    """The row key of a ticket's lane: the tickets with its key, or those without a key that have its priority.
+
+    It ends with NUL, which no key contains. So it is no prefix of another lane.
+    """
     return LANES + (f"k{ticket.key}\0" if ticket.key else f"p{ticket.priority}\0").encode()
 
 

@@ -1,6 +1,6 @@
 """The entity of a queue. It alone hands out places, so no limit can be exceeded (J1).
 
-Each method changes the `DequeueOrder`, and ends with `_commit`, which admits the next workflows. The cache of the items is ahead of
+Each method changes the `DequeueOrder`, and ends with `_commit`, which admits the next workflows. The `RowCache` is ahead of
 the store. After a method that has failed, it no longer matches `QueueState.turn`, and is replaced.
 """
 
@@ -48,7 +48,7 @@ class QueueDependencies(NamedTuple):
     Attributes:
         declared: the queues of the classes that this node serves, by name.
         entity_ref: returns the ref for the name of a type and an id, also while no node serves the type.
-        uses_ticket: whether the workflow of a ticket uses it. None if it does not, but has messages to handle.
+        uses_ticket: whether the workflow of a ticket has taken its place. None if it has not, but has messages to handle.
         max_review_delay: see `MAX_REVIEW_DELAY`.
     """
 
@@ -110,7 +110,7 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         await self._commit(order)
 
     async def override(self, limits: dict[str, int | None] | None, default: Limits | None) -> None:
-        """Set some limits. None returns to the declared ones."""
+        """Replace the given limits of the class with those of an operator. None returns to the declared limits."""
         order, before = await self._start_transaction(self._known_limits(default)), self.state.limits
         self.state.overrides = {} if limits is None else self.state.overrides | limits
         self._on_new_limits(before)
@@ -122,13 +122,20 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         await self._commit(await self._start_transaction(None))
 
     async def end_delays(self, due: float) -> None:
-        """Only this timer ends delays, and only up to its own time: starts from before may wait in the store (J2)."""
+        """Handle the timer ``delays``: let the tickets whose delay ends by ``due`` wait for a place.
+
+        Only this timer ends delays, and only up to its own time: earlier starts may still wait in the store (J2). If each
+        workflow had a timer for this, those that are due together, as after a downtime, would arrive in any order.
+        """
         order = await self._start_transaction(self._node.declared.get(self.ctx.id))
         self.state.next_due = None
         await self._commit(order, due)
 
     async def refresh_lanes(self, after: str) -> None:
-        """The limit for each key was raised. Only lanes with a holder can have been blocked by it."""
+        """Unblock the keys that a raised ``limit_per_key`` lets continue, for one batch of tickets with ids after ``after``.
+
+        Only a key with an admitted ticket can have been blocked, so it visits these tickets.
+        """
         order = await self._start_transaction(None)
         holders = await order.holders(after, BATCH)
         for entry in holders:
@@ -162,7 +169,7 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
     async def _start_transaction(self, declared: Limits | None) -> DequeueOrder:
         state = self.state
         if self._turn != state.turn or self._items.is_full:
-            await self._durable().wait_stored()
+            await self._durable().wait_stored()  # the new cache reads the store, which must have all earlier changes
             self._items = RowCache(self._read_items)
         self._turn = -1
         if declared is not None and declared != state.declared:
@@ -170,6 +177,7 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         return DequeueOrder(state, self._items, self._now())
 
     async def _commit(self, order: DequeueOrder, due: float = 0.0) -> None:
+        """Finish a transaction: end the delays up to ``due``, admit the next workflows, and store the timers and the rows."""
         state, now = self.state, self._now()
         next_due = await order.end_delays(due, BATCH)
         admitted, has_more = await order.admit(BATCH)

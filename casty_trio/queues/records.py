@@ -37,7 +37,7 @@ LAST_TIME: Final = 2.0**36
 
 
 class Ticket(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The claim of one workflow to a place.
+    """The request of one workflow for a place in a queue.
 
     Attributes:
         queue: the name of the queue.
@@ -60,7 +60,7 @@ class Ticket(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def since(self) -> float:
-        """The time in its id: that of its start, or the end of its delay."""
+        """The time from which the ticket waits: that of the start, or the end of its delay. It is a part of the id."""
         return int(self.id[:12], 16) / 1000
 
 
@@ -129,7 +129,10 @@ class QueueState(msgspec.Struct, omit_defaults=True):
 
     @property
     def has_too_many_paused(self) -> bool:
-        """Whether it admits only resumed workflows, so that an outage does not use up the backlog."""
+        """Whether ``limit`` or more workflows are paused.
+
+        Then the queue admits only resumed ones, so that an outage does not use up the backlog.
+        """
         limit = self.limits.limit
         return limit is not None and self.paused >= limit
 
@@ -141,7 +144,7 @@ class QueueState(msgspec.Struct, omit_defaults=True):
 
 
 def ticket_message(method: str, ticket: Ticket, declared: Limits | None = None) -> Call:
-    """A message between a workflow and its queue; see the module.
+    """The call of ``method`` with a ticket, which a workflow sends to its queue, or a queue to a workflow.
 
     Parameters:
         declared: the limits in the class of the workflow. The queue takes them over, so a deploy needs no further message.
@@ -153,7 +156,7 @@ def ticket_message(method: str, ticket: Ticket, declared: Limits | None = None) 
 def ticket_of(message: object) -> Ticket | None:
     """The ticket in a `ticket_message`; None for any other message."""
     if isinstance(message, Call) and "ticket" in message.arguments:
-        with suppress(msgspec.DecodeError):  # the message fails when it has its turn
+        with suppress(msgspec.DecodeError):  # the message fails when it is handled
             return msgspec.msgpack.decode(message.arguments["ticket"], type=Ticket)
     return None
 

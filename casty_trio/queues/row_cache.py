@@ -1,6 +1,6 @@
 """The sorted rows of one queue, behind a cache; see `StateStore.items`.
 
-The cache knows some *ranges* of keys completely, so it can also tell that a key is missing. A short queue is one such range,
+The cache contains some *ranges* of keys completely, so it can also tell that a key is missing. A short queue is one such range,
 and needs no reads at all. The cache is ahead of the store, so a read never replaces a key that was written.
 """
 
@@ -27,7 +27,10 @@ ReadItems: TypeAlias = Callable[[list[bytes], int], Awaitable[list[list[tuple[by
 
 
 class RowCache:
-    """A sorted map. Replace it only when all its changes are stored."""
+    """A sorted map of a queue's rows, which reads from the store on demand, and collects the changes for the commit.
+
+    Replace it only when all its changes are stored.
+    """
 
     def __init__(self, read: ReadItems) -> None:
         self._read = read
@@ -46,7 +49,7 @@ class RowCache:
         return key in self._written or self._known_until(key) is not None
 
     async def prefetch(self, keys: Iterable[bytes]) -> None:
-        """Read the unknown ones among some keys with one call of the store."""
+        """Load those of the keys that are not cached, with one call of the store."""
         if missing := sorted({key for key in keys if not self.is_cached(key)}):
             await self._load(missing, LOOK_AROUND)
 
@@ -62,8 +65,8 @@ class RowCache:
             if (until := self._known_until(position)) is None:
                 await self._load([position], READ_AHEAD)
                 continue
-            place = bisect_left(self._keys, position)
-            if place < len(self._keys) and (key := self._keys[place]) < until:
+            index = bisect_left(self._keys, position)
+            if index < len(self._keys) and (key := self._keys[index]) < until:
                 return (key, self._values[key]) if key.startswith(prefix) else None
             position = until
         return None
@@ -90,9 +93,9 @@ class RowCache:
         self._values[key] = value
 
     def _known_until(self, key: bytes) -> bytes | None:
-        """The end of the known range that contains a key."""
-        place = bisect_right(self._bounds, key)
-        return self._bounds[place] if place % 2 else None
+        """The end of the completely cached range that contains a key; None if the key is in no such range."""
+        index = bisect_right(self._bounds, key)
+        return self._bounds[index] if index % 2 else None
 
     async def _load(self, starts: list[bytes], limit: int) -> None:
         for start, rows in zip(starts, await self._read(starts, limit), strict=True):

@@ -26,7 +26,7 @@ A = TypeVar("A")
 T = TypeVar("T")
 
 MAX_NAME_BYTES: Final = 900
-"""The id of a workflow has at most 1 000 bytes, and consists of the name and a time."""
+"""The maximum length of a schedule's name. With a time, it forms the id of a workflow, which has at most 1 000 bytes."""
 
 NO_ARGUMENT: Final[Any] = object()
 
@@ -39,7 +39,7 @@ class Schedules:
     A schedule starts one workflow for each planned time, once in the cluster. The id of the workflow consists of the name
     of the schedule and that time in UTC, as in ``"digest/ann@2031-03-31T07:00:00Z"``. A schedule that waits takes no memory.
 
-    All methods raise an `AskError` if there is no answer.
+    All methods raise an `AskError` if there is no reply.
 
     Examples:
         >>> await client.schedules.set("digest/ann", Digest, Cron("0 9 * * MON", zone="Europe/Berlin"), argument="ann")
@@ -100,7 +100,7 @@ class Schedules:
         """Iterate over the schedules in the order of their names. This reads 100 at a time.
 
         Parameters:
-            prefix: only schedules whose name begins with this string.
+            prefix: only schedules whose name starts with this string.
             after: only schedules with a greater name, for example the last one of the previous page.
 
         Examples:

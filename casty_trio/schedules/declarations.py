@@ -9,7 +9,8 @@ reports its ``schedule=``, or that it has none.
 | an earlier rule, or none | when no member has declared the current rule for `ROLLBACK_DELAY` |
 | none when it starts, and no member has reported | immediately, because the whole cluster was replaced |
 
-A release without ``schedule=`` stores nothing, so it always counts as an earlier one.
+A release without ``schedule=`` stores nothing, so that most programs pay only one read a minute for each class. The price
+is that a removal cannot be told from an old node, and waits for the end of the deploy.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ import msgspec
 from casty_trio.model.cron_and_intervals import Cron, Every, Recurrence
 
 ROLLBACK_DELAY: Final = 300.0
-"""Seconds. The only node of a new release may restart within this time, and the old nodes do not undo its schedule."""
+"""Seconds for which no member must declare the current rule before an earlier one returns.
+
+So the only node of a new release may restart, and the old nodes do not roll its schedule back.
+"""
 
 JOIN_TIME: Final = 60.0
 """Seconds for which the report of an unknown node is kept, because gossip about a new member may come later."""
@@ -39,7 +43,7 @@ class NodeRule(msgspec.Struct, frozen=True):
 
 
 class Declarations(msgspec.Struct, omit_defaults=True):
-    """The declarations for one class.
+    """The ``schedule=`` that each node declares for one class, and the one that is in effect.
 
     Attributes:
         current: the rule that is in effect; None if the schedule is removed.
@@ -54,7 +58,7 @@ class Declarations(msgspec.Struct, omit_defaults=True):
     outdated_since: float = 0.0
 
     def add(self, report: NodeRule, is_member: Callable[[int], bool], *, is_starting: bool) -> None:
-        """Apply the report of a node. ``is_starting`` is whether it has just begun to serve the class."""
+        """Apply the report of a node. ``is_starting`` is whether it has just started to serve the class."""
         if any((each.uid, each.when) == (report.uid, report.when) for each in self.reports):
             return
         others = self.rules_of_members(is_member)
@@ -67,7 +71,10 @@ class Declarations(msgspec.Struct, omit_defaults=True):
         self.review(report.at, lambda uid: uid == report.uid or is_member(uid))
 
     def review(self, now: float, is_member: Callable[[int], bool]) -> None:
-        """Forget the nodes that have gone, and follow the others if they have not declared the current rule for long."""
+        """Drop the reports of departed nodes.
+
+        If no member has declared the current rule for `ROLLBACK_DELAY`, change to the rule in the newest report of a member.
+        """
         self.reports = [each for each in self.reports if is_member(each.uid) or now - each.at < JOIN_TIME]
         rules = self.rules_of_members(is_member)
         if not rules or self.current in rules:

@@ -65,7 +65,7 @@ class ScheduleState(msgspec.Struct, omit_defaults=True):
 
     @property
     def exists(self) -> bool:
-        """Whether there is a schedule. Lists leave out the other states, and must not call `info` for them."""
+        """Whether the state has a schedule. A removed one may leave a state behind, for which `info` must not be called."""
         return self.definition is not None
 
     def info(self, name: str) -> ScheduleInfo:

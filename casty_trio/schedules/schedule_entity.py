@@ -40,7 +40,7 @@ FIRE: Final = "fire"
 REVIEW: Final = "review"
 
 REVIEW_INTERVAL: Final = Every(seconds=30)
-"""While nodes declare different schedules, the entity looks so often which of them are still members."""
+"""The interval at which the entity checks which nodes are still members, while they declare different schedules."""
 
 MAX_RUNS: Final = 20
 """The workflows that a schedule remembers. If more are paused, a forgotten one is no overlap after its resume."""
@@ -111,7 +111,10 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
     # --- For the nodes and the timers ---------------------------------------------------------------------------------
 
     async def declare(self, uid: int, when: Cron | Every | None, is_starting: bool) -> None:
-        """A node serves the workflow type with the name of this schedule, and ``when`` is its ``schedule=``."""
+        """Record that the node ``uid`` serves the class with ``schedule=when``, and update the schedule if that rule wins.
+
+        ``is_starting`` is whether the node has just started to serve the class.
+        """
         state = self.state
         if state.declarations is None and when is None:
             return
@@ -127,7 +130,7 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
             self._follow(declarations)
 
     async def fire(self) -> None:
-        """Start the workflow for the latest planned time that has come, and count the earlier ones."""
+        """Start the workflow for the latest planned time that has come, and count the earlier times as missed."""
         state, timer = self.state, self.ctx.planned_time
         now = max(self._now(), 0.0 if timer is None else timer.timestamp())  # the clock of the store may be ahead
         if state.definition is None or not 0 < state.next_run <= now:
@@ -162,7 +165,10 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
         self._plan(definition)
 
     def _plan(self, definition: Definition) -> None:
-        """Set the timer. It makes each call, because `fire` applies ``missed=`` itself."""
+        """Set the next run, and the recurring timer that calls `fire`.
+
+        The timer skips no late call, because `fire` applies ``missed=`` itself.
+        """
         when = definition.when
         times = Cron(when.expression, when.zone) if isinstance(when, Cron) else Every(seconds=when.interval.total_seconds())
         self.state.next_run = first_time(when, self._now())
@@ -170,7 +176,7 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
         start_ticks(self.ctx, Tick(FIRE, times, self.state.next_run, Call("fire", {}), reports_skips=False))
 
     def _follow(self, declarations: Declarations) -> None:
-        """Let the schedule be the declared one."""
+        """Create, change or remove the schedule, so that it matches the declaration that is in effect."""
         state, when = self.state, declarations.current
         if declarations.is_disputed:
             self.ctx.schedule(REVIEW, REVIEW_INTERVAL, self.review)
@@ -215,7 +221,7 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
             hold(skipped.report, self._node.runtime)
 
     async def _find_obstacle(self, definition: Definition, now: float) -> Literal["missed", "overlap"] | None:
-        """The reason why no workflow may start now. This also forgets the workflows that have ended."""
+        """The reason to skip the current planned time; None if its workflow may start. Drops ended runs from the state."""
         state, when = self.state, definition.when
         found = [(run, await self._status_of(run)) for run in state.runs]
         # The start for a previous class of the schedule may wait for ever, because that class was renamed or removed.
@@ -228,6 +234,10 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
         return "overlap" if has_overlap else None
 
     async def _status_of(self, run: Run) -> Literal["sent", "active", "paused", "over"]:
+        """Read the status of a started workflow from the store. ``sent`` means that it has not handled its start yet.
+
+        A message at the end of each workflow could not replace this read: it would miss pauses and deletions.
+        """
         node = self._node
         state = await node.read_state(run.workflow, run.id)
         if state is None:

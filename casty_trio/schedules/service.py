@@ -31,7 +31,7 @@ MAX_WAIT: Final = 10.0
 
 
 class ScheduleService:
-    """The schedules of one node.
+    """Hosts the entities of schedules on one node, and reports the ``schedule=`` of each served class to them.
 
     Parameters:
         cluster: has the members.
@@ -66,8 +66,11 @@ class ScheduleService:
         async with self._nursery.open():
             yield
 
-    def serve(self, cls: Any) -> None:
-        """This node has begun to serve a workflow class."""
+    def serve(self, cls: object) -> None:
+        """Start to report the ``schedule=`` of a workflow class, or that it has none.
+
+        The first call also hosts schedules.
+        """
         if not self._rules:
             self._entities.serve(ScheduleEntity, (self._node,), {})
             self._nursery.start_soon(self._report_regularly, "schedules")
@@ -78,12 +81,12 @@ class ScheduleService:
         self._wakeup.set()
 
     def cluster_changed(self, *_: object) -> None:
-        """A node that has joined again has a new uid, so its reports no longer count."""
+        """Report the schedules again if this node has rejoined with a new uid, because its previous reports no longer count."""
         if self._reported_uid not in (0, self._runtime.uid):
             self._wakeup.set()
 
     async def wait_declared(self) -> None:
-        """Wait until the schedules have the reports for all classes, an attempt has failed, or `MAX_WAIT` is over."""
+        """Wait until this node has reported ``schedule=`` of all its classes, has failed to, or `MAX_WAIT` is over."""
         if self._is_declaring and stored_calls.get() is None:  # ``run`` of a workflow has another event loop
             with anyio.move_on_after(MAX_WAIT):
                 await self._declared.wait()
@@ -106,7 +109,7 @@ class ScheduleService:
             retry = FIRST_RETRY if all(reported) else min(2 * retry, CHECK_INTERVAL)
 
     async def _report(self, name: str, when: Recurrence | None) -> bool:
-        """Report to one schedule if the store lacks the report. Returns False after a failure."""
+        """Send ``schedule=`` of one class to its entity, unless the store has it already. Returns False after a failure."""
         assert self._node is not None  # workflows need a store
         uid = self._runtime.uid
         try:

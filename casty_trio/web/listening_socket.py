@@ -31,7 +31,7 @@ class Listener:
         self.port: int | None = port
         self.socket: OpenSocket | None = None
         self._is_in_process = False  # a test client calls the app without any socket
-        self._turn = anyio.Lock()
+        self._lock = anyio.Lock()
         for found in sockets_at(port):
             self._is_in_process = True
             if found.is_listening:
@@ -47,7 +47,7 @@ class Listener:
         if not self._is_in_process:
             await anyio.sleep_forever()
         await anyio.sleep(POLL_INTERVAL)  # even on a server that stops, a response starts and has its first messages
-        async with self._turn:  # one of many responses polls, and the others wait for their turn
+        async with self._lock:  # one of many responses polls, and the others wait for their turn
             while not self.is_closed():  # noqa: ASYNC110 - no event reports that a descriptor is closed
                 await anyio.sleep(POLL_INTERVAL)
 

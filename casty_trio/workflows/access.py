@@ -30,7 +30,7 @@ class WorkflowAccess(EntityAccess):
 
         Parameters:
             cls: the class that a node serves.
-            id: the id of the workflow: a text of 1 to 1 000 bytes.
+            id: the id of the workflow: a string of 1 to 1 000 bytes.
             timeout: seconds for which ``start``, ``send``, ``cancel`` and ``resume`` wait; 35 by default.
 
         Raises:
@@ -69,15 +69,15 @@ class WorkflowAccess(EntityAccess):
 
         Parameters:
             cls: the class that a node serves.
-            prefix: only entities whose id begins with this text.
-            after: only entities with a greater id, for example the last one of the former page of a list.
+            prefix: only entities whose id starts with this string.
+            after: only entities with a greater id, for example the last one of the previous page of a list.
             fields: only entities whose state has all these values. Each name has to be in ``index=`` of the class.
 
         Raises:
             UsageError: a field is not indexed, or a value has the wrong type.
             IndexNotReadyError: from the iterator, if a field is new in ``index=``, and is still being added to old states.
             DecodeError: from the iterator, if a state cannot be read. For one of a newer program, `StateVersionError`.
-            AskError: from the iterator, if no node serves the type, or there is no answer for 30 seconds.
+            AskError: from the iterator, if no node serves the type, or there is no reply for 30 seconds.
 
         Examples:
             >>> async for order_id, state in system.find(Order, prefix="acme/", status="open"):

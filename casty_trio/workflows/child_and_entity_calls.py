@@ -22,7 +22,9 @@ from casty_trio.workflows.workflow_options import WorkflowOptions
 
 
 class CallWork(NamedTuple):
-    """The message of a call, a child or a ``result``. The id of a child is in its `Operation`.
+    """The recipient, the method and the arguments of a message that ``run`` sends.
+
+    It calls an entity, starts a child, or asks for the result of another workflow. The id of a child is in its `Operation`.
 
     Attributes:
         queue: the queue of a child.
@@ -46,7 +48,7 @@ class ChildType(NamedTuple):
 
 
 class WorkflowCalls:
-    """Takes the calls that one execution makes through proxies; implements `StoredCalls`.
+    """Turns the calls that ``run`` makes through proxies into operations of its `Execution`; implements `StoredCalls`.
 
     Parameters:
         own: the type and the id of the workflow.
@@ -60,7 +62,10 @@ class WorkflowCalls:
     def call(
         self, remote: RemoteMethod, args: tuple[Any, ...], kwargs: Mapping[str, Any], identity: object
     ) -> Coroutine[Any, Any, Any]:
-        """See `StoredCalls`."""
+        """Return the coroutine for a call of an entity's method.
+
+        A replay finds it by ``identity``, or else by its arguments.
+        """
         method, target = remote.method, remote.target
         with self.checking():
             self._check(target)
@@ -74,7 +79,7 @@ class WorkflowCalls:
         return self.perform(method.title, request, method.result.decode)
 
     def result(self, target: EntityTarget, decode: Callable[[bytes], Any]) -> Coroutine[Any, Any, Any]:
-        """See `StoredCalls`."""
+        """Return the coroutine that waits for the result of an independent workflow."""
         name = target.type.name
         with self.checking():
             self._check(target)
@@ -88,7 +93,10 @@ class WorkflowCalls:
     def child(
         self, child: ChildType, argument: object, child_id: str, key: str | None, priority: int
     ) -> Coroutine[Any, Any, Any]:
-        """See `WorkflowContext.child`. A replay finds the child also if a deploy has changed its key or its priority."""
+        """Return the coroutine that starts a child workflow, and waits for its result.
+
+        A replay finds the child also if a deploy has changed its key or its priority.
+        """
         name, encoded = child.options.name, child.encode_argument(argument)
         arguments = Arguments.of(dict.fromkeys(child.run.parameters, encoded), child.run)
         start = start_options(child.options, key, priority, None)
@@ -100,7 +108,7 @@ class WorkflowCalls:
         return self.expect_await(title, partial(self._execution.perform, request, f"the result of {title}", decode))
 
     def expect_await(self, title: str, function: Callable[[], Awaitable[Any]]) -> Coroutine[Any, Any, Any]:
-        """Return the coroutine of an operation. If the program forgets to await it, the workflow pauses in the end."""
+        """Wrap a function in a coroutine that ``run`` has to await. If ``run`` returns without that, the workflow pauses."""
         unawaited, key = self._execution.unawaited, object()
 
         async def operation() -> Any:
@@ -114,7 +122,7 @@ class WorkflowCalls:
 
     @contextmanager
     def checking(self) -> Generator[None]:
-        """Pause the workflow if the block finds a mistake. An exception might start the program's compensation."""
+        """Pause the workflow if the block raises a `UsageError`. Raised in ``run``, it might start a compensation."""
         try:
             yield
         except UsageError as error:

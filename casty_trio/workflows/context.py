@@ -59,14 +59,14 @@ ONLY_IN_ENTITIES: Final = {
 
 current_context: Final[ContextVar[WorkflowContext | None]] = ContextVar("casty_trio.workflow", default=None)
 
-_REQUIRED: Final[Any] = object()
+_REQUIRED: Final = object()
 
 
 @overload
 def current_workflow() -> WorkflowContext: ...
 @overload
 def current_workflow(default: T, /) -> WorkflowContext | T: ...
-def current_workflow(default: Any = _REQUIRED, /) -> Any:
+def current_workflow(default: object = _REQUIRED, /) -> object:
     """Return ``ctx`` of the workflow whose ``run`` or step calls this function. It serves code outside the class.
 
     Parameters:
@@ -86,7 +86,7 @@ def current_workflow(default: Any = _REQUIRED, /) -> Any:
 
 
 class ContextDependencies(NamedTuple):
-    """The parts of a node or of a check that the context of one workflow uses.
+    """The objects that the context of one workflow needs. They come from its node, or from the check of a deploy.
 
     Attributes:
         system: returns the node.
@@ -223,15 +223,16 @@ class WorkflowContext:
         return UUID(bytes=self._draw("uuid"), version=4)
 
     def _draw(self, kind: str) -> bytes:
+        """Return 16 random bytes. In ``run``, they are derived from the run id and a counter, so a replay repeats them."""
         if current_step.get() is not None:
             return self._node.gateway.runtime.env.token(16)
         self._draws[kind] += 1
         return sha256(f"{kind} {self._draws[kind]} {self._execution.journal.run_id}".encode()).digest()[:16]
 
     def patched(self, name: str, /) -> bool:
-        """Whether this workflow takes the new way of a deploy: False if it had passed this place before.
+        """Whether this workflow takes the new branch of a deploy: False if it had passed this line before the deploy.
 
-        The first answer for a name holds for the whole workflow. Remove the old way when no workflow needs it any more.
+        The first result for a name holds for the whole workflow. Remove the old branch when no workflow needs it any more.
 
         Examples:
             >>> if self.ctx.patched("check fraud"):
@@ -281,7 +282,7 @@ class WorkflowContext:
     def child(
         self,
         cls: Any,
-        argument: Any = None,
+        argument: object = None,
         /,
         *,
         id: str | None = None,  # noqa: A002 - the usual name
@@ -414,7 +415,7 @@ class WorkflowContext:
             WorkflowCancelled: the workflow is cancelled.
 
         Examples:
-            >>> answer = await self.ctx.receive(Approval, Rejection, timeout=timedelta(days=1))
+            >>> decision = await self.ctx.receive(Approval, Rejection, timeout=timedelta(days=1))
             >>> approval = await self.ctx.receive(Approval, where={"order": order.id})
         """
         codec = self._node.gateway.codec
@@ -426,7 +427,7 @@ class WorkflowContext:
             arguments = _key_arguments(wanted) if wanted else Arguments()
         name = "receive " + " or ".join(sorted(each.__name__ for each in types))
 
-        def decode(stored: bytes) -> Any:
+        def decode(stored: bytes) -> object:
             selects(stored_name(stored))  # registers a subclass
             return codec.decode(stored)
 
@@ -451,7 +452,7 @@ class WorkflowContext:
     @overload
     async def gather(self, *awaitables: Awaitable[T]) -> tuple[T, ...]: ...
     async def gather(self, *awaitables: Awaitable[Any]) -> tuple[Any, ...]:
-        """Await steps, calls or async methods side by side, and return their results in the order of the arguments.
+        """Await steps, calls or async methods concurrently, and return their results in the order of the arguments.
 
         Unlike a task group, it waits for all of them, also if one fails, and raises no group of exceptions.
 
@@ -471,13 +472,19 @@ class WorkflowContext:
         return tuple(task.result() for task in tasks)
 
     def _deadline(self, what: str, time: float | timedelta | datetime) -> float:
-        """A negative `timedelta` is no mistake: ``deadline - self.ctx.now()`` becomes one after an outage."""
+        """Convert a duration or a `datetime` to seconds since 1970. ``what`` names the argument in errors.
+
+        A negative `timedelta` counts as 0, because ``deadline - self.ctx.now()`` becomes negative after an outage.
+        """
         now = self._execution.loop.now
         seconds = seconds_until(what, max(time, timedelta()) if isinstance(time, timedelta) else time, now)
         return time.timestamp() if isinstance(time, datetime) else now + seconds
 
     def _in_run(self, what: str) -> AbstractContextManager[None]:
-        """Refuse a caller outside ``run``, and pause the workflow if the block finds a mistake."""
+        """Raise unless the caller is ``run`` or one of its tasks. ``what`` names the used feature in the error.
+
+        The returned context manager pauses the workflow if its block raises a `UsageError`.
+        """
         if (step := current_step.get()) is not None:
             self._refuse(f"the step {step.title} uses {what}, which only run may do: let the step return, and do it in run")
         if running_workflow_loop() is not self._execution.loop:
@@ -495,12 +502,15 @@ def _key_arguments(key: object) -> Arguments:
 
 
 def _rank(failure: BaseException) -> int:
-    """``gather`` raises only one failure. It must hide neither a bug nor the cancellation, which is not raised again."""
+    """The sort key that selects the failure which ``gather`` raises: bugs, then cancellations, then application errors.
+
+    An `ApplicationError` must hide neither a bug nor the cancellation, which is not raised again.
+    """
     return 2 if isinstance(failure, ApplicationError) else 1 if isinstance(failure, CancelledError) else 0
 
 
 def _wanted_values(classes: tuple[type, ...], where: Where) -> dict[str, object]:
-    """Check ``where=`` of `WorkflowContext.receive`. With a misspelled attribute, it would wait for ever."""
+    """Return ``where=`` of ``receive`` as a dict. Refuses an unknown attribute, for which it would wait for ever."""
     if where is not None and not isinstance(where, Mapping):
         raise SettingsError(f'where= of self.ctx.receive needs a dict, as in where={{"order": 7}}: {where!r}')
     wanted = dict(where or {})

@@ -1,7 +1,7 @@
 """One pass through the program's ``run``, as a state machine without I/O: entries go in; operations and one timer come out.
 
 `Execution.apply` changes something on the private loop, and lets it run until all tasks wait. Then it looks at the new
-`Request`s of the tasks. Each one is found in the journal, or is *wanted*: the host stores it with `Execution.open_wanted`.
+`Request`s of the tasks. Each one is found in the journal, or is *wanted*: the entity stores it with `Execution.open_wanted`.
 
 | Phase | Meaning | Next phases |
 | --- | --- | --- |
@@ -39,7 +39,7 @@ from casty_trio.workflows.replay_matching import Arguments, StoredOperations, is
 from casty_trio.workflows.step_decorator import encode_error
 
 MAX_SKIPPED: Final = 100
-"""The number of timers that a replay fires early to find one operation."""
+"""The maximum number of timers that a replay fires early to find one operation. It also limits the rounds of a trial run."""
 
 REMEDY: Final = (
     "If a deploy has changed run, put the change under 'if self.ctx.patched(\"name\")', name a removed step in retired=, or "
@@ -93,9 +93,9 @@ class Request:
     """An operation for which a task waits.
 
     Attributes:
-        work: tells the host how to perform it. The execution does not look at it.
+        work: tells the entity how to perform it. The execution does not look at it.
         target: the type and the id of a child; the id is empty if it is derived.
-        number: that of its `Operation`; 0 until it is stored or found.
+        number: the number of its `Operation`; 0 until it is stored or found.
         cancels: 0 until its task is cancelled; then 1, and one more for each interruption of a clean-up.
     """
 
@@ -111,21 +111,21 @@ class Request:
 
 
 class Execution:
-    """See the module.
+    """One pass through ``run`` on a private event loop. It takes journal entries, and collects the requested operations.
 
     Parameters:
-        journal: the stored entries. The host appends further ones, and then calls `apply`.
+        journal: the stored entries. The entity appends further ones, and then calls `apply`.
         main: calls ``run`` with the encoded argument, and returns the encoded result.
         errors: encodes and decodes errors.
-        retired: see `Workflow`.
+        retired: the names of the operations that a deploy has removed; see `Workflow`.
 
     Attributes:
         open: the requests whose operations are stored and have not ended, by number.
         wanted: the requests that are not stored yet.
-        cancelled: the open requests that were cancelled since the host has last cleared this.
+        cancelled: the open requests that were cancelled since the entity has last cleared this.
         end: how ``run`` has ended, in the phase `ENDED`.
         pause: the reason, in the phase `PAUSED`.
-        warnings: lines for the log, which the host takes.
+        warnings: lines for the log, which the entity takes.
     """
 
     def __init__(
@@ -145,13 +145,13 @@ class Execution:
         self.end: End | None = None
         self.pause: PauseReason | None = None
         self.warnings: list[str] = []
-        self.unawaited: dict[object, Any] = {}  # the coroutines of operations
+        self.unawaited: dict[object, Any] = {}  # the coroutines of operations that ``run`` has not awaited yet
         self._main, self._errors, self._retired = main, errors, retired
         self._stored = StoredOperations(journal.entries, retired)
         self._task: WorkflowTask[bytes] | None = None
         self._fresh: dict[Request, None] = {}  # made since the loop was last idle
-        self._early: dict[int, tuple[int, JournalEntry]] = {}  # ends that no task has taken yet, with their order
-        self._deliverable: list[tuple[int, int]] = []  # a heap of the order and the number of some of them
+        self._early: dict[int, tuple[int, JournalEntry]] = {}  # outcomes that no task has taken yet, with their order
+        self._deliverable: list[tuple[int, int]] = []  # a heap of (order, number) for those outcomes whose tasks wait
         self._patches: dict[str, bool] = {}
         self._new_patches: list[str] = []
         self._in_doubt: dict[tuple[str, bytes], list[int]] = {}  # steps that have ended with an unknown outcome
@@ -176,7 +176,7 @@ class Execution:
 
     @property
     def is_silent(self) -> bool:
-        """Whether the code that runs now has run before, or does not count."""
+        """Whether ``run`` should log nothing now: it repeats stored history, is a trial run, or is being closed."""
         return self.phase is CLOSED or self._is_trial or self._repeats_history
 
     @property
@@ -190,28 +190,28 @@ class Execution:
 
         Parameters:
             now: the time of the next entry. ``run`` sees the entries of a pause at the end of that pause, so that a timeout
-                which starts after them does not expire at once.
+                which starts after them does not expire immediately.
             is_new: whether the journal has only the start, which ``run`` has not seen yet.
             force: fire no timer early, and pause for no difference. `left_over` then has the differences.
         """
         entries, opened = list(self.journal.entries), 0
-        self._seen = max((place for place, entry in enumerate(entries, 1) if entry.timers >= 0), default=0)
+        self._seen = max((position for position, entry in enumerate(entries, 1) if entry.timers >= 0), default=0)
         self._is_forced, self._may_skip = force, not force
         if is_new:
             self._enter(RUNNING)
         times = [now]
         for entry in reversed(entries):
             times.append(times[-1] if entry.timers < 0 else entry.at)
-        for place, (entry, at) in enumerate(zip(entries, times[:0:-1], strict=True), 1):
+        for position, (entry, at) in enumerate(zip(entries, times[:0:-1], strict=True), 1):
             self.apply(entry, at)
             if entry.kind == "deploy":
                 self._skip_waits(partial(self._misses_one_of, opened))
                 self._repeat_cancelled()
                 self._skipped.clear()  # an earlier replay has accepted them
             opened += len(entry.opened)
-            if place == len(entries):
+            if position == len(entries):
                 self._skip_waits(partial(self._misses_one_of, opened))
-            if place == self._seen and not (force or is_new):
+            if position == self._seen and not (force or is_new):
                 self._check_timers(entry)
                 self._checked_failures = len(self.loop.failed_tasks)
             yield
@@ -225,20 +225,27 @@ class Execution:
 
     @property
     def left_over(self) -> tuple[int, ...]:
-        """The operations that the replay has not found, or whose error class it has not found."""
+        """The numbers of the stored operations that the replay has not requested, or whose stored error has an unknown class."""
         return (*self._stored.missing, *self._unknown_errors)
 
     @property
     def moved(self) -> tuple[int, ...] | None:
-        """The `JournalEntry.numbers` of an entry ``deploy``, which later replays need; None if there is no such need."""
+        """The numbers of the operations that this replay has found at a new position.
+
+        The entity stores them in an entry ``deploy``, so that later replays take the same path. The tuple is empty if the
+        replay has only skipped timers or repeated cancelled operations. None means that no entry is needed.
+        """
         return tuple(self._stored.moved) if self._stored.moved or self._skipped or self._has_repeated else None
 
     def _misses_one_of(self, count: int) -> bool:
-        """Whether one of the first operations is not found yet."""
+        """Whether the replay has yet to request one of the first ``count`` operations of the journal."""
         return next(iter(self._stored.missing), math.inf) <= count
 
     def _skip_waits(self, is_needed: Callable[[], bool]) -> None:
-        """Fire timers early: a deploy has added or lengthened a wait that is over."""
+        """Fire timers early during a replay, while ``is_needed`` returns True.
+
+        If only a timer keeps ``run`` from a stored operation, a deploy has added or lengthened a wait that is over.
+        """
         for _ in range(MAX_SKIPPED):
             # The timer might be the timeout of a wanted operation, which would expire before the operation has started.
             if self.wanted or not (self.phase is REPLAYING and self._may_skip and self.timer < math.inf and is_needed()):
@@ -248,22 +255,31 @@ class Execution:
             self._settle(partial(self.loop.fire, self.timer))
 
     def _repeat_cancelled(self) -> bool:
-        """Request those operations again that were cancelled before a deploy, and are not any more."""
+        """Request those operations again that the journal shows as cancelled, but for which the new code still waits.
+
+        Returns whether there were any.
+        """
         numbers = [number for number in self._early if number in self.open]
         for number in numbers:
             request, _ = self.open.pop(number), self._early.pop(number)
-            self._note_doubt(request)
+            self._mark_in_doubt(request)
             request.number, request.after, self._fresh[request] = 0, number, None
         if numbers:
             self._settle(lambda: None)
         return bool(numbers)
 
     def _check_timers(self, entry: JournalEntry) -> None:
-        """A running wait has to be found again, by its start. Otherwise, it would be cut short or start again."""
+        """Pause if the replay has lost a timer that was running when ``entry``, the last applied one, was stored.
+
+        Without this check, a step that a deploy has moved behind a running sleep would cut the sleep short, and a removed
+        sleep would release the next step days early.
+        """
         self._may_skip, timers = not entry.timers, self.loop.timers
         if self.phase is not REPLAYING or self._stored.missing or not entry.timers:
             return
         if timers.count == entry.timers:
+            # Only the start times are compared. So the length of a wait may change, but no wait replaces another one that
+            # started later.
             is_lost = timers.starts != entry.timer_starts
         else:  # harmless if a deploy has only added or removed a timeout
             has_moved_on = timers.count < entry.timers and bool(self.wanted or self._is_finishing)
@@ -272,6 +288,7 @@ class Execution:
             self._pause_for_difference("waits for a timer")
 
     def _pause_for_difference(self, stored: str) -> None:
+        """Pause because the replay differs from the journal. ``stored`` completes the sentence "its journal ..."."""
         wanted = _names([request.name for request in islice(self.wanted, 4)])
         now = f"wants {wanted}" if wanted else "has ended" if self._is_finishing else "waits elsewhere"
         is_same_name = any(request.name == each.name for request in islice(self.wanted, 4) for each in self._first_missing())
@@ -287,12 +304,16 @@ class Execution:
     # --- Entries ------------------------------------------------------------------------------------------------------
 
     def apply(self, entry: JournalEntry, at: float) -> None:
-        """Let ``run`` see an entry. The clock moves first, so an outage does not expire a timeout that starts after it."""
+        """Pass a journal entry to ``run``, and let its tasks run until all of them wait.
+
+        ``at`` is the new time of its clock.
+        """
         if self.phase not in (REPLAYING, RUNNING):
             return
         self._applied += 1
         if entry.number and self.phase is REPLAYING:
             self._skip_waits(partial(self._is_behind, entry))
+        # The clock moves before tasks wake, so an outage does not expire a timeout that starts after it.
         self.loop.now = at
         if not entry.number or entry.kind == "refused":
             self._settle(partial(self._change, entry))
@@ -302,7 +323,7 @@ class Execution:
             self._settle(self._next_change())
 
     def _is_behind(self, entry: JournalEntry) -> bool:
-        """Whether only a timer keeps ``run`` from taking the end of an operation."""
+        """Whether a replay has to fire a timer early before ``run`` can take this entry, which ends an operation."""
         if entry.number in self._stored.missing:
             return not self.open
         request = self.open.get(entry.number)
@@ -312,6 +333,7 @@ class Execution:
         return False
 
     def _change(self, entry: JournalEntry) -> None:
+        """Apply an entry that delivers no outcome: start ``run``, fire a timer, or cancel the tasks."""
         loop = self.loop
         if entry.kind == "start":
             self._task = loop.create_task(self._main(self, entry.value), name="run", context=Context())
@@ -328,39 +350,46 @@ class Execution:
                 self.warnings.append("cancel() was called again, and has interrupted the clean-up of run")
 
     def _offer(self, number: int) -> None:
-        """Queue the end of an operation, if its task can take it. Only a cancelled task takes a cancellation."""
+        """Queue the stored outcome of an operation for delivery, if a task waits for it.
+
+        An entry ``cancelled`` is queued only if that task is cancelled, too.
+        """
         request, (order, entry) = self.open.get(number), self._early.get(number, (0, None))
         if request is not None and entry is not None and (entry.kind != "cancelled" or request.cancels):
             heapq.heappush(self._deliverable, (order, number))
 
     def _deliver(self, number: int) -> None:
+        """Wake the task that waits for an operation, with the stored outcome or with its cancellation."""
         if number not in self._early:
             return
         request, (_, entry) = self.open.pop(number), self._early.pop(number)
         self.cancelled.pop(request, None)
         is_cancelled = entry.kind == "cancelled" or (entry.error is not None and entry.error.classes == CANCELLED)
         if is_cancelled or (entry.error is not None and entry.error.classes[0] == wire_name(StepFailedError)):
-            self._note_doubt(request)
+            self._mark_in_doubt(request)
         if is_cancelled and request.outcome.request is not None:
             request.outcome.cancel()
         else:
             request.outcome.set(entry)
 
-    def _note_doubt(self, request: Request) -> None:
-        """The outcome of a step is unknown, so the next equal one gets its call id."""
+    def _mark_in_doubt(self, request: Request) -> None:
+        """Record that a step may or may not have had its effect.
+
+        The next step with the same name and arguments reuses its call id.
+        """
         if request.kind == "step":
             first = self.journal.operations[request.number].repeats or request.number
             self._in_doubt.setdefault((request.name, request.arguments.key), []).append(first)
 
     def _settle(self, change: Callable[[], object] | None) -> None:
-        """Run the loop, and give the tasks the ends that are known already, until nothing more happens."""
+        """Call ``change`` on the loop. Then run the tasks, and deliver stored outcomes, until nothing more happens."""
         while change is not None and self.phase in (REPLAYING, RUNNING):
             self.loop.run(change)
             self._find_fresh()
             change = self._next_change()
 
     def _find_fresh(self) -> None:
-        """Look the new requests up. Those that were cancelled before the loop became idle have never existed."""
+        """Match the new requests of the tasks with stored operations, and add those without a match to `wanted`."""
         fresh, self._fresh = self._fresh, {}
         for request in fresh:
             operation = self._stored.take(request.name, request.arguments, request.after)
@@ -368,12 +397,16 @@ class Execution:
                 self.wanted[request] = None
                 continue
             request.number, self.open[operation.number] = operation.number, request
-            doubts = self._in_doubt.get((request.name, request.arguments.key), []) if operation.repeats else []
-            if operation.repeats in doubts:
-                doubts.remove(operation.repeats)
+            in_doubt = self._in_doubt.get((request.name, request.arguments.key), []) if operation.repeats else []
+            if operation.repeats in in_doubt:
+                in_doubt.remove(operation.repeats)
             self._offer(operation.number)
 
     def _next_change(self) -> Callable[[], object] | None:
+        """Return the function that lets the idle loop continue; None if there is none.
+
+        This may end or pause the execution.
+        """
         loop, task = self.loop, self._task
         if loop.mistake is not None:
             self._set_pause(_pause_for(loop.mistake))
@@ -389,6 +422,7 @@ class Execution:
         return None
 
     def _check_stuck(self) -> Callable[[], object] | None:
+        """Detect that nothing can wake the tasks. Then return the release of a held cancellation, or pause without one."""
         if self.open or self.wanted or self.loop.timers or not self.loop.tasks:
             return None
         if self.loop.holds_cancellation:
@@ -405,7 +439,10 @@ class Execution:
     # --- The end ------------------------------------------------------------------------------------------------------
 
     def _finish(self, task: WorkflowTask[bytes]) -> Callable[[], object] | None:
-        """``run`` has ended. Cancel its remaining tasks, unless it has failed with a bug."""
+        """Record how ``run`` has ended, and return the function that cancels its remaining tasks.
+
+        After a bug, pause instead.
+        """
         ending = self._ending_of(task)
         if isinstance(ending, PauseReason):
             self._set_pause(ending)
@@ -421,14 +458,18 @@ class Execution:
             return End("completed", Returned(task.result()))
         if self._cancels and all(isinstance(each, CancelledError) for each in leaf_errors(error)):
             return End("cancelled", cancelled("the workflow was cancelled"))
-        if (answer := application_error_in(error)) is None:
+        if (application_error := application_error_in(error)) is None:
             return _pause_for(error)
         try:
-            return End("failed", encode_error(self._errors, answer), describe_error(answer))
+            return End("failed", encode_error(self._errors, application_error), describe_error(application_error))
         except EncodeError as problem:
             return PauseReason(str(problem), problem)
 
     def _end(self) -> None:
+        """Enter `ENDED` after the last task.
+
+        Pause instead if a task has had an unnoticed bug, or an ``await`` is missing.
+        """
         lost = [task.failure() for task in self.loop.failed_tasks if not task.is_observed and task is not self._task]
         bugs = [error for error in lost if error is not None and application_error_in(error) is None]
         forgotten = [each for each in self.unawaited.values() if getattr(each, "cr_frame", None) is not None]
@@ -453,12 +494,12 @@ class Execution:
             collection.clear()
         self._task = None
 
-    # --- For the host -------------------------------------------------------------------------------------------------
+    # --- For the entity -----------------------------------------------------------------------------------------------
 
     def pause_if_bug_escapes(self) -> None:
         """Pause before a task group cancels and compensates the siblings of a task with a bug (F7).
 
-        Only the rest of ``run`` knows whether it handles the exception. So a second execution tries that out, with
+        The rest of ``run`` may still handle the exception. So a second execution, the *trial run*, tries that out, with
         cancellations that end immediately. Nothing that it does is stored.
         """
         failures = [task.failure() for task in self.loop.failed_tasks[self._checked_failures :]]
@@ -478,6 +519,7 @@ class Execution:
             self._set_pause(pause)
 
     def _run_to_end(self, now: float) -> PauseReason | None:
+        """Perform the trial run for `pause_if_bug_escapes`, and return the reason why it has paused, if it has."""
         self._is_trial = True
         for _ in self.replay(now):
             pass
@@ -490,7 +532,10 @@ class Execution:
         return self.pause
 
     def open_wanted(self, at: float, child_id: Callable[[int, str], str]) -> list[Operation]:
-        """Add the wanted operations to the journal's index. ``child_id`` takes the number and the call id of a child."""
+        """Turn the requests that are not stored yet into numbered operations of the journal, and return them.
+
+        ``at`` is their start time. ``child_id`` derives the id of a child workflow from its number and its call id.
+        """
         try:
             stored_forms = [request.arguments.stored_form() for request in self.wanted]
         except CastyError as error:
@@ -501,8 +546,8 @@ class Execution:
             opened.append(Operation(len(journal.operations) + 1, "patch", name))
             journal.add_operation(opened[-1], at)
         for request, stored_form in zip(self.wanted, stored_forms, strict=True):
-            doubts = self._in_doubt.get((request.name, request.arguments.key)) if self._in_doubt else None
-            number, repeats = len(journal.operations) + 1, doubts.pop(0) if doubts else 0
+            in_doubt = self._in_doubt.get((request.name, request.arguments.key)) if self._in_doubt else None
+            number, repeats = len(journal.operations) + 1, in_doubt.pop(0) if in_doubt else 0
             new = partial(Operation, number, request.kind, request.name, *stored_form, request.after, repeats)
             target = request.target and (
                 request.target[0],
@@ -524,14 +569,17 @@ class Execution:
     # --- For the code on the loop -------------------------------------------------------------------------------------
 
     def refuse(self, reason: str, error: BaseException | None = None) -> NoReturn:
-        """Pause the workflow because of a mistake of the calling code. An `Exception` might start its compensation."""
+        """Pause the workflow because ``run`` has misused the API.
+
+        It raises `LoopMistake`, a `BaseException`, because an `Exception` might start the program's compensation.
+        """
         try:
             self.loop.refuse(reason)
         except LoopMistake as mistake:
             raise mistake from error
 
     def patched(self, name: str) -> bool:
-        """See `WorkflowContext.patched`."""
+        """Whether ``run`` takes the new branch of ``ctx.patched``: the journal has the patch, or the call is no replay."""
         if name not in self._patches:
             is_new = not self._repeats_history and name not in self._stored.patches
             self._patches[name] = is_new or name in self._stored.patches
@@ -579,11 +627,14 @@ class Execution:
         return error
 
     def _on_cancel(self, request: Request, is_again: bool) -> None:
+        """Pass the cancellation of a task to the operation for which it waits. ``is_again`` interrupts a clean-up."""
         request.cancels += 1 + (is_again and not request.cancels)
         if request.number:
+            # The task continues only with the entry that ends the operation. So the journal decides between the result and
+            # the cancellation, and the result of a step that has acted is not lost.
             self.cancelled[request] = None
             self._offer(request.number)
-        else:  # nobody else has seen it
+        else:  # it is not stored, so it ends without an entry
             self._fresh.pop(request, None)
             self.wanted.pop(request, None)
             if request.outcome.request is None:
@@ -602,7 +653,7 @@ def _classes_of_bugs(error: BaseException | None) -> set[type]:
 
 
 def _pause_for(error: BaseException) -> PauseReason:
-    """Describe a bug or a mistake in ``run``."""
+    """The reason for a pause after an unexpected exception in ``run``, with a hint for common causes."""
     if isinstance(error, LoopMistake | UsageError):
         return PauseReason(str(error), error)
     text = f"run has raised {describe_error(error)}"

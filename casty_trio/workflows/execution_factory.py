@@ -20,7 +20,7 @@ from casty_trio.workflows.workflow_type import WorkflowType
 
 
 class ExecutionFactory(NamedTuple):
-    """A workflow class with the arguments of its constructor.
+    """Creates the executions of one workflow class. Each gets a new object of the class.
 
     Attributes:
         construct: calls the constructor of the program with a new object.

@@ -48,7 +48,7 @@ class HostedType(NamedTuple):
 
 
 def hosted_type(gateway: EntityGateway, cls: Any) -> HostedType:
-    """Check a workflow class when a node or client first uses it.
+    """Return the `WorkflowType` and the entity class for a workflow class. The first use checks it and creates both.
 
     Raises:
         UsageError: it is no workflow class, or one that cannot be served.
@@ -65,7 +65,7 @@ def hosted_type(gateway: EntityGateway, cls: Any) -> HostedType:
 
 
 class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
-    """Implements `WorkflowHandle`."""
+    """A `WorkflowHandle` that calls the entity of its workflow through a proxy."""
 
     __slots__ = ("_proxy", "_target", "_type")
 
@@ -117,7 +117,7 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
             raise ReplyDecodeError(f"the workflow {self._name} has ended, but its result cannot be read: {error}") from error
 
     def as_tell(self, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> list[ToldCall]:
-        """See `ProxyWrapper`."""
+        """Return the calls that ``ctx.tell`` stores for the method ``name`` of this handle; implements `ProxyWrapper`."""
         if name in ("cancel", "resume"):
             remote: RemoteMethod = getattr(self._proxy, name)
             return [(remote, remote.method.bind(args, kwargs))]
@@ -149,7 +149,11 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
         return values if options == PLAIN_START else values | {"options": options}
 
     def _stored_start(self, values: dict[str, Any]) -> list[ToldCall]:
-        """The start, and the ticket that keeps its order; see `StartOptions.ticket`."""
+        """Return the calls that a told start stores: the start itself, and an ``enqueue`` if the class has a queue.
+
+        The starts of one commit reach their workflows in any order, so the sender enqueues them (J2). Sending the start
+        through the queue would save a message, but a later ``send`` or ``cancel`` could overtake it.
+        """
         queue, target, options = self._type.options.queue, self._target, values.get("options", PLAIN_START)
         if queue is None:
             return [(self._proxy.start, values)]
@@ -163,7 +167,7 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
         return self._proxy.send, {"message": check_size(codec.encode_message(message))}
 
     async def _call_started(self, call: Callable[[], Awaitable[object]]) -> object:
-        """Make a call that needs the workflow. If it has overtaken a start in the outbox, make it again after that start."""
+        """Make a call that needs a started workflow. If the start still waits in the outbox, repeat the call after it."""
         try:
             return await call()
         except UnknownWorkflowError:

@@ -13,7 +13,7 @@ REPLIED: Final = ("call", "child", "result")
 """The kinds of operations that end with a stored reply."""
 
 PREFIX_LENGTH: Final = 12
-"""The ids of all calls of one run start with the same characters, so that a set-aside message can be traced to it."""
+"""The number of leading characters that all call ids of one run share. They trace a set-aside message to its run."""
 
 
 def call_prefix(run_id: str) -> str:

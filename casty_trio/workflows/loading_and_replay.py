@@ -66,7 +66,7 @@ class RunLoader:
         return StepAttempts(self._cell, self._effects.errors, self._served.limits, self._served.type.run_step, self.notify)
 
     def notify(self) -> None:
-        """Let the entity look at its attempts. It does so also while its shard is about to move."""
+        """Put one call of `WorkflowEntity.advance` into the mailbox. It is handled also while the shard is about to move."""
         if not self.is_notified and not self._cell.stopping:
             self.is_notified = True
             self._cell.ref.put(ADVANCE)
@@ -96,7 +96,11 @@ class RunLoader:
     async def load(
         self, state: WorkflowState, *, replays: bool = True, resumes: bool = False, force: bool = False
     ) -> WorkflowTransaction:
-        """Start a transaction with the journal in memory, and with an execution unless the workflow stays paused."""
+        """Load and replay the journal if necessary, and start a transaction.
+
+        A paused workflow is replayed only with ``resumes``, or if another process has paused it. ``force`` accepts a replay
+        that differs from the journal. Without ``replays``, no code of the program runs.
+        """
         if self.run is None or self.turn != state.turn:
             self.run = await self._read_journal(state)
         if resumes:
@@ -106,6 +110,7 @@ class RunLoader:
             state.set_aside = False
         resumes = resumes or self.was_paused_elsewhere(state)
         if resumes and state.place is not None and state.lacks_place:
+            # The resume takes effect with the admission. A replay now would start calls and children without a place.
             state.place.resumes, state.place.force, resumes = True, force or state.place.force, False
         transaction = self.new_transaction(state, self.run)
         if state.crashes > HARMLESS_CRASHES + len(GROUP_SIZES):
@@ -121,10 +126,11 @@ class RunLoader:
         return state.paused_on not in (0, self._cell.runtime.uid)
 
     async def _read_journal(self, state: WorkflowState) -> LoadedRun:
+        """Discard the run in memory, and read its journal from the store. Counts a crash if running attempts were lost."""
         durable = self._cell.extras.durable
         assert isinstance(durable, DurableActor)  # it is an entity
         self._unload()
-        await durable.wait_stored()
+        await durable.wait_stored()  # earlier commits start their attempts, so the rollback drops only the others
         self.attempts.roll_back()
         if state.has_attempts and not (self.attempts.active or self.attempts.ended):
             state.crashes, state.has_attempts = state.crashes + 1, False
@@ -136,6 +142,7 @@ class RunLoader:
         return LoadedRun(Journal(state.run_id, entries))
 
     async def _replay(self, transaction: WorkflowTransaction, *, force: bool) -> None:
+        """Replay the journal, and append an entry if later replays have to repeat a resume or a changed path."""
         if force:
             numbers = (await self._execute(transaction, force=True)).left_over
             transaction.append(JournalEntry("resume", transaction.now, numbers=numbers))
@@ -167,6 +174,7 @@ class RunLoader:
     # --- Leaving the memory -------------------------------------------------------------------------------------------
 
     def on_stored(self, phase: Phase, status: WorkflowStatus, crashes: int) -> None:
+        """Pass a stored status on to the result queries and the attempts. Unless steps run, plan the passivation."""
         if phase is not Phase.NEW and status in UNDER_WAY and not self._cell.ended:
             self._served.results.under_way.add(self._id)
         else:

@@ -27,6 +27,7 @@ class WorkflowMessenger:
         self._cell, self._served, self._id = cell, served, workflow_id
 
     def send(self, state: WorkflowState, operation: Operation, request: Request, call_id: str) -> None:
+        """Send the message of a new operation: call an entity, start a child, or ask for the result of a workflow."""
         work: CallWork = request.work
         ticket: Ticket | None = None
         if operation.kind == "call":

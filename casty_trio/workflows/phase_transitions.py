@@ -31,7 +31,7 @@ class PhaseTransitions:
         self._env = cell.runtime.env
 
     def enter_next(self, transaction: WorkflowTransaction, end: End | None) -> bool:
-        """End or pause the workflow, or start its steps. Returns the result of `_start_steps`."""
+        """End or pause the workflow, or start its steps. Returns whether steps have to wait, because the shard may move."""
         run, execution = transaction.run, transaction.run.execution
         pause = run.pause or (None if execution is None else execution.pause)
         while execution is not None and execution.warnings:
@@ -55,7 +55,7 @@ class PhaseTransitions:
         self._served.places.update(state, is_idle=state.phase is not Phase.WORKING and not attempts.active)
 
     def _start_steps(self, transaction: WorkflowTransaction) -> bool:
-        """Start the steps that are ready, and enter the phase. Returns whether they have to wait for a possible move."""
+        """Start the ready steps, and enter `WORKING` or `WAITING`. Returns whether they wait, because the shard may move."""
         state, policy, ready = transaction.state, self._cell.policy, transaction.ready_steps()
         assert isinstance(policy, HostedActor)  # it is an entity
         if ready and state.place is not None and state.lacks_place:  # one step is paused, and another one is due
@@ -74,13 +74,17 @@ class PhaseTransitions:
         hold(self._reporter.report_pause, pause)
 
     def _waits_for_children(self, run: LoadedRun) -> bool:
-        """``run`` has ended. Children that a deploy has left over must not outlive it either (F10)."""
+        """Cancel the children that are still open after ``run`` has ended, and return whether there are any.
+
+        A deploy may have left children that the new code does not await. They must not outlive their parent (F10).
+        """
         if not run.has_cancelled_children:
             run.has_cancelled_children = True
             self._messenger.cancel_children(run.journal, 1)
         return any(run.journal.operations[number].kind == "child" for number in run.journal.open)
 
     def _end(self, state: WorkflowState, attempts: StepAttempts, end: End) -> None:
+        """Store the outcome, and send it to the parent and the watchers. Unreceived messages become dead letters."""
         state.enter(Phase.ENDED)
         state.status, state.reason = end.status, short_text(end.reason)
         state.result, state.error = (end.outcome, None) if isinstance(end.outcome, Returned) else (None, end.outcome)

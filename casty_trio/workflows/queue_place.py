@@ -56,7 +56,10 @@ def new_ticket(env: Env, queue: Queue, type_name: str, workflow_id: str, start: 
 
 
 async def uses_ticket(calls: StoreCalls, codec: StateCodec, ticket: Ticket) -> bool | None:
-    """See `QueueDependencies`. It reads the store, so it starts no workflow."""
+    """Whether the workflow of a ticket has taken its place. None if it has not, but still has messages to handle.
+
+    It reads the store, so it starts no workflow.
+    """
     key = ticket.type_name, ticket.workflow_id
     stored = await calls.retry(partial(calls.store.read, *key))
     try:
@@ -97,18 +100,22 @@ class QueuePlaces(NamedTuple):
         return Place(ticket)
 
     def drop_ticket(self, start: StartOptions) -> None:
-        """A start has had no effect."""
+        """Remove the ticket of an ignored or refused start from its queue, if the sender has enqueued one."""
         if start.ticket is not None:
             self.send("leave", start.ticket)
 
     def update(self, state: WorkflowState, *, is_idle: bool) -> None:
-        """Give way, come back or leave, according to the status. ``is_idle`` means that no step runs or is about to."""
+        """Tell the queue if the workflow has ended, has paused, or needs its place again after a pause.
+
+        ``is_idle`` means that no step runs or is about to.
+        """
         if (place := state.place) is None:
             return
         if state.has_ended:
             self.send("leave", place.ticket)
             state.place = None
             return
+        # Other steps may run beside a paused one, and they need the place.
         if place.status is PlaceStatus.HELD and state.reason and is_idle:
             place.status = PlaceStatus.GIVEN_UP
             self.send("give_way", place.ticket)
@@ -118,6 +125,7 @@ class QueuePlaces(NamedTuple):
             state.status = "queued"
 
     def come_back(self, place: Place) -> None:
+        """Ask the queue for a place again, if the workflow has given its place up during a pause."""
         if place.status is PlaceStatus.GIVEN_UP:
             place.status, place.ticket = PlaceStatus.REQUESTED, replace(place.ticket, round=place.ticket.round + 1)
             self.send("come_back", place.ticket)
@@ -126,11 +134,15 @@ class QueuePlaces(NamedTuple):
         queue = self.options.queue
         is_own = queue is not None and (queue.name, self.options.name) == (ticket.queue, ticket.type_name)
         with untraced():
+            # The limits travel with each message, because the node of the queue may not have the class.
             declared = Limits.of(queue) if queue is not None and is_own else None
             self.entity_ref(QUEUE_TYPE, ticket.queue).tell(ticket_message(method, ticket, declared))
 
     def refusal(self, held_queues: tuple[str, ...]) -> str:
-        """The reason why a workflow with places in these queues must not wait for one of this class; usually empty."""
+        """The error message if waiting for a workflow of this class could deadlock its queue; otherwise empty.
+
+        ``held_queues`` are the queues in which the waiting workflow or one of its ancestors has a place.
+        """
         if self.options.queue is None or self.options.queue.name not in held_queues:
             return ""
         return (

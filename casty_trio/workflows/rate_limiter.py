@@ -4,8 +4,11 @@ A rate has ``count`` permits. Each one is free, *lent* to a node for a short tim
 period after its use. Nodes report when they have used their permits, so a slow network costs little of the rate. If a node
 stops reporting, its permits count as used at the end of their loan.
 
-These facts are in memory. The store has a *reservation* instead: the uses so far, and all that the entity may lend in the
+A token bucket would allow twice the count in one window, and a permit that arrives late could be used with later ones.
+
+The permits are in memory. The store has a *reservation* instead: the uses so far, and all that the entity may lend in the
 next seconds. Its successor counts the whole reservation as used. So the rate holds even while both of them run.
+Without it, each deploy would forget a daily rate, or the successor would have to wait for a day.
 """
 
 from __future__ import annotations
@@ -27,13 +30,16 @@ RATE_TYPE: Final = "casty_trio.Rate"
 
 MARGIN: Final = 0.02
 MAX_MARGIN: Final = 1.0
-"""A period is longer than ``per`` by this fraction, or by so many seconds. Requests differ in their time to the service."""
+"""A period is longer than ``per`` by the fraction `MARGIN`, but at most by so many seconds.
+
+Requests take different times to reach the limited service.
+"""
 
 BURST: Final = 0.2
 """The fraction of the permits that one node may have, and that a short period hands out together."""
 
 MAX_SPREAD_PERIOD: Final = 10.0
-"""From this period on, the margin is large enough for all attempts to start together."""
+"""Seconds. The permits of a shorter period are spread evenly. In a longer one, the margin lets all start together."""
 
 RESERVED_TIME: Final = 3.0
 """Seconds for which one commit reserves permits. More would save commits, but lengthen the gap after a move."""
@@ -52,7 +58,7 @@ GROUPS_PER_PERIOD: Final = 500
 
 
 class PermitReport(msgspec.Struct, frozen=True):
-    """All that a node has and wants. It replaces the previous report, so a lost report or reply does no harm.
+    """The permits that a node has used, holds and wants. It replaces the previous report, so a lost one does no harm.
 
     Attributes:
         node: the uid of the node.
@@ -61,7 +67,8 @@ class PermitReport(msgspec.Struct, frozen=True):
         per: as in its `Rate`.
         used: for each permit that it has used since its last reply, the seconds since then.
         held: the number of its unused permits.
-        waiting: the times since which its first steps wait. Those with a permit come first.
+        waiting: the times since which its first steps wait. Those with a permit come first. So the order needs no
+            stored queue, and survives a move of the limiter.
         loan: seconds for which it wants the permits. The node counts them from the moment at which it sends the report.
     """
 
@@ -99,7 +106,7 @@ class Reservation(msgspec.Struct, frozen=True):
 
 @dataclass
 class _Borrower:
-    """The facts about one node. ``expires`` is the end of its loan, and ``due`` the time of its next report."""
+    """A node that holds or wants permits. ``expires`` is the end of its loan, and ``due`` the time of its next report."""
 
     rate: Rate
     number: int = 0
@@ -134,12 +141,12 @@ class PermitPool:
             return Grant(node.held, 0.0)
         node.held = min(report.held, node.held) if now < node.expires else 0
         node.rate, node.number, node.due, node.waiting = own_rate, report.number, now, report.waiting[node.held :]
-        present = {uid: each for uid, each in self._nodes.items() if now <= each.due + MAX_LATENESS}
-        self.rates = {each.rate for each in present.values()}
+        active = {uid: each for uid, each in self._nodes.items() if now <= each.due + MAX_LATENESS}
+        self.rates = {each.rate for each in active.values()}
         rate = min(self.rates, key=lambda each: (each.count / each.per, each.count))
         self._add_uses((now - age for age in report.used), rate)
         self._forget(now - _period(rate), node)
-        line = sorted((since, uid) for uid, each in present.items() for since in each.waiting)
+        line = sorted((since, uid) for uid, each in active.items() for since in each.waiting)
         ranks = [rank for rank, (_, uid) in enumerate(line) if uid == report.node]
         new = min(bisect_left(ranks, self._available(rate, now)), max(0, _burst(rate) - node.held))
         node.held, node.waiting = node.held + new, node.waiting[new:]
@@ -154,15 +161,18 @@ class PermitPool:
     def _add_uses(self, times: Iterable[float], rate: Rate) -> None:
         uses, width = self._uses, rate.per / GROUPS_PER_PERIOD
         for time in times:
-            place = bisect_left(uses, (time - time % width, 0))
-            if place < len(uses) and uses[place][0] < time - time % width + width:
-                uses[place] = max(time, uses[place][0]), uses[place][1] + 1
+            index = bisect_left(uses, (time - time % width, 0))
+            if index < len(uses) and uses[index][0] < time - time % width + width:
+                uses[index] = max(time, uses[index][0]), uses[index][1] + 1
             else:
-                uses.insert(place, (time, 1))
+                uses.insert(index, (time, 1))
             self._used += 1
 
     def _forget(self, before: float, caller: _Borrower) -> None:
-        """Free the permits that were used a period ago. The loan of a silent node stays as long, so it can still report."""
+        """Free the permits whose use, or the end of whose loan, was not later than ``before``, and drop silent nodes.
+
+        An expired loan counts for a whole period, because its node may have used the permits without reporting it.
+        """
         while self._uses and self._uses[0][0] <= before:
             self._used -= self._uses.pop(0)[1]
         for uid, each in list(self._nodes.items()):
@@ -181,7 +191,7 @@ class PermitPool:
         return min(self._free(rate), math.floor(_burst(rate) - ahead + 0.01))  # times are not exact
 
     def _delay(self, needed: int, rate: Rate, now: float) -> float:
-        """The earliest moment at which so many permits may be available."""
+        """The seconds until ``needed`` permits may be available; at most one period or `MAX_DELAY`."""
         missing, time = needed - self._free(rate), now
         for used_at, count in self._uses:
             if missing <= 0:
@@ -194,6 +204,7 @@ class PermitPool:
         return min(time - now, _period(rate), MAX_DELAY)
 
     def _reserve(self, new: int, expires: float, rate: Rate, now: float) -> None:
+        """Take ``new`` permits from the reservation. Replace it if it is too small, or ends before the loan ``expires``."""
         if new <= self._reserved and expires <= self._reserved_until:
             self._reserved -= new
             return
@@ -220,7 +231,7 @@ class RateLimiter(Entity[Reservation], name=RATE_TYPE, num_shards=16):
         self._pool: PermitPool | None = None
 
     async def lend(self, report: PermitReport) -> Grant:
-        """See `PermitPool.lend`. It commits only if the reservation is used up."""
+        """Reply to the report of a node with permits. It commits only if the stored reservation is used up."""
         now = self._clock()
         offset = self._runtime.env.wall_time() - now
         pool = self._pool = self._pool or PermitPool(self.state.shifted(-offset))

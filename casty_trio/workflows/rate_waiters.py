@@ -51,7 +51,7 @@ MAX_DEFINITIONS: Final = 10_000
 
 @dataclass(order=True)
 class Permit:
-    """The claim of one attempt to a permit. ``granted`` is set when it has got one."""
+    """The request of one attempt for a permit. The event ``granted`` is set when it has got one."""
 
     since: float
     number: int
@@ -81,7 +81,7 @@ class RateLine:
         self._changed = anyio.Event()
 
     def join(self, since: float) -> Permit:
-        """Enter the line. The caller has to `leave` it."""
+        """Request a permit for an attempt that has waited since ``since``. The caller has to call `leave` in any case."""
         permit = Permit(since, next(self._numbers))
         insort(self._waiting, permit)
         if bisect_left(self._waiting, permit) < min(self._rate.count, MAX_REPORTED):
@@ -100,13 +100,13 @@ class RateLine:
         return True
 
     def leave(self, permit: Permit) -> None:
-        """Leave the line, or give the permit back if it is unused."""
-        place = bisect_left(self._waiting, permit)
+        """Withdraw the request for a permit, or give the permit back if it is unused."""
+        index = bisect_left(self._waiting, permit)
         with self._lock:
             if permit in self._held:
                 self._held.remove(permit)
-            elif self._waiting[place : place + 1] == [permit]:
-                del self._waiting[place]
+            elif self._waiting[index : index + 1] == [permit]:
+                del self._waiting[index]
             else:
                 return
         self.wake()
@@ -116,11 +116,14 @@ class RateLine:
 
     @property
     def is_busy(self) -> bool:
-        """Whether steps may start although no time passes."""
+        """Whether a report or the use of a permit is under way, so that steps may start without any advance of the clock."""
         return self.due == math.inf or self._changed.is_set() or bool(self._held or self._used)
 
     async def run(self, serve: Callable[[], None]) -> None:
-        """Report until no step waits, and the entity has all facts. ``serve`` lets this node host such entities."""
+        """Send reports to the `RateLimiter` until no step waits, and all uses are reported.
+
+        ``serve`` lets this node host limiters.
+        """
         failures = 0
         while True:
             self._changed, self.due = anyio.Event(), math.inf
@@ -142,7 +145,10 @@ class RateLine:
                 await self._changed.wait()
 
     async def _report(self) -> float | None:
-        """Returns the seconds until the next report; None if there is nothing more to report."""
+        """Send one report to the limiter, and accept its permits.
+
+        Returns the seconds until the next report; None if there is nothing more to report.
+        """
         with self._lock:
             sent, held, used = self._now(), list(self._held), list(self._used)
         # If the last permits are still unused, their steps wait for a place. Further ones are of more use on other nodes.
@@ -158,6 +164,7 @@ class RateLine:
             return delay if first or self._waiting or self._held or self._used else None
 
     def _accept(self, grant: Grant, sent: float, *, may_take: bool) -> float:
+        """Give granted permits to the first waiting steps, and return the seconds until the next report."""
         loan, took = self._loan, self._now() - sent
         self._valid_until, self._loan = sent + loan, max(MIN_LOAN, 4 * min(took, REPORT_TIMEOUT))
         permits = max(0, grant.permits - len(self._used))  # steps have used them while the report was under way
@@ -201,7 +208,7 @@ class NodeRates:
             self._entities.serve(RateLimiter, (self._entities.gateway.runtime, self.clock), {})
 
     def define(self, rate: Rate, step: str) -> str:
-        """Return the name of the rate of a step, such as ``Document.enrich``.
+        """Register the rate of a step, and return its name. An unnamed rate has the step's name, like ``Document.enrich``.
 
         Raises:
             UsageError: the name has another definition, or cannot be stored.
@@ -220,7 +227,10 @@ class NodeRates:
         return name
 
     def line_of(self, name: str, rate: Rate) -> RateLine:
-        """The line of a defined rate. Join it before the next await."""
+        """Return the `RateLine` of a rate, and start it if necessary.
+
+        Join it before the next await, because an empty line ends.
+        """
         if name not in self.lines:
             self.lines[name] = RateLine(name, rate, self._entities.gateway, self._numbers, self.clock)
             self._context.run(self._nursery.start_soon, partial(self._run, name), "rate")

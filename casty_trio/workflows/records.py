@@ -41,7 +41,7 @@ EntryKind: TypeAlias = Literal["start", "ok", "error", "cancelled", "refused", "
 | ``timer`` | the timers for the time ``due`` have fired |
 | ``cancel`` | ``cancel()`` was called |
 | ``resume`` | the workflow has continued after a pause; ``numbers`` are the operations that no replay has to find |
-| ``deploy`` | a replay has taken another way than before; ``numbers`` are the operations that it has moved |
+| ``deploy`` | a replay has taken another path than before; ``numbers`` are the operations that it has moved |
 | ``more`` | no input: further operations that were opened in response to earlier entries |
 """
 
@@ -199,7 +199,7 @@ PLAIN_START: Final = StartOptions()
 
 
 class PendingStart(WithEncodedValues, frozen=True, omit_defaults=True):
-    """A start whose ``run`` has not been called yet. `ScheduledStart` describes ``planned`` and ``zone``."""
+    """A start whose ``run`` has not been called yet. A schedule sets ``planned`` and ``zone`` to its planned time."""
 
     argument: bytes
     options: StartOptions
@@ -211,7 +211,10 @@ class PendingStart(WithEncodedValues, frozen=True, omit_defaults=True):
 
 
 class PlaceStatus(Enum):
-    """The transitions are `REQUESTED` -> `HELD` -> `GIVEN_UP` -> `REQUESTED`. Steps start only while it is `HELD`."""
+    """Whether a workflow has a place in its queue.
+
+    The transitions are `REQUESTED` -> `HELD` -> `GIVEN_UP` -> `REQUESTED`. Steps start only while it is `HELD`.
+    """
 
     REQUESTED = "requested"
     HELD = "held"
@@ -233,7 +236,7 @@ class Place(msgspec.Struct, omit_defaults=True):
 
 
 class Caller(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Another workflow that waits for the outcome, the id of its call, and its `WorkflowState.held_queues`."""
+    """Another workflow that waits for this one's outcome. ``queues`` are those in which it or an ancestor has a place."""
 
     type_name: str
     workflow_id: str
@@ -269,7 +272,7 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
         reason: why it is paused or has failed.
         changed: the time of the last entry, or change of the status.
         entries: the length of the journal.
-        turn: counts the transactions that have changed the memory of the host, which has to match it.
+        turn: counts the transactions that have changed the run in memory. If `RunLoader.turn` differs, it is loaded again.
         open: the oldest open operations.
         open_count: the number of all open operations.
         calls: the number of open calls.
@@ -339,7 +342,7 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
 
     @property
     def has_run(self) -> bool:
-        """Whether ``run`` has started, and has not ended. An operator may have deleted the workflow."""
+        """Whether ``run`` has started, and has not ended. It is also False after an operator has deleted the workflow."""
         return self.phase in (Phase.WORKING, Phase.WAITING, Phase.PAUSED)
 
     @property
@@ -348,7 +351,7 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
 
     @property
     def held_queues(self) -> tuple[str, ...]:
-        """The queues in which it or one of its ancestors has a place."""
+        """The queues in which the workflow or one of its ancestors has a place."""
         return (*(self.parent.queues if self.parent else ()), *((self.place.ticket.queue,) if self.place else ()))
 
     def info(self) -> WorkflowInfo:
@@ -373,7 +376,7 @@ CANCELLED: Final = ("casty_trio.WorkflowCancelled",)
 
 
 def short_text(text: str) -> str:
-    """A string that can be stored and sent, whatever an exception of the program contains."""
+    """Cut a string to `MAX_CHARACTERS`, and escape lone surrogates, so that any error message can be stored and sent."""
     short = text if len(text) <= MAX_CHARACTERS else text[:MAX_CHARACTERS] + "..."
     return short.encode(errors="backslashreplace").decode()
 
@@ -384,5 +387,5 @@ def cancelled(text: str) -> Raised:
 
 
 def decode_error(errors: ErrorCodec, raised: Raised) -> Exception:
-    """Create the error of an entry, or of an ended workflow."""
+    """Turn the stored error of an operation, or of an ended workflow, into an exception."""
     return AwaitedWorkflowCancelledError(raised.text) if raised.classes == CANCELLED else errors.decode(raised)

@@ -1,5 +1,7 @@
 """Matches the operations of a replay with the stored ones, by name and arguments (F8).
 
+A position would break at each reordering. A name and a count alone would give one task the result of another.
+
 Equal operations, such as a ``receive`` in a loop, are told apart by the preceding operation of their task, and then by their
 order. If no encoding is equal, the arguments are compared after decoding, because their classes may have changed.
 """
@@ -56,7 +58,7 @@ class Arguments(NamedTuple):
         return sha256(self.encoded).digest()[:DIGEST_BYTES] if self.is_large else self.encoded
 
     def stored_form(self) -> tuple[bytes, bytes, bytes]:
-        """`Operation.arguments`, `Operation.digest` and `Operation.fields`."""
+        """The values of ``arguments``, ``digest`` and ``fields`` for a new `Operation`. Large arguments are only hashed."""
         if self.is_large:
             return b"", self.key + fingerprint(self._decode(self.encoded)), b""
         return self.encoded, b"", b"" if self.method is None else _hashes_of(self.method.field_keys)
@@ -107,7 +109,7 @@ def _hashes_of(keys: frozenset[str]) -> bytes:
 
 
 def _without(value: object, keys: set[str]) -> object:
-    """A plain value without some keys, on all levels."""
+    """Copy nested dicts and lists, and leave out the given keys on all levels."""
     if isinstance(value, dict):
         return {key: _without(each, keys) for key, each in cast("dict[object, object]", value).items() if key not in keys}
     return [_without(each, keys) for each in cast("list[object]", value)] if isinstance(value, list) else value
@@ -164,7 +166,10 @@ class StoredOperations:
         self._equals[identity] += 1
 
     def take(self, name: str, arguments: Arguments, after: int) -> Operation | None:
-        """Find an operation, which is then no longer missing. ``after`` is the preceding operation of the task."""
+        """Remove and return the stored operation that matches a request; None if there is none.
+
+        ``after`` is the number of the task's preceding operation.
+        """
         unfound = self._by_name.get(name)
         if not unfound:
             return None
@@ -192,7 +197,7 @@ class StoredOperations:
 
 
 def is_retired(operation: Operation, retired: Collection[str]) -> bool:
-    """Whether an operation has one of these names. For calls and children, the id does not count."""
+    """Whether ``retired=`` of the class names an operation. For calls and children, the entity id may be left out."""
     if not retired:
         return False
     type_name, slash, rest = operation.name.partition("/")

@@ -1,4 +1,4 @@
-"""Answers ``result`` and ``info`` from the store, without starting the entity of the workflow.
+"""Replies to ``result`` and ``info`` from the store, without starting the entity of the workflow.
 
 A waiting ``result`` is a `ShardQuery` to the owner of the shard, so it delays no move, and is sent again after a crash. The
 entity wakes it after its last commit. Unless the entity is in memory here, the query also reads the store now and then,
@@ -27,15 +27,18 @@ FIRST_POLL_DELAY: Final = 0.02
 """Seconds until the store is read again while the start is under way. Each further delay is twice as long."""
 
 MIN_POLL_DELAY: Final = 2.0
-"""The same, for a workflow that runs."""
+"""The minimum number of seconds between two reads of the store for a workflow that runs."""
 
 MAX_POLL_DELAY: Final = 30.0
-"""The longest delay. Then the store is also read for a workflow in memory, which may have lost its claim unnoticed."""
+"""The maximum number of seconds between two reads.
+
+At this delay, the store is also read for a workflow in memory, which may have lost its claim unnoticed.
+"""
 
 
 @message(QUERY_PREFIX + "ReadWorkflow")
 class ReadWorkflow(ShardQuery, frozen=True):
-    """Asks for the `WorkflowReply`; with ``waits``, when the workflow has ended or is paused."""
+    """Asks for the status of a workflow. With ``waits``, the reply comes only when it has ended or is paused."""
 
     waits: bool
 
@@ -73,13 +76,13 @@ class WorkflowResults:
         self._waiters: dict[str, dict[_Waiter, None]] = {}
 
     def publish(self, workflow_id: str, state: WorkflowState) -> None:
-        """A workflow has stored its end or its pause."""
+        """Wake the queries that wait for a workflow, after it has stored its end or its pause."""
         for waiter in self._waiters.get(workflow_id, ()):
             waiter.state = state
             waiter.woken.set()
 
-    async def answer(self, workflow_id: str, query: ReadWorkflow) -> WorkflowReply:
-        """The `QueryHandler` for `ReadWorkflow`."""
+    async def handle_query(self, workflow_id: str, query: ReadWorkflow) -> WorkflowReply:
+        """Return the status of a workflow. With ``query.waits``, wait for its end or its pause, and add the outcome."""
         if not is_storable(workflow_id):  # the store would fail, and all actors would wait
             raise RequestRefusedError("the id of the workflow cannot be stored")
         waiter = _Waiter()
@@ -112,7 +115,7 @@ class WorkflowResults:
         return waiter.state
 
     async def _read(self, workflow_id: str) -> tuple[WorkflowState | None, bool]:
-        """The state, and whether a stored message or a row of the outbox waits. That may be the start."""
+        """Read the state of a workflow, and whether a message for it, such as its start, waits in the store or the outbox."""
         stored, has_mail = await self._calls.retry(partial(self._calls.store.read_with_mail, self._type_name, workflow_id))
         state = None if stored is None or stored.state is None else self._codec.decode(stored.state)
         return state if isinstance(state, WorkflowState) and state.run_id else None, has_mail

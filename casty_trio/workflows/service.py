@@ -63,7 +63,7 @@ class WorkflowService:
         self._set_aside: SetAsideCalls | None = None
 
     def serve(self, cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        """See `ClusteredActorSystem.serve`."""
+        """Host the workflows of a class on this node. ``args`` and ``kwargs`` go to its constructor."""
         gateway = self._entities.gateway
         workflow_type, host = hosted_type(gateway, cls)
         name = workflow_type.options.name
@@ -84,7 +84,7 @@ class WorkflowService:
         )
         self._serve_queues(workflow_type, self._calls)
         self._entities.serve(host, (served,), {}, manages_itself=True)
-        self._entities.add_query_handler(name, ReadWorkflow, results.answer)
+        self._entities.add_query_handler(name, ReadWorkflow, results.handle_query)
         self._entities.add_query_handler(
             name, ArgumentsFromJson, partial(_encode_json, workflow_type, gateway.type_of(host))
         )
@@ -96,7 +96,10 @@ class WorkflowService:
             meter.methods.pop(method, None)
 
     def _serve_queues(self, workflow_type: WorkflowType, calls: StoreCalls) -> None:
-        """Serve queues also if no class has one: a deploy may have removed it, and its workflows still wait there."""
+        """Register the queue of a class, and host the entities of queues on this node.
+
+        They are hosted also if no class has a queue: a deploy may have removed it, and its workflows still wait there.
+        """
         if (queue := workflow_type.options.queue) is not None:
             name, limits = queue.name or workflow_type.options.name, Limits.of(queue)
             if (other := self.queues.setdefault(name, limits)) != limits:
@@ -113,7 +116,10 @@ class WorkflowService:
 async def _encode_json(
     workflow: WorkflowType, host: EntityType, workflow_id: str, query: ArgumentsFromJson
 ) -> EncodedArguments | Refused:
-    """Translate the arguments of the command ``call``. Those of ``start`` are the parameter of ``run``, by its name."""
+    """Encode the JSON arguments of ``casty-trio call`` for a workflow.
+
+    ``start`` takes the parameter of ``run``, by its name.
+    """
     if query.method in ("info", "cancel", "resume"):
         return await encode_arguments(host, workflow_id, query)
     if query.method != "start":

@@ -3,7 +3,11 @@
 An attempt first waits for its limits; see `step_limits.py`. Meanwhile it is no open work, so its workflow can move or stop.
 
 An attempt changes nothing itself: it leaves its result, and notifies the entity. After its time limit, it has failed, but it
-*lingers* until its clean-up and its threads have ended. The next attempt waits for that, and so does the compensation.
+*lingers* until its clean-up and its threads have ended. The next attempt waits for that, and so does the compensation:
+a thread cannot be cancelled, and might charge a card after the refund.
+
+A workflow is a *suspect* if crashes have interrupted its steps more than `HARMLESS_CRASHES` times without progress. Its
+attempts wait for a *turn*, which only a few suspects have at a time; see `GROUP_SIZES`.
 """
 
 from __future__ import annotations
@@ -56,11 +60,11 @@ HARMLESS_CRASHES: Final = 2
 """Crashes without progress after which the steps of a workflow start as usual."""
 
 MAX_TURN: Final = 300.0
-"""Seconds for which a workflow with more crashes makes other such *suspects* wait."""
+"""Seconds for which a workflow that is suspected of crashing nodes may make other suspects wait."""
 
 
 class StepWork(NamedTuple):
-    """One call of a step.
+    """The function, the arguments and the options for one call of a step. All attempts of the call share them.
 
     Attributes:
         context: the context variables of the task that has called it.
@@ -97,12 +101,12 @@ class Attempt:
     Attributes:
         number: the number of the operation.
         attempt: 1 plus the failures so far.
-        calls: see `StepFailure`.
+        calls: the encoded `FailureRecord` of the calls to entities that earlier attempts have made.
         is_repetition: whether the step has the call id of an earlier one.
         since: the time that decides its place in the lines of the limits.
         recorder: collects its usage while it runs.
         started: the time at which its task has started; 0 before.
-        admission: its way through the limits; None before its task runs.
+        admission: holds its places and its permit; None before its task runs.
         is_admitted: whether it has passed the limits.
         has_turn: whether the store says that it may run, although its workflow is a suspect.
         result: None while it runs, and if it was cancelled.
@@ -140,7 +144,10 @@ class Attempt:
         return "" if self.admission is None else self.admission.waits_for
 
     def cancel(self) -> None:
-        """A thread cannot be cancelled, so its result is awaited. A shielded step may have started during the commit."""
+        """Cancel the attempt, unless it runs in a thread, or is shielded and has started.
+
+        A thread cannot be cancelled, so its result is awaited. A shielded step may have started during the commit.
+        """
         if not (self.is_in_thread or (self.work.options.shield and self.is_admitted)):
             self.scope.cancel()
 
@@ -156,10 +163,10 @@ class _PermitExpiredError(Exception):
 
 
 class StepAttempts:
-    """The attempts of one run. They outlive an execution that is discarded.
+    """Runs the attempts of one workflow's steps. They continue while ``run`` is discarded and replayed.
 
     Parameters:
-        run_step: see `WorkflowType`.
+        run_step: wraps each attempt, so that ``check_workflow`` can crash before and after it.
         notify: lets the entity look at `ended`.
 
     Attributes:
@@ -168,7 +175,7 @@ class StepAttempts:
         lingering: the active attempts that have a result.
         freed: the operations whose attempts have stopped lingering since the last transaction.
         unstarted: the open steps with limits of their own whose function has certainly never run. No shield protects them.
-        usage_names: see `UsageRecorder`.
+        usage_names: the names that the workflow has passed to ``record_usage``.
     """
 
     def __init__(
@@ -192,14 +199,17 @@ class StepAttempts:
         self._want_turn: dict[Attempt, anyio.Event] = {}
 
     def start(self, attempts: list[Attempt]) -> None:
-        """The commit that has opened these steps has ended (F1)."""
+        """Start a background task for each attempt. Call it only after the commit that has opened their steps (F1)."""
         for attempt in attempts:
             if self.active.get(attempt.number) is attempt and not self._cell.stopping:
                 attempt.started = self._cell.runtime.env.wall_time() or math.ulp(0.0)
                 attempt.task = self._cell.ensure_children().start_task(partial(self._run, attempt), attempt.name, math.inf)
 
     def roll_back(self) -> None:
-        """A transaction has failed, and all earlier ones are stored."""
+        """Roll back a failed transaction: drop the attempts that it has planned, and offer its results again.
+
+        Call it only when all earlier transactions are stored.
+        """
         self.active = {number: each for number, each in self.active.items() if each.started}
         for attempt in self.ended:
             attempt.is_taken = False
@@ -214,7 +224,9 @@ class StepAttempts:
     # --- Suspects -----------------------------------------------------------------------------------------------------
 
     def may_run(self, crashes: int) -> bool:
-        """The value of `WorkflowState.has_attempts` for the current transaction.
+        """Whether an attempt may run after the current commit. If so, a crash counts against the workflow.
+
+        It also arranges that the commit releases the attempts of a suspect whose turn has come.
 
         The attempts of a suspect count only once they have their turn, which takes a commit. Otherwise, some deploys would
         pause a workflow that has only waited for a rate.
@@ -226,6 +238,7 @@ class StepAttempts:
         return bool(chosen) or any(each.has_turn or not is_suspect for each in self.active.values())
 
     def on_stored(self, crashes: int, *, is_working: bool) -> None:
+        """Take the stored count of crashes after a commit, and request or end the workflow's turn among the suspects."""
         self._crashes = crashes
         if not is_working or crashes <= HARMLESS_CRASHES:
             if self._turn is not None:
@@ -281,7 +294,7 @@ class StepAttempts:
             if attempt.is_admitted:
                 count_attempt(cell, attempt.name, _outcome_of(attempt.result), current_time() - task.started_at)
                 await self._linger(attempt)
-        current_step.set(None)  # both refer to the attempt, and that to this task: leave no cycle
+        current_step.set(None)  # both variables lead to the attempt, which refers to this task: break the cycle
         current_method.set(None)
         del self.active[attempt.number]
         if self.lingering.pop(attempt.number, None) is not None:
@@ -298,6 +311,7 @@ class StepAttempts:
         assert isinstance(policy, HostedActor)  # it is an entity
         try:
             await admission.pass_own_limits(f"{self._cell.context.entity.shard_type}.{attempt.name}", options)
+            # After the rate, so that the deploys during a long wait for a permit do not count as crashes.
             if self._crashes > HARMLESS_CRASHES:
                 await admission.wait("crashes", "its turn after crashes", partial(self._wait_for_turn, attempt))
             if not attempt.work.is_async:
@@ -313,6 +327,7 @@ class StepAttempts:
         attempt.is_admitted = not admission.has_waited or policy.may_start_work
 
     async def _linger(self, attempt: Attempt) -> None:
+        """Wait for the threads that a failed or cancelled attempt has left running. Its result is reported before."""
         if not isinstance(attempt.result, Returned) and has_worker_thread(current_step, attempt):
             self._report(attempt, attempt.result)
             text = "the step %s has left a thread running, for which its workflow waits"
@@ -321,7 +336,7 @@ class StepAttempts:
                 await anyio.sleep(THREAD_INTERVAL)
 
     def _report(self, attempt: Attempt, result: Returned | Raised | Failed | None) -> None:
-        """Pass the result on before the attempt has ended."""
+        """Give the entity the result of an attempt whose clean-up or threads still run, and mark the attempt as lingering."""
         if attempt.number not in self.lingering and not attempt.is_taken:
             attempt.result, self.lingering[attempt.number], self.ended[attempt] = result, attempt, None
             attempt.usage = attempt.recorder.take()
@@ -332,7 +347,9 @@ class StepAttempts:
         leave_trace()  # of the message that has woken the workflow
         for variable, value in work.context.items():
             variable.set(value)
-        first_round = attempt.number * ROUNDS_PER_STEP if attempt.is_repetition else 0  # its reads are asked again
+        first_round = (
+            attempt.number * ROUNDS_PER_STEP if attempt.is_repetition else 0
+        )  # so its reads of entities are repeated
 
         async def read_record(_: str) -> bytes | None:
             return attempt.calls or None
@@ -353,7 +370,10 @@ class StepAttempts:
             attempt.result = self._result_of(failures[0], nested) if failures else result
 
     async def _call(self, attempt: Attempt, nested: NestedCalls) -> Returned | Failed | None:
-        """Return the result of the function, or the mistake in it; None if it has not started. Raises its failure."""
+        """Call the function of a step, and return its encoded result. Exceptions of the function propagate.
+
+        Returns `Failed` after a misuse of the API, and None if the rate permit had expired before the start.
+        """
         work = attempt.work
         try:
             arguments = {} if work.method is None else work.method.decode_arguments(work.arguments, stored=False)
@@ -422,9 +442,9 @@ class StepAttempts:
     def _result_of(self, failure: Exception, nested: NestedCalls) -> Raised | Failed:
         if nested.refusal is not None:
             return Failed(nested.refusal, True, nested.record_failure(failure))
-        if (answer := application_error_in(failure)) is not None:
+        if (application_error := application_error_in(failure)) is not None:
             try:
-                return encode_error(self._errors, answer)
+                return encode_error(self._errors, application_error)
             except UsageError as error:
                 return Failed(error, True, nested.record_failure(failure))
         leaves = list(leaf_errors(failure))

@@ -78,7 +78,7 @@ class StepOptions(msgspec.Struct, frozen=True):
 
 
 class StepDefinition(msgspec.Struct, frozen=True, eq=False):
-    """A function with `step`.
+    """A function that is decorated with `step`, and its options.
 
     Attributes:
         owner: the name of its class; empty if it has no ``self``.
@@ -94,7 +94,7 @@ class StepDefinition(msgspec.Struct, frozen=True, eq=False):
 StepCaller = Callable[[StepDefinition, tuple[Any, ...], dict[str, Any]], Coroutine[Any, Any, Any]]
 
 step_caller: Final[ContextVar[StepCaller | None]] = ContextVar("casty_trio.step_caller", default=None)
-"""Takes the calls of steps inside a workflow."""
+"""The function that turns the call of a step into an operation of the current workflow; None outside workflows."""
 
 
 class StepDecorator(Protocol):
@@ -188,7 +188,7 @@ def step_of(member: object) -> StepDefinition | None:
     return attributes.get("_casty_step")
 
 
-def is_async(function: Callable[..., Any]) -> bool:
+def is_async(function: Callable[..., object]) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(inspect.unwrap(function))
 
 
@@ -205,7 +205,10 @@ class StepCodecs:
         self._results: dict[object, AnnotationCodec] = {}
 
     def method_of(self, definition: StepDefinition) -> Method:
-        """Raises a `UsageError` if an annotation is missing, or its values cannot be stored."""
+        """Return the codecs for the parameters and the result of a step.
+
+        Raises a `UsageError` if an annotation is missing, or its values cannot be stored.
+        """
         function = definition.function
         code = getattr(inspect.unwrap(function), "__code__", function)  # `run` may define the function in each replay
         if code not in self._methods:
@@ -213,7 +216,7 @@ class StepCodecs:
         return self._methods[code]
 
     def result_of(self, annotation: Any) -> AnnotationCodec:
-        """The codec for the result of a closure."""
+        """The codec for the result type of a function that is passed to ``ctx.step``."""
         if annotation not in self._results:
             self._results[annotation] = AnnotationCodec(self._codec, "casty_trio", "step", "result", annotation)
         return self._results[annotation]

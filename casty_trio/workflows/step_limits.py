@@ -34,10 +34,14 @@ MAX_THREADS: Final = 40
 """The plain functions that run as steps on one node at the same time."""
 
 STALL_TIME: Final = 30.0
-"""Seconds without the end of an attempt after which those that have the places may be waiting for those that want them."""
+"""Seconds without the end of an attempt after which a full limit may be a deadlock between running and waiting steps."""
 
 GROUP_SIZES: Final = (64, 16, 4, 1, 1)
-"""For each crash after the harmless ones, how many suspects run together. After the last one, a workflow pauses."""
+"""How many suspected workflows run together, for each crash after `HARMLESS_CRASHES`. After the last, a workflow pauses.
+
+A crash interrupts all workflows of the node, so a plain count would pause the innocent ones, too. Running each suspect alone
+would take too long for thousands (F11).
+"""
 
 
 @dataclass(order=True)
@@ -47,7 +51,7 @@ class _Waiter:
     has_place: anyio.Event = field(default_factory=anyio.Event, compare=False)
 
 
-class Places:
+class OrderedSemaphore:
     """A semaphore whose oldest waiter goes first. Taking a free place is no checkpoint.
 
     Parameters:
@@ -60,7 +64,9 @@ class Places:
         released: how often a place was given back.
     """
 
-    def __init__(self, limit: int, runtime: BaseRuntime, on_stall: Callable[[Places], None] = lambda _: None) -> None:
+    def __init__(
+        self, limit: int, runtime: BaseRuntime, on_stall: Callable[[OrderedSemaphore], None] = lambda _: None
+    ) -> None:
         self.limit: int = limit
         self.extra: int = 0
         self.taken: int = 0
@@ -75,7 +81,7 @@ class Places:
         return is_free
 
     async def wait(self, since: float) -> None:
-        """Take a place, after all who have waited since an earlier time."""
+        """Wait for a place, and take it. Waiters with an earlier ``since`` go first."""
         waiter = _Waiter(since, next(self._numbers))
         insort(self.waiting, waiter)
         self._hand_out()
@@ -124,10 +130,12 @@ class NodeLimits:
     def __init__(self, runtime: BaseRuntime, rates: NodeRates) -> None:
         self.rates: NodeRates = rates
         self.waits_for_rates: bool = True
-        self.threads: Places = Places(MAX_THREADS, runtime)
-        self.steps: Places = Places(runtime.all_settings.workflows.max_steps, runtime, self._raise_max_steps)
+        self.threads: OrderedSemaphore = OrderedSemaphore(MAX_THREADS, runtime)
+        self.steps: OrderedSemaphore = OrderedSemaphore(
+            runtime.all_settings.workflows.max_steps, runtime, self._raise_max_steps
+        )
         self._runtime = runtime
-        self._by_step: dict[str, Places] = {}
+        self._by_step: dict[str, OrderedSemaphore] = {}
 
     @cached_property
     def _turns(self) -> tuple[anyio.Lock, anyio.Semaphore]:
@@ -135,12 +143,15 @@ class NodeLimits:
 
     @property
     def has_suspects(self) -> bool:
-        """Whether a workflow has its `turn`, or is about to."""
+        """Whether a workflow that is suspected of crashing nodes is inside `turn`, or is about to enter it."""
         return self._turns[0].locked() or self._turns[1].value < GROUP_SIZES[0]
 
     @asynccontextmanager
     async def turn(self, group_size: int) -> AsyncGenerator[None]:
-        """Wait until few enough other suspects run. This is group testing: each crash clears those that have not run."""
+        """Let a workflow that is suspected of crashing nodes run, in a group of at most ``group_size`` such workflows.
+
+        This is group testing: the next crash does not count against those that still wait.
+        """
         (queue, places), taken = self._turns, 0
         try:
             async with queue:
@@ -153,10 +164,13 @@ class NodeLimits:
                 places.release()
 
     @contextmanager
-    def places_of(self, step: str, limit: int) -> Generator[Places]:
-        """The places of one step. They are forgotten when nobody uses them, because ``ctx.step`` may compute its names."""
+    def places_of(self, step: str, limit: int) -> Generator[OrderedSemaphore]:
+        """Provide the semaphore for ``limit_per_node`` of one step.
+
+        It is deleted when nobody uses it, because ``ctx.step`` may compute any number of names.
+        """
         if step not in self._by_step:
-            self._by_step[step] = Places(limit, self._runtime, partial(self._report_stall, step))
+            self._by_step[step] = OrderedSemaphore(limit, self._runtime, partial(self._report_stall, step))
         places = self._by_step[step]
         places.limit = limit
         try:
@@ -165,8 +179,11 @@ class NodeLimits:
             if not (places.taken or places.waiting) and self._by_step.get(step) is places:
                 del self._by_step[step]
 
-    def _raise_max_steps(self, places: Places) -> None:
-        """Nobody can see whether steps wait for each other. A limit that grows slowly ends such a deadlock."""
+    def _raise_max_steps(self, places: OrderedSemaphore) -> None:
+        """Let ``max_steps`` further attempts start, and log a warning, when none has ended for `STALL_TIME`.
+
+        The running steps may be waiting for the queued ones, which cannot be detected. A growing limit ends that deadlock.
+        """
         places.extra += places.limit
         if self._runtime.repeat_log.allows("max_steps"):
             self._runtime.log.warning(
@@ -175,7 +192,7 @@ class NodeLimits:
                 *(places.taken, STALL_TIME, len(places.waiting), places.limit),
             )
 
-    def _report_stall(self, step: str, places: Places) -> None:
+    def _report_stall(self, step: str, places: OrderedSemaphore) -> None:
         if self._runtime.repeat_log.allows("limit_per_node"):
             self._runtime.log.warning(
                 "%d attempts of the step %s wait for its limit_per_node=%d, and no running one has ended for %g s. If "
@@ -185,7 +202,7 @@ class NodeLimits:
 
 
 class Admission(ExitStack):
-    """The way of one attempt through the limits. Its end gives back the places, and a permit that is unused.
+    """Acquires the places and the rate permit for one attempt. Its exit releases the places, and an unused permit.
 
     Parameters:
         limits: those of the node.
@@ -224,7 +241,7 @@ class Admission(ExitStack):
             await self.wait("rate", f"rate {name}", permit.granted.wait)
 
     async def take_thread(self, timeout: float) -> None:
-        """Raises a `TimeoutError` if no thread at all has ended for so many seconds."""
+        """Wait for one of the `MAX_THREADS` places. Raises a `TimeoutError` if none is released for ``timeout`` seconds."""
         threads = self._limits.threads
         has_place = threads.take_if_free()
         while not has_place:
@@ -244,14 +261,17 @@ class Admission(ExitStack):
         self.callback(self.leave_place_on_node)
 
     def leave_place_on_node(self) -> None:
-        """The attempt has ended, or waits for a workflow, whose steps may need the place."""
+        """Stop counting the attempt against ``max_steps``.
+
+        This happens at its end, and when it waits for another workflow, whose steps may need the place.
+        """
         if self._has_place_on_node:
             self._has_place_on_node = False
             self._limits.steps.release()
 
     async def wait(self, label: str, description: str, until: Callable[[], Awaitable[object]]) -> None:
         """Await a function, and show the wait in the metrics and in `waits_for`."""
-        began, self.waits_for, self.has_waited = anyio.current_time(), description, True
+        started, self.waits_for, self.has_waited = anyio.current_time(), description, True
         self._meter.waiting[label] += 1
         self._on_wait()
         try:
@@ -259,4 +279,4 @@ class Admission(ExitStack):
         finally:
             self.waits_for = ""
             self._meter.waiting[label] -= 1
-            self._meter.waited[label] += anyio.current_time() - began
+            self._meter.waited[label] += anyio.current_time() - started

@@ -18,7 +18,7 @@ MAX_NAMES: Final = 16
 MAX_NAME_LENGTH: Final = 40
 
 MAX_AMOUNT: Final = 2**63 - 1
-"""The largest number that can be stored. A sum stays there."""
+"""The largest number that can be stored. Sums are capped at it."""
 
 Usage: TypeAlias = dict[str, int]
 

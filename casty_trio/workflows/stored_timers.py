@@ -32,11 +32,12 @@ MAX_WORKING_DELAY: Final = 30.0
 MAX_WAITING_DELAY: Final = 600.0
 """Seconds between two reviews of a workflow that is paused, or has waited for a call for a long time."""
 
-SOON: Final = 0.5
+MOVE_REVIEW_DELAY: Final = 0.5
 """Seconds until the review if a step cannot start, because the workflow may move."""
 
 
 def set_alarm(cell: ActorCell[Any], state: WorkflowState) -> None:
+    """Set the timer ``alarm`` to the next timer of ``run`` or the next retry of a step, or cancel it if there is none."""
     times = [state.timer, *(each.due for each in state.failures.values())]
     alarm = min(filter(None, times), default=0.0) if state.phase not in (Phase.PAUSED, Phase.ENDED) else 0.0
     if alarm and alarm != state.alarm:
@@ -48,6 +49,7 @@ def set_alarm(cell: ActorCell[Any], state: WorkflowState) -> None:
 
 
 def schedule_review(cell: ActorCell[Any], state: WorkflowState, retention: float, latest: float = math.inf) -> None:
+    """Set the timer ``review`` for the current phase, or cancel it. While steps run, it fires within ``latest`` seconds."""
     delay = math.inf
     idle = cell.runtime.env.wall_time() - state.changed
     if state.has_ended:
@@ -64,4 +66,5 @@ def schedule_review(cell: ActorCell[Any], state: WorkflowState, retention: float
 
 
 def review_reasons(state: WorkflowState) -> tuple[Phase, bool]:
+    """The parts of a state that decide which review it needs. A commit that changes them sets the timer again."""
     return state.phase, state.phase is not Phase.WORKING and bool(state.calls or state.paused_on)

@@ -20,7 +20,7 @@ from casty_trio.serialization.state_codec import decode_row
 from casty_trio.stores.records import StoredMessage
 from casty_trio.workflows.journal import PREFIX_LENGTH
 
-LIST_AGE: Final = 2.0
+MAX_LIST_AGE: Final = 2.0
 """Seconds for which the list is used, or ten times as long as it took to read."""
 
 READ_TIMEOUT: Final = 10.0
@@ -34,31 +34,31 @@ class _CallId(msgspec.Struct):
 
 
 class SetAsideCalls:
-    """The positions of the calls that are set aside, by the `call_prefix` of their run."""
+    """A cache of the calls that are set aside in the store, grouped by the workflow run that has sent them."""
 
     def __init__(self, calls: StoreCalls) -> None:
         self._calls = calls
         self._positions: dict[str, list[int]] = {}
         self._expires = -math.inf
-        self._turn = anyio.Lock(fast_acquire=True)
+        self._lock = anyio.Lock(fast_acquire=True)
 
     async def contains(self, prefix: str) -> bool:
-        """Whether a call of the run with this `call_prefix` is set aside. The answer may be out of date."""
+        """Whether a call of the run with this `call_prefix` is set aside. The result may be out of date."""
         with anyio.move_on_after(READ_TIMEOUT):
             await self._refresh()
         return prefix in self._positions
 
     async def retry(self, prefix: str) -> None:
-        """Send the set-aside calls of a run again. If the store is away, the next review pauses the workflow again."""
+        """Send the set-aside calls of a run again. If the store is unavailable, the next review pauses it again."""
         with anyio.move_on_after(READ_TIMEOUT):
             await self._refresh()
             for position in self._positions.pop(prefix, ()):
                 await self._calls.retry(partial(self._calls.store.resolve, position, retry=True))
 
     async def _refresh(self) -> None:
-        async with self._turn:
-            began, after, positions = current_time(), 0, dict[str, list[int]]()
-            if began < self._expires:
+        async with self._lock:
+            started, after, positions = current_time(), 0, dict[str, list[int]]()
+            if started < self._expires:
                 return
             read = partial(checked_list, self._calls.store.set_aside, of=StoredMessage)
             while page := await self._calls.retry(partial(read, after, BATCH)):
@@ -67,4 +67,4 @@ class SetAsideCalls:
                     with suppress(msgspec.MsgspecError):  # the message of a behaviour
                         call = msgspec.msgpack.decode(decode_row(stored.message)[2], type=_CallId)
                         positions.setdefault(call.id[:PREFIX_LENGTH], []).append(after)
-            self._positions, self._expires = positions, current_time() + max(LIST_AGE, 10 * (current_time() - began))
+            self._positions, self._expires = positions, current_time() + max(MAX_LIST_AGE, 10 * (current_time() - started))

@@ -1,6 +1,6 @@
 """The metrics and the spans of workflows.
 
-The state keeps the context of the start, so steps and calls belong to its trace on any node and at any time. A replay begins
+The state keeps the context of the start, so steps and calls belong to its trace on any node and at any time. A replay starts
 neither of them again, so it makes no spans. The timers and replies of a workflow are sent `untraced`.
 """
 

@@ -25,10 +25,11 @@ from casty_trio.workflows.step_retries import retry_or_give_up
 from casty_trio.workflows.step_usage import Usage, UsageRecorder, add_usage
 
 OPENED_PER_ENTRY: Final = 100
+"""The maximum number of operations in one entry. A larger fan-out continues in entries of the kind ``more``."""
 
 
 MAX_SUMMARY: Final = 10
-"""The open operations that the state names."""
+"""The maximum number of open operations that the state lists, so that a commit costs the same in a fan-out of any size."""
 
 MAX_IMMEDIATE: Final = 1_000
 """Entries after which a transaction fires no further timers without a delay."""
@@ -45,7 +46,7 @@ class LoadedRun:
         execution: None while the workflow is paused.
         startable: the open steps that have no attempt, and wait for no back-off.
         receives: the open receives.
-        pause: a reason for a pause that the execution does not know.
+        pause: a reason for a pause from outside the execution, such as a full journal.
     """
 
     journal: Journal
@@ -79,7 +80,7 @@ class Effects(NamedTuple):
 
 
 class WorkflowTransaction:
-    """See the module.
+    """The changes of one method of a workflow's entity: it appends entries, and performs the operations of ``run``.
 
     Attributes:
         now: the time of its entries.
@@ -98,7 +99,7 @@ class WorkflowTransaction:
 
     @property
     def running(self) -> Execution | None:
-        """The execution, if it takes entries."""
+        """The execution, if ``run`` can take entries; None if it is paused, has ended, or was not replayed."""
         execution = self.run.execution
         return execution if execution is not None and execution.phase is RUNNING and self.run.pause is None else None
 
@@ -135,7 +136,10 @@ class WorkflowTransaction:
         self.record(entry)
 
     def open_wanted(self, entry: JournalEntry) -> None:
-        """Store the response of ``run`` in the last entry, and perform its new operations."""
+        """Record the new operations and the timers of ``run`` in ``entry``, which is the last one.
+
+        Then send the calls, and register the steps and receives.
+        """
         execution, opened = self.run.execution, list[Operation]()
         assert execution is not None
         if self.running is not None:
@@ -149,8 +153,8 @@ class WorkflowTransaction:
         entries += [
             self.append(JournalEntry("more", entry.at)) for _ in range(OPENED_PER_ENTRY, len(opened), OPENED_PER_ENTRY)
         ]
-        for place, each in enumerate(entries):
-            each.opened = tuple(opened[place * OPENED_PER_ENTRY : (place + 1) * OPENED_PER_ENTRY])
+        for index, each in enumerate(entries):
+            each.opened = tuple(opened[index * OPENED_PER_ENTRY : (index + 1) * OPENED_PER_ENTRY])
             each.timers, each.timer_starts = execution.loop.timers.count, execution.loop.timers.starts
             each.next_timer = execution.timer if each.timers else 0.0
         for operation in opened:
@@ -164,17 +168,21 @@ class WorkflowTransaction:
                     self.attempts.unstarted.add(operation.number)
 
     def track(self, request: Request) -> None:
-        """Note an open operation that the entity performs itself."""
+        """Register an open ``receive`` as waiting for a message, or an open step as ready to start."""
         if request.kind == "receive":
             self.run.receives[request.number], self._has_new_receives = request, True
         elif request.kind == "step":
             self.run.startable[request.number] = None
 
     def _must_wait(self) -> bool:
-        """Whether a thread of a step still runs whose failure ``run`` has got. A compensation must not overtake it."""
+        """Whether new operations have to wait, because a step that has ended for ``run`` still has a thread or a clean-up.
+
+        A compensation must not overtake that work.
+        """
         return any(number not in self.run.journal.open for number in self.attempts.lingering)
 
     def _is_full(self) -> bool:
+        """Pause the workflow if its journal has reached ``journal_limit``. Returns whether it has to pause."""
         limit = self._effects.journal_limit
         if len(self.run.journal.entries) >= (2 * limit if self.state.cancels else limit):  # leave room for the clean-up
             self.run.pause = PauseReason(
@@ -184,7 +192,10 @@ class WorkflowTransaction:
         return self.run.pause is not None
 
     def _child_id(self, number: int, call_id: str) -> str:
-        """The number keeps the children of one commit together in the indexes of the store, so it writes fewer pages."""
+        """Derive the id of a child workflow from the parent's id, the number of the operation, and its call id.
+
+        The number keeps the children of one commit together in the indexes of the store, so it writes fewer pages.
+        """
         return f"{self._effects.workflow_id[:MAX_PARENT_ID]}/{number}-{call_id[-16:]}"
 
     def fire_timers(self, until: float) -> None:
@@ -200,7 +211,7 @@ class WorkflowTransaction:
     # --- Operations that can end now ----------------------------------------------------------------------------------
 
     def respond(self) -> None:
-        """Record cancellations, messages and timers without a delay, until ``run`` only waits.
+        """Process all that needs no waiting, until ``run`` is blocked: cancellations, queued messages, and timers due now.
 
         So the last empty ``receive`` and the end of ``run`` are in one commit, and no message can come between them.
         """
@@ -219,26 +230,30 @@ class WorkflowTransaction:
                 return
 
     def _cancel(self, request: Request) -> None:
+        """Cancel an open operation.
+
+        Calls and shielded steps finish; children and running attempts report their end later.
+        """
         number, journal = request.number, self.run.journal
         if request.kind == "child":
             self._effects.messenger.cancel_child(journal.operations[number], journal.call_id(number), request.cancels)
         elif request.kind == "call" or (request.kind == "step" and self._is_shielded(request)):
             return
         elif (attempt := self.attempts.active.get(number)) is not None and attempt.started:
-            hold(attempt.cancel)  # its end leads here again
+            hold(attempt.cancel)  # when it has ended, `_recheck_step` repeats the cancellation
         else:
             self.attempts.active.pop(number, None)
             self.end_operation(number, None)
 
     def _receive(self, execution: Execution) -> bool:
-        """Give the oldest message that fits to the oldest open receive."""
+        """Give the oldest message that fits to the oldest open receive. Returns whether there was one."""
         inbox = self.state.inbox
-        for place, message in enumerate(inbox if self._has_new_receives and self.run.receives else ()):
+        for index, message in enumerate(inbox if self._has_new_receives and self.run.receives else ()):
             if message.after > execution.timer:
                 return False
             for number, request in self.run.receives.items():
                 if request.work(message.encoded):
-                    self.end_operation(number, Returned(inbox.pop(place).encoded))
+                    self.end_operation(number, Returned(inbox.pop(index).encoded))
                     return True
         self._has_new_receives = False
         return False
@@ -246,7 +261,7 @@ class WorkflowTransaction:
     # --- Steps --------------------------------------------------------------------------------------------------------
 
     def take_results(self) -> None:
-        """Record the attempts that have ended, and return them."""
+        """Record the results, the failures and the usage of the attempts that have ended."""
         taken = [attempt for attempt in self.attempts.ended if not attempt.is_taken]
         for attempt in taken:
             attempt.is_taken, result = True, attempt.result
@@ -279,10 +294,14 @@ class WorkflowTransaction:
         return request is not None and request.cancels > 0 and not self._is_shielded(request)
 
     def _is_shielded(self, request: Request) -> bool:
-        """A shield protects a step that may have had an effect. A step could wait for its rate for a day."""
+        """Whether a step ignores cancellation: it has ``shield=True``, and may have started.
+
+        A step that has certainly never run needs no protection, and could wait for its rate for a day.
+        """
         return request.work.options.shield and request.number not in self.attempts.unstarted
 
     def _recheck_step(self, number: int) -> None:
+        """Mark an open step as ready for another attempt, and repeat its cancellation if it has one."""
         if (execution := self.running) is not None and number in execution.open:
             self.run.startable[number] = None
             if self._is_cancelled(number):
@@ -326,7 +345,7 @@ class WorkflowTransaction:
         hold(self.attempts.start, attempts)
 
     def summarize(self) -> None:
-        """Copy the facts about the journal into the state. Its size does not grow with the number of open operations."""
+        """Copy the length of the journal, the oldest open operations and the next timer into the state."""
         state, journal = self.state, self.run.journal
         state.entries, state.open_count, state.calls = len(journal.entries), len(journal.open), journal.calls
         oldest = [(journal.operations[number], at) for number, at in islice(journal.open.items(), MAX_SUMMARY)]

@@ -50,7 +50,7 @@ class Workflow(ABC, Generic[A, R]):
 
     `run` decides, and methods with `step` act. The result of each step is stored in a journal. After a crash, a move or a
     long wait, a new object replays `run`, and finished steps return their stored results. This is the *durable execution*
-    of Temporal and DBOS. As there, `run` must take the same way in each replay. It executes on an event loop of its own,
+    of Temporal and DBOS. As there, `run` must take the same path in each replay. It executes on an event loop of its own,
     where the task groups, cancel scopes, timeouts, locks and queues of anyio and asyncio are durable.
 
     The arguments of ``Workflow[...]`` are the types of the argument and the result of `run`. The options are keywords of
@@ -119,7 +119,7 @@ def is_workflow(cls: object) -> bool:
 
 
 def options_of(cls: Any) -> WorkflowOptions:
-    """The options of a workflow class. Its queue has a name.
+    """The options of a workflow class. An unnamed queue gets the name of the workflow type.
 
     Raises:
         SettingsError: it is no subclass of `Workflow`.

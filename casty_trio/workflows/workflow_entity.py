@@ -44,7 +44,7 @@ from casty_trio.workflows.records import (
 )
 from casty_trio.workflows.result_queries import unknown_workflow
 from casty_trio.workflows.served_type import ServedType
-from casty_trio.workflows.stored_timers import SOON, review_reasons, schedule_review, set_alarm
+from casty_trio.workflows.stored_timers import MOVE_REVIEW_DELAY, review_reasons, schedule_review, set_alarm
 from casty_trio.workflows.transaction import Effects, LoadedRun, WorkflowTransaction
 
 MAX_LATENESS: Final = 1.0
@@ -54,6 +54,7 @@ MAX_MESSAGES: Final = 1_000
 """Messages that wait in the inbox of one workflow. They are a part of its state, so each commit writes them."""
 
 MAX_WATCHERS: Final = 1_000
+"""The maximum number of workflows that wait for the result of one workflow. They are a part of its state, too."""
 
 
 BY_FORCE: Final = -1
@@ -71,7 +72,7 @@ INTERNAL_METHODS: Final = (
     "on_alarm",
     "review",
 )
-"""No program calls them, so reports leave them out."""
+"""The methods of `WorkflowEntity` that no program calls. Reports leave them out."""
 
 WAKE: Final = PipedResult(Call("wake", {}, id="wake"))
 
@@ -99,7 +100,7 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
     # --- For handles and other workflows ------------------------------------------------------------------------------
 
     async def start(self, argument: bytes, reuse_id: bool = False, options: StartOptions = PLAIN_START) -> bool:
-        """See `WorkflowHandle.start`."""
+        """Start the workflow. Returns False if the id is in use; with ``reuse_id``, an ended workflow is replaced."""
         if self.state.run_id and not (reuse_id and self.state.has_ended):
             self._served.places.drop_ticket(options)
             return False
@@ -108,7 +109,7 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
         return True
 
     async def start_child(self, argument: bytes, parent: Caller, options: StartOptions = PLAIN_START) -> None:
-        """Start for a parent, which gets the outcome as the reply to its call."""
+        """Start the workflow as a child. The parent gets the outcome as the reply to its call."""
         if self.state.run_id:
             text = f"the workflow {self._served.type.options.name}/{self._id} exists: leave id= out, or choose another one"
             self._messenger.reply(parent, self._gateway.errors.encode(WorkflowExistsError(text)))
@@ -120,9 +121,13 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
         self._served.places.drop_ticket(options)
 
     async def admit(self, ticket: Ticket) -> None:
-        """The queue has a place for a ticket."""
+        """Take the place that the queue grants, and start or continue ``run``.
+
+        A ticket that this workflow does not have is given back.
+        """
         state, place = self.state, self.state.place
         if place is None or place.ticket.id != ticket.id:
+            # The ticket belongs to a second start with this id, or to a workflow that was deleted.
             self._served.places.send("leave", ticket)
         elif place.status is PlaceStatus.REQUESTED and place.ticket.round == ticket.round:
             state.place = Place(ticket, PlaceStatus.HELD)
@@ -135,7 +140,10 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
         self._on_unchanged()
 
     async def start_scheduled(self, start: ScheduledStart) -> None:
-        """Start for a schedule, whose node may not have the class."""
+        """Start the workflow for a schedule, unless it exists.
+
+        The argument and the queue key are completed here, because the node of the schedule may not have the class.
+        """
         if self.state.run_id:
             self._on_unchanged()
         else:
@@ -145,7 +153,10 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
             self._start(PendingStart(argument, StartOptions(key, start.priority), start.planned, start.zone), None)
 
     async def send(self, message: bytes) -> bool:
-        """See `WorkflowHandle.send`. Returns False after the end, so that a late tell is only a dead letter."""
+        """Add a message to the inbox for ``ctx.receive``.
+
+        After the end, it becomes a dead letter, and the result is False.
+        """
         state = self._started_state()
         if state.has_ended:
             hold(self._reporter.report_unreceived, message)
@@ -164,7 +175,10 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
         return True
 
     async def cancel(self, force: bool = False) -> None:
-        """See `WorkflowHandle.cancel`."""
+        """Cancel the tasks of ``run``.
+
+        With ``force``, or before ``run`` has started, end the workflow without a clean-up.
+        """
         state = self._started_state()
         if state.has_ended:
             self._on_unchanged()
@@ -194,7 +208,10 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
             self._commit(transaction)
 
     async def cancel_child(self, call_id: str, count: int) -> None:
-        """The parent has cancelled its call so often. It repeats this after each replay."""
+        """Cancel this workflow for its parent. ``count`` is the number of the parent's cancellations so far, or `BY_FORCE`.
+
+        The parent repeats the message after each replay, so a count that is not higher than the last one is ignored.
+        """
         state = self.state
         if (
             state.parent is not None
@@ -209,14 +226,13 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
         self._on_unchanged()
 
     async def resume(self, force: bool = False) -> None:
-        """See `WorkflowHandle.resume`."""
+        """Replay a paused ``run``, and retry failing steps and set-aside calls now; see `WorkflowHandle.resume`."""
         if self._started_state().has_run:
             self._commit(await self._loader.load(self.state, resumes=True, force=force))
         else:
             self._on_unchanged()
 
     async def info(self) -> WorkflowInfo:
-        """See `WorkflowHandle.info`."""
         self._on_unchanged()
         return self._started_state().info()
 
@@ -239,7 +255,10 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
     # --- For the workflow itself --------------------------------------------------------------------------------------
 
     async def advance(self) -> None:
-        """An attempt has ended. This method does not await, so it needs no task of its own."""
+        """Commit the results of the attempts that have ended, and let ``run`` continue.
+
+        This method does not await, so it needs no task of its own. If the journal has to be loaded, `wake` takes over.
+        """
         self._loader.is_notified, state = False, self.state
         if not state.has_run:
             self._on_unchanged()
@@ -249,12 +268,12 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
             self._cell.ref.put(WAKE)
 
     async def wake(self) -> None:
-        """As `advance`, after a method that has failed."""
+        """Load the journal again after a failed method, and commit the results of the attempts that have ended."""
         if self.state.has_run:
             self._commit(await self._loader.load(self.state))
 
     async def on_reply(self, call_id: str, reply: bytes) -> None:
-        """An entity or another workflow has replied."""
+        """Pass the reply of an entity or another workflow to ``run``. A refused call pauses the workflow."""
         if not self.state.has_run:
             self._on_unchanged()
             return
@@ -271,7 +290,7 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
         self._commit(transaction)
 
     async def on_alarm(self) -> None:
-        """A timer of ``run``, the next attempt of a step, or the end of the delay is due."""
+        """Handle the stored timer ``alarm``: fire the due timers of ``run``, retry steps, or end the delay of the start."""
         state = self.state
         if state.pending is not None and state.timer:
             state.timer = state.alarm = 0.0
@@ -292,7 +311,11 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
         self._commit(transaction)
 
     async def review(self) -> None:
-        """See `Phase`."""
+        """Handle the stored timer ``review``, which keeps a workflow going without messages.
+
+        It starts steps again after a crash or a move, looks for set-aside calls, and retries a workflow that another process
+        has paused. It deletes an ended workflow, whose retention is over by then.
+        """
         state = self.state
         if state.has_ended or not state.run_id:
             self.ctx.delete()
@@ -339,7 +362,7 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
         self._enter_queue(start)
 
     def _enter_queue(self, start: PendingStart) -> None:
-        """Ask for a place from the end of the delay. Without a queue, the workflow waits only for that end."""
+        """Enqueue the workflow. If its class has no queue, call ``run`` now, or wait for the end of the start's delay."""
         state = self.state
         options = replace(start.options, delay=0.0, not_before=state.timer)
         state.place = self._served.places.enqueue(self._env, self._id, options)
@@ -360,7 +383,10 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
     # --- The commit ---------------------------------------------------------------------------------------------------
 
     def _commit(self, transaction: WorkflowTransaction, end: End | None = None, *, is_review: bool = False) -> None:
-        """Let ``run`` respond to all that waits, and store the entries, the phase and the timers."""
+        """Finish a transaction: let ``run`` take the pending results, and store the entries, the phase and the timers.
+
+        ``end`` ends the workflow regardless of ``run``. ``is_review`` means that the timer ``review`` has to be set again.
+        """
         state, run, before = transaction.state, transaction.run, review_reasons(transaction.state)
         transaction.take_results()
         transaction.respond()
@@ -376,7 +402,9 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
         self._phases.update_status(state, self._loader.attempts)
         set_alarm(self._cell, state)
         if is_review or must_retry or before != review_reasons(state):
-            schedule_review(self._cell, state, self._served.type.options.retention, SOON if must_retry else math.inf)
+            schedule_review(
+                self._cell, state, self._served.type.options.retention, MOVE_REVIEW_DELAY if must_retry else math.inf
+            )
         state.turn += bool(
             transaction.entries
             or transaction.attempts.ended
@@ -389,6 +417,6 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
             hold(self._served.results.publish, self._id, state)
 
     def _on_unchanged(self) -> None:
-        """End a method that has not needed the run."""
+        """Finish a method that adds nothing to the journal. After its commit, the wait for passivation starts again."""
         state = self.state
         hold(self._loader.on_stored, state.phase, state.status, state.crashes)

@@ -35,7 +35,7 @@ class WorkflowType:
         run_step: performs an attempt of a step. ``check_workflow`` replaces it, to crash before and after the attempt.
 
     Raises:
-        UsageError: the class cannot be served; the text says why.
+        UsageError: the class cannot be served; the error message has the reason.
     """
 
     def __init__(self, cls: type[Workflow[Any, Any]], codec: StateCodec) -> None:
@@ -71,7 +71,7 @@ class WorkflowType:
             raise InvalidCallError(f"{self.run} has got a wrong argument: {error}") from error
 
     def scheduled_argument(self, start: ScheduledStart) -> bytes:
-        """The encoded argument for a schedule: its own one, the planned time if ``run`` takes a `datetime`, or None."""
+        """The encoded argument of a scheduled start: the given one, the planned time if ``run`` takes a `datetime`, or None."""
         if start.argument:
             return start.argument
         takes_time = datetime in map(runtime_class, union_members(self.argument.annotation))
