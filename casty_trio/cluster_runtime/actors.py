@@ -20,7 +20,7 @@ from casty_trio.model.ref import ActorRef
 from casty_trio.model.statistics import RegionState
 from casty_trio.registry.broadcast import spawn_broadcasted
 from casty_trio.sharding.service import ShardingService
-from casty_trio.sharding.singleton import SingletonService
+from casty_trio.sharding.singleton_service import SingletonService
 
 T = TypeVar("T")
 

@@ -19,7 +19,7 @@ from casty_trio.registry.topics import TopicService
 from casty_trio.remote.connection import PeerConnection
 from casty_trio.remote.peers import Peer
 from casty_trio.sharding.service import ShardingService
-from casty_trio.sharding.singleton import SingletonService
+from casty_trio.sharding.singleton_service import SingletonService
 from casty_trio.transport.link import Link
 from casty_trio.transport.message_buffer import BufferedMessage
 
@@ -45,7 +45,7 @@ class ConnectionHooks:
         self.cluster.connected(peer)
         self.receptionist.registry.state.connected(peer.uid)
         self.topics.peer_connected(peer.uid)
-        self.data.connected(peer.uid)
+        self.data.replicator.connected(peer.uid)
 
     def connection_ended(self, connection: PeerConnection) -> None:
         self.clients.connection_ended(connection)
@@ -71,7 +71,7 @@ class ConnectionHooks:
         return view is not None and view.was_removed(uid)
 
     def take_back(self, peer: Peer, unsent: list[BufferedMessage]) -> list[BufferedMessage]:
-        return self.singletons.take_back(peer, self.sharding.take_back(peer, unsent))
+        return self.singletons.take_back(peer, self.sharding.frames.take_back(peer, unsent))
 
     def member_address(self, uid: int) -> tuple[str, int] | None:
         member = self.cluster.by_uid.get(uid)

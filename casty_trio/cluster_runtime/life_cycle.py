@@ -35,7 +35,7 @@ from casty_trio.model.address import check_name
 from casty_trio.model.member import Member, MemberStatus
 from casty_trio.registry.barriers import BarrierService
 from casty_trio.sharding.service import ShardingService
-from casty_trio.sharding.singleton import SingletonService
+from casty_trio.sharding.singleton_service import SingletonService
 from casty_trio.validation import check_count, check_seconds
 
 Health: TypeAlias = Literal["joining", "ready", "leaving", "left", "ended"]
@@ -208,15 +208,15 @@ class MemberLifeCycle:
             if self._cluster.members:
                 self._node.cluster_log.info("leaving the cluster: shards, singletons and clients move to other nodes first")
             until = current_time() + self._runtime.all_settings.sharding.leave_timeout
-            self._sharding.stop_hosting(until)
+            self._sharding.leaving.stop_hosting(until)
             await self._singletons.hand_over()
-            await self._sharding.hand_over(until)  # after the singletons: stopped entities must not start again
-            await self._data.hand_over(max(until - current_time(), 1.0))
+            await self._sharding.leaving.hand_over(until)  # after the singletons: stopped entities must not start again
+            await self._data.quorums.hand_over(max(until - current_time(), 1.0))
             with anyio.CancelScope(deadline=max(until, current_time() + self._node.link_settings.close_timeout)):
                 await self._clients.drain()
             # Asks that moved with their shards are answered through this node, and other shards may be moving, too.
             left = max(until - current_time(), RELAY_TIMEOUT)
-            await wait_until(lambda: not (self._sharding.holds_messages or self._node.peers.has_relayed_asks), left)
+            await wait_until(lambda: not (self._sharding.leaving.holds_messages or self._node.peers.has_relayed_asks), left)
             released = set(self._barriers.releases)  # parties that may never continue if this node ends before they do
             await wait_until(lambda: released.isdisjoint(self._barriers.releases), RELAY_TIMEOUT)
             self._handed_over = True

@@ -13,7 +13,7 @@ from casty_trio.registry.broadcast import AllMembersRef
 from casty_trio.serialization import refs
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.sharding.service import ShardingService
-from casty_trio.sharding.singleton import SingletonService
+from casty_trio.sharding.singleton_service import SingletonService
 
 
 class ClusterRefs:

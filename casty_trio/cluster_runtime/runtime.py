@@ -56,7 +56,7 @@ from casty_trio.remote.node import Node
 from casty_trio.schedules.service import ScheduleService
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.sharding.service import ShardingService
-from casty_trio.sharding.singleton import SingletonService
+from casty_trio.sharding.singleton_service import SingletonService
 from casty_trio.stores.state_store import StateStore
 from casty_trio.transport.messages import RoomQuery
 from casty_trio.validation import check_addresses, check_choice, check_count, check_instance, check_roles
@@ -171,7 +171,7 @@ class ClusterRuntime:
             return ()
         state = self.cluster.state
         members = [make(*fields) for make, fields in current_events(state)]
-        events = (*members, state, *self.topics.clients.present())
+        events = (*members, state, *self.topics.clients.as_events())
         return [event for event in events if isinstance(event, event_types)]
 
 

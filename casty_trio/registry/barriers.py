@@ -31,8 +31,8 @@ from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster.service import ClusterService
 from casty_trio.errors import SettingsError, SystemClosedError, UsageError, WaitTimeoutError
 from casty_trio.model.member import MemberStatus
-from casty_trio.registry.receptionist import RegistryService
 from casty_trio.registry.registry import RegistryEntry
+from casty_trio.registry.replication import RegistryService
 
 BARRIERS: Final = "$barriers"
 """The key of all parties and releases, among the topics."""

@@ -1,6 +1,6 @@
 """The entities of one sharded type on this node: how their actors start, stop, and are followed by others.
 
-`EntityChildren` contains the entities. `ShardRouter` delivers messages to it, and `Region` starts, drains and stops shards.
+`EntityChildren` contains the entities. `ShardRouter` delivers messages to it, and `LocalShards` drains and stops shards.
 
 An entity's actor may stop while messages for it arrive: because it is passivated, or because its shard moves. Then a
 `PausedEntity` keeps these messages, with the reply slots of asks. The actor continues with them if it can: see `use_again`.
@@ -21,25 +21,18 @@ from __future__ import annotations
 import contextvars
 import math
 import sys
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeAlias, cast
 
-import anyio
-from anyio.lowlevel import checkpoint
-from msgspec.structs import replace
-
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.children import Children
 from casty_trio.actors.context import Context
-from casty_trio.actors.deferred_messages import Mode
-from casty_trio.actors.expected_instance import ExpectedInstance
 from casty_trio.actors.hosted_actor import HostedActor
 from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.mailbox_items import MESSAGES_WAITING, MessagesWaiting, PipedResult, StopAfterQueue
-from casty_trio.actors.refs import ADAPTER, AdaptedMessage, ReplySlot, WatchableRef, bound_to
+from casty_trio.actors.refs import AdaptedMessage, ReplySlot
 from casty_trio.actors.task_behavior import run_task_behavior
 from casty_trio.errors import (
     ActorStoppedError,
@@ -66,6 +59,7 @@ from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.encoded_message import EncodedMessage
 from casty_trio.serialization.memory_limit import MemoryLimit
 from casty_trio.sharding.entity_mailbox import EntityActorRef, EntityMailbox, entity_bound
+from casty_trio.sharding.entity_watches import EntityWatches
 from casty_trio.sharding.held_messages import (
     AcceptedMessage,
     EntityMessage,
@@ -76,20 +70,11 @@ from casty_trio.sharding.held_messages import (
     unwrapped,
 )
 from casty_trio.sharding.move_preparation import ShardPreparation
+from casty_trio.sharding.node_context import NodeContext
+from casty_trio.sharding.passivation import Passivator
 from casty_trio.sharding.remembered_entities import RememberedEntities
-from casty_trio.sharding.routing import NodeContext, ShardRouter
+from casty_trio.sharding.routing import ShardRouter
 from casty_trio.transport.messages import RoomQuery
-
-CHECKS: Final = 4
-"""Number of checks within the idle time. So an idle entity is found after that time, or up to a quarter later."""
-
-MIN_INTERVAL: Final = 0.01
-"""Shortest time between two checks for idle entities, in seconds."""
-
-CHECKED_TOGETHER: Final = 200
-"""Number of entities that are checked in one turn of the event loop, because all of them may have to stop."""
-
-MOVED: Final = "its shard has moved to another node"
 
 NO_REPLY: Final = (ActorStoppedError, AskTimeoutError, HandlerTimeoutError, OutcomeUnknownError, StoreUnavailableError)
 """The failures of a method whose nested call gets no reply."""
@@ -433,11 +418,16 @@ class EntityChildren(Children[ActorCell[Any]]):
         router: finds the owners of shards.
         outgoing: the messages that leave with shards.
         targets: the target of messages for each entity that has an actor, even if the actor is stopping.
+        direct: the targets in shards that this node owns, and that do not move.
+        by_shard: the actors, by shard and entity id.
         find: returns the target of an entity if messages may go to it without the router; otherwise None.
         remembering: stores the ids, if the entities are remembered.
         is_ending: whether the node leaves, and no other member takes the remaining entities.
         has_durable: whether a durable entity has started here.
         preparations: the shards that are to move, until their entities have stopped.
+        draining: the shards that leave, each with the entities that stop only because of the move.
+        finishing: whether the type is ending on this node, so that no entity may start.
+        watches: finds the actors of entities for watches and subscriptions.
     """
 
     def __init__(
@@ -458,26 +448,23 @@ class EntityChildren(Children[ActorCell[Any]]):
         self.mailbox: Mailbox = entity_bound(behavior.mailbox)
         self.memory_limit: MemoryLimit = node.remote.codec.memory_limit.for_mailbox(self.mailbox.max_bytes)
         self.entity_ref: Callable[[str], ActorRef[Any]] = entity_ref
-        self._on_shard_stopped = on_shard_stopped
+        self.on_shard_stopped: Callable[[int], None] = on_shard_stopped
         self.router: ShardRouter = ShardRouter(node, self, cell.name, behavior)
         self.outgoing: OutgoingHandOff = OutgoingHandOff(node.cluster, cell.name, self.lose)
         self.is_ending: bool = False
         self.targets: dict[str, EntityTarget] = {}
-        self._direct: dict[str, EntityTarget] = {}  # the targets in shards that this node owns, and that do not move
+        self.direct: dict[str, EntityTarget] = {}
         self._unstored: dict[str, list[EntityMessage]] = {}  # for entities that may start when their ids are stored
-        self._shards: dict[int, dict[str, HostedEntity]] = {}
+        self.by_shard: dict[int, dict[str, HostedEntity]] = {}
         self.preparations: dict[int, ShardPreparation] = {}
-        self._draining: dict[int, list[PausedEntity]] = {}  # shards that leave, with the entities that stop only for that
-        self._expected: dict[str, ExpectedInstance] = {}  # watched entities whose messages are held
+        self.draining: dict[int, list[PausedEntity]] = {}
+        self.watches: EntityWatches = EntityWatches(self.router, self.path, self.running, self._unstored)
         self._unread: set[str] = set()  # entities that read their messages from the store first when they start
-        self._finishing = False
+        self.finishing: bool = False
         self.has_durable: bool = False
         passivation = behavior.passivation if behavior.passivation is not None else Passivation(math.inf)
-        self._idle_time = passivation.idle
-        self._checks_idle = False
-        self._limit = passivation.limit
-        self._recent: OrderedDict[str, HostedEntity] = OrderedDict()
-        self.find: Callable[[str], EntityTarget | None] = self._direct.get if self._limit == math.inf else self._find
+        self._passivator: Passivator[HostedEntity] = Passivator(passivation, self.all_actors, self.passivate)
+        self.find: Callable[[str], EntityTarget | None] = self._find if self._passivator.has_limit else self.direct.get
         self.remembering: RememberedEntities | None = None
         if store is not None:
             keep_alive = behavior.keep_alive if isinstance(behavior, Daemons) else None
@@ -498,6 +485,15 @@ class EntityChildren(Children[ActorCell[Any]]):
             return target.entity
         return None if target is None else cast("HostedEntity", target.cell.policy)  # there are no other children
 
+    def _find(self, entity_id: str) -> EntityTarget | None:
+        target = self.direct.get(entity_id)
+        if target is not None:
+            self._passivator.touch(entity_id)
+        return target
+
+    def bind_watches(self) -> None:
+        self.watches.bind()
+
     def has_room(self, entity_id: str) -> bool:
         """Whether an entity has an actor here whose mailbox takes a message of `send` now."""
         entity = self.running(entity_id)
@@ -508,8 +504,8 @@ class EntityChildren(Children[ActorCell[Any]]):
         if target is None:
             self._deliver_first(entity_id, message, slot)
             return
-        if self._limit < math.inf:
-            self._touch(entity_id)
+        if self._passivator.has_limit:
+            self._passivator.touch(entity_id)
         if slot is not None and self.preparations:
             slot.may_call = False  # the ask passes the mailbox, because the actor may have to defer it
         target.deliver(message, slot)
@@ -555,21 +551,20 @@ class EntityChildren(Children[ActorCell[Any]]):
         """Give up a message that no actor has handled."""
         if slot is not None:
             slot.allow_repetition()
-        self.router.repeat_or_lose((entity_id, message, slot), ActorStoppedError(reason or self._why_stopping))
+        self.router.repeat_or_lose((entity_id, message, slot), ActorStoppedError(reason or self.why_stopping))
 
     @property
-    def _why_stopping(self) -> str:
+    def why_stopping(self) -> str:
         return f"{self.router.shard_type} is stopping on {self.node.runtime.node_id}"
 
     # --- Single entities ----------------------------------------------------------------------------------------------
 
     @property
     def stopping(self) -> bool:
-        return self._finishing or self.closing
+        return self.finishing or self.closing
 
-    @property
-    def _all(self) -> list[HostedEntity]:
-        return [entity for actors in self._shards.values() for entity in actors.values()]
+    def all_actors(self) -> list[HostedEntity]:
+        return [entity for actors in self.by_shard.values() for entity in actors.values()]
 
     @property
     def empty(self) -> bool:
@@ -582,7 +577,7 @@ class EntityChildren(Children[ActorCell[Any]]):
             SystemClosedError: the system has been cancelled.
         """
         shard = self.router.shard_of(entity_id)
-        if shard not in self._shards:
+        if shard not in self.by_shard:
             self.router.assignments.mark_used(shard)
             self.node.timer.wake()
         entity = HostedEntity(self, entity_id, quote_name(entity_id), shard)
@@ -591,16 +586,15 @@ class EntityChildren(Children[ActorCell[Any]]):
         if shard in self.preparations:
             self.preparations[shard].add(entity)
         elif self.router.assignments.is_here(shard):
-            self._direct[entity_id] = entity.ref
-        self._shards.setdefault(shard, {})[entity_id] = entity
+            self.direct[entity_id] = entity.ref
+        self.by_shard.setdefault(shard, {})[entity_id] = entity
         if entity_id in self._unread:
             self._unread.remove(entity_id)
             entity.ref.accept(MESSAGES_WAITING)
-        self._limit_running(entity)
-        if self._idle_time < math.inf and not self._checks_idle:
-            self._checks_idle = True
-            self.node.nursery.start_soon(self._passivate_idle, f"passivates idle entities of {self.router.shard_type}")
-        expected = self._expected.pop(entity_id, None)
+        self._passivator.add(entity)
+        if self._passivator.needs_idle_checks:
+            self._passivator.start_idle_checks(self.node.nursery, self.router.shard_type)
+        expected = self.watches.expected.pop(entity_id, None)
         if expected is not None:
             expected.found([entity.ref])
 
@@ -612,19 +606,19 @@ class EntityChildren(Children[ActorCell[Any]]):
         return True
 
     def on_stored(self, entity_ids: Iterable[str]) -> None:
-        for message in self._take_unstored(entity_ids):
+        for message in self.take_unstored(entity_ids):
             self.deliver(*message)
 
     def refuse_unstored(self, reason: str, shard: int | None = None) -> None:
         """The ids of entities that wait to be stored, in one shard or in all, will not be. Refuse their messages."""
-        for message in self._take_unstored(self._unstored_ids(shard)):
+        for message in self.take_unstored(self.unstored_ids(shard)):
             self._refuse(*message, reason)
-        self.find_expected()
+        self.bind_watches()
 
-    def _unstored_ids(self, shard: int | None) -> list[str]:
+    def unstored_ids(self, shard: int | None) -> list[str]:
         return [entity_id for entity_id in self._unstored if shard in (None, self.router.shard_of(entity_id))]
 
-    def _take_unstored(self, entity_ids: Iterable[str]) -> list[EntityMessage]:
+    def take_unstored(self, entity_ids: Iterable[str]) -> list[EntityMessage]:
         messages = [message for entity_id in entity_ids for message in self._unstored.pop(entity_id, ())]
         for message in messages:
             self.router.held.load.remove(message)
@@ -652,7 +646,7 @@ class EntityChildren(Children[ActorCell[Any]]):
         if self.remembering is not None:
             (self.remembering.remember if has_new_state else self.remembering.stopped)(shard, entity_id)
         if target is not None and not has_new_state:
-            entity = self._shards[shard][entity_id]
+            entity = self.by_shard[shard][entity_id]
             if entity.paused is None:
                 self.pause(entity)  # the next actor gets its messages
             entity.cell.stop(self.node.runtime.settings.grace)
@@ -661,13 +655,13 @@ class EntityChildren(Children[ActorCell[Any]]):
         """Keep the messages of an actor that stops for the next one."""
         entity.paused = paused = PausedEntity(entity)
         self._set_target(entity, paused)
-        self._forget_recent(entity)
+        self._passivator.remove(entity)
         return paused
 
     def _set_target(self, entity: HostedEntity, target: EntityTarget) -> None:
         self.targets[entity.entity_id] = target
-        if entity.entity_id in self._direct:
-            self._direct[entity.entity_id] = target
+        if entity.entity_id in self.direct:
+            self.direct[entity.entity_id] = target
 
     def use_again(self, paused: PausedEntity) -> None:
         """Messages have come for an actor that is about to stop. If possible, this actor handles them.
@@ -676,9 +670,9 @@ class EntityChildren(Children[ActorCell[Any]]):
         unless the actor may need them to answer an ask.
         """
         if paused.can_continue and (paused.entity.work.needs_messages or not paused.requested):
-            self._resume(paused)
+            self.resume(paused)
 
-    def _resume(self, paused: PausedEntity) -> None:
+    def resume(self, paused: PausedEntity) -> None:
         """Cancel the stop of an actor, unless it is too late. The actor gets the messages that were kept."""
         entity = paused.entity
         if not entity.cancel_stop():
@@ -688,7 +682,7 @@ class EntityChildren(Children[ActorCell[Any]]):
         self._set_target(entity, entity.ref)
         for _, message, slot in paused.take():
             entity.ref.accept(mailbox_item(message, slot))  # not `deliver`: the caller may be another task than the asker
-        self._limit_running(entity)
+        self._passivator.add(entity)
         if paused.requested:
             entity.cell.context.passivate()  # which remembers that the actor has requested it
 
@@ -699,9 +693,9 @@ class EntityChildren(Children[ActorCell[Any]]):
         assert isinstance(entity, HostedEntity)  # there are no other children
         entity_id, shard, paused = entity.entity_id, entity.shard, entity.paused
         del self.targets[entity_id]
-        self._direct.pop(entity_id, None)
-        self._forget_recent(entity)
-        running = self._shards[shard]
+        self.direct.pop(entity_id, None)
+        self._passivator.remove(entity)
+        running = self.by_shard[shard]
         del running[entity_id]
         if shard in self.preparations:
             self.preparations[shard].remove(entity)
@@ -718,9 +712,9 @@ class EntityChildren(Children[ActorCell[Any]]):
             self._update_remembered(entity, self.remembering)
         if not running:
             if self.is_draining(shard):
-                self._end_drain(shard)
-            del self._shards[shard]
-            self._on_shard_stopped(shard)
+                self.end_drain(shard)
+            del self.by_shard[shard]
+            self.on_shard_stopped(shard)
 
     def _update_remembered(self, entity: HostedEntity, remembering: RememberedEntities) -> None:
         """An entity has ended, and no other actor follows now. Forget its id, or start it again later.
@@ -737,279 +731,21 @@ class EntityChildren(Children[ActorCell[Any]]):
         elif was_passivated or not entity.told_to_stop:
             remembering.stopped(entity.shard, entity.entity_id)
 
-    # --- Idle and least recently used entities ------------------------------------------------------------------------
-
-    async def _passivate_idle(self) -> None:
-        """Passivate entities that have got no message for some time, as long as there are entities.
-
-        Messages cost nothing extra: every actor counts them in any case, and the counts are compared now and then.
-        """
-        unchanged: dict[
-            HostedEntity, tuple[int, int]
-        ] = {}  # number of messages, and for how many checks it has been the same
-        while self.targets:
-            await anyio.sleep(max(self._idle_time / CHECKS, MIN_INTERVAL))
-            before, unchanged = unchanged, {}
-            for position, entity in enumerate(self._all):
-                if position % CHECKED_TOGETHER == 0:
-                    await checkpoint()
-                if entity.cell.ended or entity.paused is not None:
-                    continue
-                last_count, checks = before.get(entity, (-1, 0))
-                count = entity.mailbox.sent - entity.cell.dispatcher.own_messages
-                is_used = count != last_count or entity.cell.busy_since is not None or entity.has_unfinished_messages()
-                if is_used or checks + 1 < CHECKS:
-                    unchanged[entity] = count, 0 if is_used else checks + 1
-                else:
-                    self.passivate(entity)
-        self._checks_idle = False
-
-    def _limit_running(self, entity: HostedEntity) -> None:
-        """An actor runs from now on. If there are too many, passivate the least recently used one."""
-        if self._limit < math.inf:
-            self._recent[entity.entity_id] = entity
-            if len(self._recent) > self._limit:
-                oldest = next(iter(self._recent.values()))
-                self.passivate(oldest)
-                self._forget_recent(oldest)  # even if it was stopping already, so that the next one is another actor
-
-    def _forget_recent(self, entity: HostedEntity) -> None:
-        if self._recent.get(entity.entity_id) is entity:
-            del self._recent[entity.entity_id]
-
-    def _find(self, entity_id: str) -> EntityTarget | None:
-        target = self._direct.get(entity_id)
-        if target is not None:
-            self._touch(entity_id)
-        return target
-
-    def _touch(self, entity_id: str) -> None:
-        if entity_id in self._recent:
-            self._recent.move_to_end(entity_id)
-
     # --- Shards -------------------------------------------------------------------------------------------------------
-
-    def count(self, shard: int) -> int:
-        """The number of running entities of a shard."""
-        return len(self._shards.get(shard, ()))
-
-    def ids(self, shard: int) -> tuple[str, ...]:
-        """The ids of the running entities of a shard, sorted."""
-        return tuple(sorted(self._shards.get(shard, ())))
 
     @property
     def only_others_are_durable(self) -> bool:
         """Whether the entities of other nodes are durable, and none has been durable here: the versions differ."""
         return self.router.shard_type in self.node.durable_types and not self.has_durable
 
-    @property
-    def has_lost_store(self) -> bool:
-        """Whether the entities or their ids are stored, and only other nodes that may host them reach the store."""
-        name, node = self.router.shard_type, self.node
-        is_stored = name in node.durable_types or name in node.remembered_types
-        return is_stored and node.cluster.store.has_lost_store(self.router.role)
-
     def is_draining(self, shard: int) -> bool:
         """Whether messages that the entities of a shard leave go to another node."""
-        return shard in self._draining
+        return shard in self.draining
 
-    def allow_direct_delivery(self, shard: int) -> None:
-        """Let messages reach the entities of a shard without the router. The shard runs here."""
-        for entity_id in () if shard in self.preparations else self._shards.get(shard, ()):
-            self._direct[entity_id] = self.targets[entity_id]
-
-    def stop_direct_delivery(self, shard: int) -> None:
-        """Let all messages for a shard pass through the router, which may hold them."""
-        for entity_id in self._shards.get(shard, ()):
-            self._direct.pop(entity_id, None)
-
-    def claim_shard(self, shard: int) -> None:
-        """Take over the remembered ids of a shard that this node hosts from now on, and start these entities soon."""
-        if self.remembering is not None:
-            self.remembering.claim(shard)
-
-    def release_remembered_ids(self, shard: int) -> None:
-        """Leave the remembered ids of a shard to its next owner."""
-        if self.remembering is not None:
-            self.remembering.release(shard)
-
-    def prepare_shard(self, shard: int) -> None:
-        """Let the entities of a shard come to rest; see `ShardPreparation`."""
-        self.stop_direct_delivery(shard)  # `Region` has to find the results of their tasks among the messages
-        actors = self._shards.get(shard, {}).values()
-        self.preparations[shard] = ShardPreparation(actors, self.node.remote.circular_asks.hurry)
-
-    def drain_shard(self, shard: int) -> None:
-        """Let the entities of a shard stop, and leave their queued messages. `on_shard_stopped` follows, perhaps at once."""
-        if self.is_draining(shard):
-            return
-        if shard in self.preparations:
-            self.preparations[shard].rules.mode = Mode.STOPPING
-        stopping = self._draining[shard] = list[PausedEntity]()
-        for message in self._take_unstored(self._unstored_ids(shard)):
-            self.outgoing.add(shard, message)
-        for entity in self._shards.get(shard, {}).values():
-            if entity.paused is None:
-                self.passivate(entity, leave_queued=True)
-                stopping.append(entity.paused or self.pause(entity))  # None if it is stopping by itself
-            else:
-                entity.review_stop()
-        if shard not in self._shards:
-            self._end_drain(shard)
-            self._on_shard_stopped(shard)
-
-    def _end_drain(self, shard: int) -> list[PausedEntity]:
+    def end_drain(self, shard: int) -> list[PausedEntity]:
         """The entities of a shard have stopped, or need not stop. Returns those that stop only because it was to leave."""
-        stopping = self._draining.pop(shard, [])
+        stopping = self.draining.pop(shard, [])
         if shard in self.preparations:
             self.preparations.pop(shard).end()
-        self.find_expected()
+        self.bind_watches()
         return stopping
-
-    def resume_shard(self, shard: int) -> None:
-        """Continue with the entities of a shard whose move was cancelled, and with their remaining messages."""
-        for paused in self._end_drain(shard):
-            self._resume(paused)
-        if self.router.assignments.is_here(shard):
-            self.allow_direct_delivery(shard)
-        for entity in self._shards.get(shard, {}).values():
-            entity.review_stop()  # of those that were stopping before
-        if self._finishing:
-            self.finish()
-        for message in self.outgoing.take_back(shard):
-            self.deliver_accepted(*message)
-        if self.remembering is not None:
-            self.remembering.revive_shard(shard)
-
-    def is_busy(self, shard: int) -> bool:
-        """Whether a stopping entity of a shard has open work, or waits for a reply or for room to send."""
-        actors = self._shards.get(shard, {}).values()
-        tasks = frozenset([entity.cell.task for entity in actors]).union(*(entity.work.tasks for entity in actors))
-        waiting = [*(slot.asker for slot in self.node.runtime.asks), *self.node.senders.values()]
-        return any(entity.waits_for_work for entity in actors) or any(task is not None and task in tasks for task in waiting)
-
-    def end_work(self, shard: int) -> None:
-        """Let the stopping entities of a shard give up their open work. They still get their stop message."""
-        for entity in self._shards.get(shard, {}).values():
-            entity.hurry_stop()
-
-    def stop_shard(self, shard: int, grace: float) -> None:
-        """Stop the entities of a shard after the current message, whose handler is cancelled after ``grace`` seconds."""
-        if not self.is_draining(shard):
-            self.refuse_unstored(MOVED, shard)
-        for entity in list(self._shards.get(shard, {}).values()):
-            if entity.paused is not None and not self.is_draining(shard):
-                entity.paused.refusal = MOVED
-            entity.cell.stop(grace)
-
-    def stop_without_store(self, shard: int) -> None:
-        """Stop the entities of a draining shard without waiting for their commits."""
-        for entity in list(self._shards.get(shard, {}).values()):
-            entity.stop_without_store(self.node.runtime.abandon_changes)
-
-    def abort_shard(self, shard: int) -> None:
-        """Stop the entities of a shard that another node has."""
-        self._end_drain(shard)
-        self.stop_shard(shard, self.node.runtime.settings.grace)
-        self.release_remembered_ids(shard)
-
-    # --- The end of the type ------------------------------------------------------------------------------------------
-
-    def has_tasks(self, before: float) -> bool:
-        """Whether a task of `pipe_to_self` or `start_soon` runs that is open work, and has begun before a point in time."""
-        tasks = (
-            task for entity in self._all if entity.cell.children is not None for task in entity.cell.children.open_work()
-        )
-        return any(task.started_at <= before for task in tasks)
-
-    def finish(self) -> None:
-        """Let all entities handle their queued messages and stop. Later messages become dead letters.
-
-        Entities of draining shards are stopping already, and their messages go to the new owner.
-        """
-        self._finishing = True
-        self.refuse_unstored(self._why_stopping)
-        for shard, actors in self._shards.items():
-            for entity in () if self.is_draining(shard) else list(actors.values()):
-                self.passivate(entity)
-                if entity.paused is not None:
-                    entity.paused.refusal = self._why_stopping
-
-    def hurry_stops(self) -> None:
-        """Let stopping entities leave their queued messages."""
-        for entity in self._all:
-            entity.hurry_stop()
-
-    def stop_entities(self, reason: str, *, at_once: bool = False) -> None:
-        """Stop all entities after the current message. Messages that wait for them become dead letters with the reason."""
-        grace = self.node.runtime.settings.grace
-        self._direct.clear()
-        self.preparations.clear()
-        self.refuse_unstored(reason)
-        for entity in [each for entity_id in self.targets if (each := self.running(entity_id)) is not None]:
-            if entity.paused is not None:
-                entity.paused.refusal = reason
-            if at_once:
-                entity.stop_before_successor()
-            else:
-                entity.cell.stop(grace)
-
-    def stop_for_good(self) -> None:
-        """Stop all entities for good, because this node is about to leave. Messages that still come are dead letters."""
-        self._finishing = True
-        self.stop_entities(f"{self.node.runtime.node_id} is leaving the cluster")
-
-    # --- Watches and subscriptions ------------------------------------------------------------------------------------
-
-    def instance_of(self, entity_id: str) -> WatchableRef[Any]:
-        """The running actor of an entity, on this or another node. It never starts one.
-
-        A watch of the result ends at once if no actor is running. If messages for the entity are held, the watch waits for
-        the actor that they start.
-        """
-        expected = self._expected.get(entity_id)
-        if expected is None:
-            instance = self._running_instance(entity_id)
-            if instance is not None:
-                return instance
-            expected = self._expected[entity_id] = ExpectedInstance(self.node.runtime, self._path_of(entity_id))
-        return expected
-
-    def subscriber_of(self, entity_id: str) -> ActorRef[Any]:
-        """The ref that gets the messages of an entity's subscriptions."""
-        instance = self.instance_of(entity_id)
-        if isinstance(instance, LocalRef | ExpectedInstance):
-            return bound_to(instance)
-        address = instance.address
-        return self.node.remote.peers.ref(replace(address, path=f"{address.path}{ADAPTER}"), dial=True)
-
-    def succeed(self, former: EntityChildren) -> None:
-        """Take over the watches that wait for an actor."""
-        self._expected, former._expected = former._expected, {}
-        self.find_expected()
-
-    def find_expected(self) -> None:
-        """Bind watches that wait for an actor, if it is running now."""
-        for entity_id, expected in list(self._expected.items()):
-            instance = self._running_instance(entity_id)
-            if instance is not None:
-                del self._expected[entity_id]
-                expected.found([instance])
-
-    def _running_instance(self, entity_id: str) -> WatchableRef[Any] | None:
-        """None while messages for the entity are held."""
-        entity = self.running(entity_id)
-        if entity is not None:
-            return entity.ref
-        if entity_id in self._unstored:
-            return None
-        owner = self.router.owner_of(self.router.shard_of(entity_id))
-        member = self.node.members.get(owner)
-        if self.router.rejection is None and member is None:
-            return None
-        if member is None or owner == self.node.runtime.uid:
-            return ExpectedInstance(self.node.runtime, self._path_of(entity_id), [])
-        return self.node.cluster.connections.ref_at(owner, self._path_of(entity_id))
-
-    def _path_of(self, entity_id: str) -> str:
-        return f"{self.path}/{quote_name(entity_id)}"

@@ -4,14 +4,12 @@
 | --- | --- |
 | `RegionPolicy` | the policy of the actor that is the parent of the entities |
 | `Region` | starts, moves and stops the shards on this node |
-| `EntityChildren` | the entities on this node |
+| `EntityDelivery` | takes messages from refs and connections |
+| `EntityChildren` | starts and stops single entities |
+| `LocalShards` | drains and stops the entities of whole shards |
 | `ShardRouter` | sends messages to the owners of shards, or holds them |
 | `RegionAssignments` | the owner of each shard |
 | `MoveSchedule` | how long a moving shard waits for its entities |
-
-Messages do not pass through the mailbox of that actor. Its ref (`RegionRef`) and the refs of entities (`EntityRef`)
-deliver them synchronously, in the task of the sender. If the entity runs here, its mailbox gets the message at once.
-Otherwise, the `ShardRouter` gets it.
 
 No move of a shard loses a message while the nodes stay connected and their buffers have room. New messages wait on the nodes
 of their senders (`ShardRouter.held`). Messages that the entities have not handled go from the former owner to the new one
@@ -26,35 +24,24 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, ClassVar, Final, TypeVar, cast
-
-from anyio.lowlevel import checkpoint
+from typing import Any, ClassVar, Final, cast
 
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.deferred_messages import Mode
-from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.policy import ActorPolicy
-from casty_trio.actors.refs import AskableRef, LastingRef, ReplySlot, SentAsk, WatchableRef
 from casty_trio.cluster.state_machines import EffectQueue
-from casty_trio.errors import ActorStoppedError, AskError, CircularAskError, OutcomeUnknownError, ShardCountError, UsageError
+from casty_trio.errors import ActorStoppedError, AskError, OutcomeUnknownError, ShardCountError
 from casty_trio.event_loop import current_time
-from casty_trio.held_calls import (
-    HeldCall,
-    HeldMessage,
-)
-from casty_trio.model.address import ActorAddress, quote_name
 from casty_trio.model.behavior import Daemons, Sharded
-from casty_trio.model.entity import EntityStore, ShardEnvelope, check_entity_message, daemon_id
+from casty_trio.model.entity import EntityStore
 from casty_trio.model.events import HandOffAdvanced, ShardHomeChanged
-from casty_trio.model.failures import describe_error
-from casty_trio.model.keyed_message import KeyedMessage
-from casty_trio.model.ref import ActorRef, DaemonsRef, Destination
 from casty_trio.model.statistics import ActorKind, RegionState
-from casty_trio.model.traced_message import TracedMessage
-from casty_trio.serialization.size_estimate import estimate_size
 from casty_trio.sharding.coordinator import describe_config
+from casty_trio.sharding.delivery import EntityDelivery
 from casty_trio.sharding.entities import EntityChildren
-from casty_trio.sharding.held_messages import AcceptedMessage, IncomingHandOff
+from casty_trio.sharding.entity_refs import EntityRef
+from casty_trio.sharding.held_messages import IncomingHandOff
+from casty_trio.sharding.local_shards import LocalShards, part_way
 from casty_trio.sharding.messages import (
     Epoch,
     FlushMarker,
@@ -63,6 +50,7 @@ from casty_trio.sharding.messages import (
     SendToNode,
 )
 from casty_trio.sharding.move_schedule import MoveSchedule
+from casty_trio.sharding.node_context import NodeContext
 from casty_trio.sharding.region_assignments import (
     DrainShard,
     ForgetShard,
@@ -77,12 +65,9 @@ from casty_trio.sharding.region_assignments import (
     SendRemaining,
     StartShard,
 )
-from casty_trio.sharding.routing import NodeContext, ShardRouter
-from casty_trio.sharding.send_windows import CREDIT_BYTES
+from casty_trio.sharding.routing import ShardRouter
 from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.messages import RoomQuery, ShardQuery, pack
-
-M = TypeVar("M", contravariant=True)
+from casty_trio.transport.messages import pack
 
 TYPE_END_TIMEOUT: Final = 1.0
 """Seconds for which a stopped type waits until other members have the messages of its entities."""
@@ -92,110 +77,6 @@ RETRY_REJECTED: Final = 2.0
 
 MAY_HAVE_RUN: Final = "it was sent to a removed node, and may have been handled there"
 FORWARDED: Final = "it was on its way to another node when the type stopped here, and may be handled there"
-
-
-# --- Refs -------------------------------------------------------------------------------------------------------------
-
-
-class EntityRef(AskableRef[M], LastingRef[M]):
-    """A ref to an entity by type and id. It stays valid when the entity or its type stops, starts again, or moves."""
-
-    __slots__ = ("_region", "entity_id")
-    unsupported: ClassVar[str] = (
-        "is an entity, which stops and starts again under the same ref: nobody can stop it from outside; "
-        "have it call ctx.passivate(), or return stopped(), on a message of yours"
-    )
-
-    def __init__(self, region: Region, entity_id: str) -> None:
-        self._region = region
-        self.entity_id: str = entity_id
-
-    @property
-    def address(self) -> ActorAddress:
-        return ActorAddress(self._region.node.runtime.name, f"/{self.shard_type}/{quote_name(self.entity_id)}")
-
-    @property
-    def shard_type(self) -> str:
-        """The name of the entity's type."""
-        return self._region.shard_type
-
-    @property
-    def _tracer(self) -> object:
-        return self._region.node.runtime.tracer
-
-    @property
-    def _destination(self) -> Destination:
-        return Destination(self.shard_type, self.entity_id)
-
-    def _tell_later(self, message: M) -> HeldCall:
-        self._region.node.runtime.check_thread()
-        check_entity_message(self.shard_type, self.entity_id, message)  # it may be stored before it is delivered
-        return HeldMessage(self.tell, message)
-
-    def _tell_now(self, message: M) -> None:
-        self._current_region().deliver(self.entity_id, message, None)
-
-    async def send(self, message: M) -> None:
-        await self._current_region().send(self.entity_id, self._traced(message))
-
-    def deliver(self, message: M, slot: ReplySlot | None) -> None:
-        self._current_region().deliver(self.entity_id, message, slot)
-
-    def as_sent_ask(self, message: M, slot: ReplySlot) -> SentAsk | None:
-        return self._current_region().router.as_sent_ask((self.entity_id, message, slot))
-
-    def instance(self) -> WatchableRef[Any]:
-        return self._current_region().entities.instance_of(self.entity_id)
-
-    def subscriber(self) -> ActorRef[Any]:
-        return self._current_region().entities.subscriber_of(self.entity_id)
-
-    def _current_region(self) -> Region:
-        if self._region.over:
-            self._region.node.runtime.check_thread()
-            self._region = self._region.current
-        return self._region
-
-
-class RegionRef(LocalRef[ShardEnvelope[M]]):
-    """The ref that `spawn` returns for a sharded type. It passes the message in an envelope to the entity."""
-
-    __slots__ = ("region",)
-    forwards_messages: ClassVar[bool] = True
-    region: Region
-
-    def expected_child(self, name: str) -> WatchableRef[Any] | None:
-        return self.region.entities.instance_of(name)
-
-    def _tell_later(self, message: ShardEnvelope[M]) -> HeldCall:
-        entity_id, content = self.region.open_envelope(message)
-        return self.region.entities.entity_ref(entity_id)._tell_later(content)
-
-    def _tell_now(self, message: ShardEnvelope[M]) -> None:
-        entity_id, content = self.region.open_envelope(message)
-        self.region.deliver(entity_id, content, None)
-
-    async def send(self, message: ShardEnvelope[M]) -> None:
-        await self.region.send(*self.region.open_envelope(self._traced(message)))
-
-    def deliver(self, message: ShardEnvelope[M], slot: ReplySlot | None) -> None:
-        self.region.deliver(*self.region.open_envelope(message), slot)
-
-    def as_sent_ask(self, message: ShardEnvelope[M], slot: ReplySlot) -> SentAsk | None:
-        return self.region.router.as_sent_ask((*self.region.open_envelope(message), slot))
-
-
-class DaemonRef(RegionRef[M], DaemonsRef[M]):
-    """The ref that `spawn` returns for daemons."""
-
-    __slots__ = ()
-
-    @property
-    def count(self) -> int:
-        return self.region.router.num_shards
-
-    def worker(self, index: int) -> ActorRef[M]:
-        return EntityRef(self.region, daemon_id(index, self.count))
 
 
 # --- The parent of the entities ---------------------------------------------------------------------------------------
@@ -212,10 +93,28 @@ class RegionPolicy(ActorPolicy):
         cell = self.region.cell
         stop_at = cell.supervision.stop_at
         with cell.supervision.open_scope():  # a second stop may move its deadline
-            await self.region.hand_off(stop_at if stop_at < math.inf else current_time() + cell.runtime.settings.grace)
+            await self._hand_off(stop_at if stop_at < math.inf else current_time() + cell.runtime.settings.grace)
+
+    async def _hand_off(self, until: float) -> None:
+        """Hand the shards off to other members, as far as there are any, and then stop the remaining entities.
+
+        Their entities have half of the time for their open work.
+        """
+        left = until - current_time()
+        self.region.stop_hosting(work_for=left / 2, cancel_after=left)
+        await wait_shards_moved(self.region.node, [self.region], part_way(0.75, until))
+        await self.region.shards.finish(until)
 
     async def after_close(self) -> None:
-        await self.region.wait_handed_off()
+        """Wait, for a limited time, until other members have the remaining messages and know that the type has ended here.
+
+        So messages that they send after the type was stopped do not come here any more.
+        """
+        await wait_shards_moved(self.region.node, [self.region], current_time() + TYPE_END_TIMEOUT)
+        self.region.close()
+        await self.region.node.wait_until(
+            lambda: self.region.router.assignments.is_reported, current_time() + TYPE_END_TIMEOUT
+        )
 
     def on_ended(self) -> None:
         self.region.on_end()
@@ -235,14 +134,15 @@ class Region:
         behavior: the spawned behaviour.
         cell: the parent of the entities, with a `RegionRef` and a `RegionPolicy`.
         store: remembers the ids of the entities, if they are to be remembered.
-        find_region: finds the region of a type, or creates one that forwards or holds messages.
+        find_delivery: returns the `EntityDelivery` of a type's current region, which it may have to create.
 
     Attributes:
         shard_type: the name of the type.
         entities: the entities on this node.
         router: sends messages to the owners of shards.
         incoming: messages that former owners forward for shards which start here soon.
-        over: whether the type has ended here, so that another region takes the messages, if there is one.
+        shards: drains and stops the entities of whole shards.
+        delivery: takes the messages for entities.
     """
 
     def __init__(
@@ -251,24 +151,24 @@ class Region:
         behavior: Sharded[Any],
         cell: ActorCell[Any],
         store: EntityStore | None,
-        find_region: Callable[[str], Region | None],
+        find_delivery: Callable[[str], EntityDelivery | None],
     ) -> None:
-        cell.ref.region = cast("RegionPolicy", cell.policy).region = self
+        cast("RegionPolicy", cell.policy).region = self
         self.node: NodeContext = node
         self.shard_type: str = cell.name
         self.cell: ActorCell[Any] = cell
-        self.find_region: Callable[[str], Region | None] = find_region
-        self.over: bool = False
         self.entities: EntityChildren = EntityChildren(
             cell,
             node,
             behavior,
             store,
-            entity_ref=lambda entity_id: EntityRef(self, entity_id),
+            entity_ref=lambda entity_id: EntityRef(self.delivery, entity_id),
             on_shard_stopped=self._on_shard_stopped,
         )
         self.router: ShardRouter = self.entities.router
-        self._find_direct = self.entities.find
+        self.shards: LocalShards = LocalShards(self.entities)
+        self.delivery: EntityDelivery = EntityDelivery(self.entities, partial(find_delivery, cell.name))
+        cell.ref.delivery = self.delivery
         has_role = not behavior.role or behavior.role in node.cluster.self_node.roles
         self._can_host = has_role and not behavior.proxy
         self._leaving = False
@@ -282,132 +182,6 @@ class Region:
         cell.children = self.entities
         self.entities.start_beside(cell.parent)
 
-    # --- Messages for entities ----------------------------------------------------------------------------------------
-
-    @property
-    def current(self) -> Region:
-        """The region that takes messages now. It is another one if the type has ended here, or was spawned again."""
-        return (self.find_region(self.shard_type) or self) if self.over else self
-
-    def open_envelope(self, message: Any) -> tuple[Any, Any]:
-        """The entity id and the message in an envelope, or in a message that the program's functions take apart.
-
-        Raises:
-            UsageError: the message is no envelope, and there is no such function, or it has failed.
-        """
-        if isinstance(message, ShardEnvelope):
-            return message.entity_id, cast("ShardEnvelope[object]", message).message
-        if isinstance(message, KeyedMessage):
-            key, (recipient, content) = message.key, self.open_envelope(message.message)
-            return recipient, KeyedMessage(key, content)
-        if isinstance(message, TracedMessage):
-            context, (recipient, content) = message.context, self.open_envelope(message.message)
-            return recipient, TracedMessage(context, content)
-        path, behavior, kind = self.cell.path, self.entities.behavior, type(message).__name__
-        if behavior.extract_entity_id is None:
-            expected = "messages by .worker(index)" if isinstance(behavior, Daemons) else "ShardEnvelope(entity_id, message)"
-            raise UsageError(f"{path} takes {expected}, not {kind}")
-        entity_id: object = _call(path, "extract_entity_id", behavior.extract_entity_id, message)
-        if not isinstance(entity_id, str) or not entity_id:
-            returned = f"{path}: extract_entity_id returned {entity_id!r:.200} for a {kind}"
-            raise UsageError(f"{returned}: an entity id is a string that is not empty")
-        if behavior.extract_message is None:
-            return entity_id, message
-        return entity_id, _call(path, "extract_message", behavior.extract_message, message)
-
-    def deliver(self, entity_id: str, message: Any, slot: ReplySlot | None) -> None:
-        """Send a message of a local caller to its entity, on this or another node."""
-        if self.node.remote.check.enabled:
-            check_entity_message(self.shard_type, entity_id, message)
-            message = self.node.remote.check.copy(message)
-        try:
-            target = None if isinstance(message, ShardQuery) else self._find_direct(entity_id)
-        except TypeError:  # the id is not hashable; `check_entity_message` raises the error
-            target = None
-        if target is None:
-            self._route(entity_id, message, slot)
-        elif slot is None:
-            target.tell(message)  # unlike `deliver`, it raises the error of `overflow="reject"`
-        else:
-            target.deliver(message, slot)
-
-    def _route(self, entity_id: str, message: Any, slot: ReplySlot | None) -> None:
-        check_entity_message(self.shard_type, entity_id, message)
-        entity = None if isinstance(message, ShardQuery) else self.entities.running(entity_id)
-        if slot is not None and entity is not None:  # the message may be held until the actor has ended
-            entity.ref.refuse_circular_ask()
-        if slot is None and entity is not None and entity.work.includes_caller:
-            entity.take_result(message)  # a result, for which the actor waits before its shard moves
-        else:
-            self.node.runtime.check_thread()
-            self.router.route((entity_id, message, slot))
-
-    async def send(self, entity_id: Any, message: Any) -> None:
-        """Like `deliver`, but wait for room in the entity's mailbox, and on the way there."""
-        self.node.runtime.check_thread()
-        await checkpoint()
-        check_entity_message(self.shard_type, entity_id, message)
-        message = self.node.remote.check.copy(message)
-        await self._wait_for_credit(entity_id, message)
-        await self._send_accepted(entity_id, AcceptedMessage(message))
-
-    async def _wait_for_credit(self, entity_id: str, message: Any) -> None:
-        """Wait until the entity's mailbox allows a message; see `sharding.send_windows`.
-
-        Raises:
-            CircularAskError: the mailbox is full, and the entity waits for the caller.
-        """
-        key, windows = (self.shard_type, entity_id), self.node.send_windows
-        entity = self.entities.running(entity_id)
-        if entity is not None:
-            if entity.deferred is not None and entity.work.includes_caller:
-                return  # deferred messages may fill the mailbox until this task has ended
-            has_room = self.entities.has_room(entity_id)
-            if has_room and self._find_direct(entity_id) is not None and not windows.has_waiting(key):
-                return
-            try:
-                entity.ref.refuse_circular_ask()
-            except CircularAskError:  # a query would not be answered
-                if has_room:
-                    return
-                raise
-            if not has_room:
-                windows.revoke(key)
-        query = partial(self.node.runtime.ask, EntityRef[Any](self, entity_id), lambda _: RoomQuery(), math.inf)
-        await windows.spend(key, estimate_size(message, CREDIT_BYTES), query)
-
-    async def _send_accepted(self, entity_id: str, accepted: AcceptedMessage) -> None:
-        entity = self.entities.running(entity_id)
-        if entity is not None and entity.work.includes_caller:
-            self.deliver(entity_id, accepted.message, None)  # a result, which does not wait for a move
-        elif not await self.router.send(entity_id, accepted):
-            if self.current is self:
-                self.router.route((entity_id, accepted, None))
-            else:
-                await self.current._send_accepted(entity_id, accepted)
-
-    def deliver_remote(self, entity_id: str, message: Any, slot: ReplySlot | None, *, from_client: bool) -> None:
-        """Deliver a message from another node, which regards this one as the owner, or from a client."""
-        target = None if isinstance(message, ShardQuery) else self._find_direct(entity_id)
-        if target is None and from_client:
-            self.router.route_received((entity_id, message, slot))
-        elif target is None:
-            self.router.receive_from_node((entity_id, message, slot))
-        else:
-            target.deliver(message, slot)
-
-    def is_here(self, entity_id: str) -> bool:
-        """Whether this node runs an entity, or would start it."""
-        return self._find_direct(entity_id) is not None or self.router.assignments.is_here(self.router.shard_of(entity_id))
-
-    def problem(self, num_shards: int) -> Exception | None:
-        """The reason for which messages of a sender that expects `num_shards` are refused, if they are."""
-        router = self.router
-        if num_shards != router.num_shards and not self.is_unknown:
-            here = f"{router.shard_type!r} has {router.num_shards} shards on {self.node.runtime.node_id}"
-            return ShardCountError(f"{here}, and {num_shards} at the sender")
-        return router.rejection
-
     # --- Members and coordinator --------------------------------------------------------------------------------------
 
     def members_changed(self) -> None:
@@ -420,7 +194,7 @@ class Region:
             hosts = self._may_host and self.entities.empty  # entities of the former member end first
             retry = node.settings.retry
             router.assignments = RegionAssignments(node.runtime.uid, *self.config, hosts=hosts, retry=retry)
-            if self.over or router.forwards:
+            if self.router.has_ended or router.forwards:
                 self._perform(router.assignments.close(now))
         # Without a member that has the role, ask the oldest member: it may coordinate the type with another role.
         coordinator = node.oldest_host(router.role) or node.oldest_host("")
@@ -433,9 +207,9 @@ class Region:
         self._perform(router.assignments.set_members(now, owners, coordinator))
         self.review_hosting()
 
-    def succeed(self, former: Region) -> None:
+    def take_over(self, former: Region) -> None:
         """The type was spawned again: take over the assignments and the held messages of its last region."""
-        former.over = True
+        former.router.has_ended = True
         router, last = self.router, former.router
         is_current = last.assignments.me == self.node.runtime.uid and not last.assignments.is_rejected
         if is_current and former.config == self.config:
@@ -444,7 +218,7 @@ class Region:
                 self._perform(router.assignments.reopen(self.node.now(), hosts=self._may_host))
         last.successor = router
         router.hold_again(last.held.take_all())
-        self.entities.succeed(former.entities)
+        self.entities.watches.take_over(former.entities.watches)
 
     def receive(self, sender: int, message: RegionMessage | FlushMarker | HandOffComplete) -> None:
         """Handle a message of a coordinator or another region."""
@@ -495,12 +269,12 @@ class Region:
     def _check_drain(self, now: float, shard: int) -> None:
         """The entities of a shard have not stopped yet. Their stop messages may wait for messages that the move holds."""
         if self._cannot_commit:
-            self.entities.stop_without_store(shard)
+            self.shards.stop_without_store(shard)
         elif self._moves.must_cancel(now):
-            self.entities.stop_shard(shard, grace=0.0)
+            self.shards.stop_shard(shard, grace=0.0)
         elif self._moves.is_work_over(now):
-            self.entities.end_work(shard)
-        elif self._moves.has_drained_long(now, shard) and self.entities.is_busy(shard):
+            self.shards.end_work(shard)
+        elif self._moves.has_drained_long(now, shard) and self.shards.is_busy(shard):
             self._perform(self.router.assignments.postpone_move(now, shard))
 
     # --- Effects ------------------------------------------------------------------------------------------------------
@@ -519,7 +293,7 @@ class Region:
                 self.node.cluster.connections.write(uid, FrameKind.FLUSH_MARKER, marker, f"a flush marker of {shard_type!r}")
                 self._publish_step(shard, "held", epoch)
             case RouteTo(shard, 0):
-                entities.stop_direct_delivery(shard)
+                self.shards.stop_direct_delivery(shard)
             case RouteTo(shard, uid):
                 self._open_route(shard, uid)
             case StartShard(shard, epoch, source):
@@ -528,22 +302,22 @@ class Region:
                     self._publish_step(shard, "started", epoch)
             case PrepareShard(shard):
                 self._moves.begin_preparation(self.node.now(), shard)
-                entities.prepare_shard(shard)
+                self.shards.prepare_shard(shard)
                 self._check_preparation(self.node.now(), shard)
             case DrainShard(shard):
                 self.node.runtime.publish(HandOffAdvanced, shard_type, shard, "flushed")
                 self._moves.begin_drain(self.node.now(), shard)
-                entities.drain_shard(shard)
+                self.shards.drain_shard(shard)
             case ResumeShard(shard):
                 self._moves.end(shard)
-                entities.resume_shard(shard)
+                self.shards.resume_shard(shard)
             case SendRemaining(shard, uid, epoch):
                 self._publish_step(shard, "stopped", epoch)
                 entities.outgoing.send(uid, shard, epoch)
             case ForgetShard(shard, is_handed_off):
                 self.cell.meter.type.moves += is_handed_off
                 self._moves.end(shard)
-                entities.abort_shard(shard)
+                self.shards.abort_shard(shard)
                 for left in entities.outgoing.take_back(shard):
                     if not is_handed_off:
                         self.router.repeat_or_lose(left, OutcomeUnknownError(MAY_HAVE_RUN))
@@ -558,7 +332,7 @@ class Region:
 
     def _open_route(self, shard: int, uid: int) -> None:
         if uid == self.node.runtime.uid:
-            self.entities.allow_direct_delivery(shard)
+            self.shards.allow_direct_delivery(shard)
             if self.node.runtime.persistence is not None:
                 self.node.runtime.persistence.search_messages()
         if self._published_owners[shard] != uid:
@@ -570,7 +344,7 @@ class Region:
 
     def _start_shard(self, shard: int, source: MessageSource) -> None:
         kept = self.entities.outgoing.take_back(shard)
-        self.entities.claim_shard(shard)
+        self.shards.claim_shard(shard)
         if source == MessageSource.RECEIVED:
             for message in self.incoming.take(shard):
                 self.entities.deliver_accepted(*message)
@@ -589,22 +363,22 @@ class Region:
 
     @property
     def _may_host(self) -> bool:
-        return self._can_host and not self._leaving and not self.entities.has_lost_store
+        return self._can_host and not self._leaving and not self.shards.has_lost_store
 
     @property
     def _cannot_commit(self) -> bool:
-        return self.entities.has_durable and self.entities.has_lost_store
+        return self.entities.has_durable and self.shards.has_lost_store
 
     def review_hosting(self) -> None:
         """Change whether this node may be given shards, if the reason has changed."""
         may_host, assignments = self._may_host, self.router.assignments
         if may_host == assignments.hosts or (may_host and not self.entities.empty and not self._waits_for_store):
             return
-        if self.entities.has_lost_store:
+        if self.shards.has_lost_store:
             self.node.cluster_log.warning("the shards of %r move to nodes that reach the store", self.shard_type)
         elif self._waits_for_store:
             self.node.cluster_log.info("this node takes shards of %r again", self.shard_type)
-        self._waits_for_store = self.entities.has_lost_store
+        self._waits_for_store = self.shards.has_lost_store
         self._perform(assignments.set_hosts(self.node.now(), hosts=may_host))
 
     # --- Rejection ----------------------------------------------------------------------------------------------------
@@ -634,29 +408,27 @@ class Region:
     @property
     def has_routes(self) -> bool:
         """Whether this node knows the owners of shards. It may do so after the type has ended here."""
-        return not (self.over or self.is_unknown) or any(self.router.assignments.routes)
+        return not (self.router.has_ended or self.is_unknown) or any(self.router.assignments.routes)
 
     @property
     def forgets(self) -> bool:
         """Whether the entities of shards that move here start only with a message."""
         return self._can_host and self.entities.remembering is None
 
+    def problem(self, num_shards: int) -> Exception | None:
+        """The reason for which messages of a sender that expects `num_shards` are refused, if they are."""
+        router = self.router
+        if num_shards != router.num_shards and not self.is_unknown:
+            here = f"{router.shard_type!r} has {router.num_shards} shards on {self.node.runtime.node_id}"
+            return ShardCountError(f"{here}, and {num_shards} at the sender")
+        return router.rejection
+
     def state(self) -> RegionState:
         """The ids of the entities on this node, by shard."""
         owned = sorted(self.router.assignments.owned)
-        return RegionState(self.shard_type, {shard: self.entities.ids(shard) for shard in owned})
+        return RegionState(self.shard_type, {shard: self.shards.ids(shard) for shard in owned})
 
     # --- The end of the type on this node -----------------------------------------------------------------------------
-
-    async def hand_off(self, until: float) -> None:
-        """Hand the shards off to other members, as far as there are any, and then `finish`.
-
-        Their entities have half of the time for their open work.
-        """
-        left = until - current_time()
-        self.stop_hosting(work_for=left / 2, cancel_after=left)
-        await wait_shards_moved(self.node, [self], _part_way(0.75, until))
-        await self.finish(until)
 
     def stop_hosting(self, *, work_for: float, cancel_after: float) -> None:
         """Have all shards move to other nodes. For the two numbers of seconds, see `MoveSchedule.leave`."""
@@ -669,35 +441,14 @@ class Region:
         """Whether this node still has, or may get, shards or messages that another member can take."""
         router, assignments = self.router, self.router.assignments
         is_alone = not assignments.me or self.node.is_only_host(router.role) or assignments.has_no_hosts
-        if self.over or router.rejection is not None or is_alone:
+        if self.router.has_ended or router.rejection is not None or is_alone:
             return False
         return router.held.count > 0 or (self._can_host and not assignments.can_leave)
 
-    async def finish(self, until: float) -> None:
-        """Let the entities that no other member takes end by their stop message, if the type has one.
-
-        After half of the time, they leave their queued messages. Entities that still run after that are not stopped here.
-        """
-        if self.entities.behavior.stop_message is None or self.entities.empty:
-            return
-        self.entities.finish()
-        await self.node.wait_until(lambda: self.entities.empty, _part_way(0.5, until))
-        self.entities.hurry_stops()
-        await self.node.wait_until(lambda: self.entities.empty, until)
-
-    async def wait_handed_off(self) -> None:
-        """Wait, for a limited time, until other members have the remaining messages and know that the type has ended here.
-
-        So messages that they send after the type was stopped do not come here any more.
-        """
-        await wait_shards_moved(self.node, [self], current_time() + TYPE_END_TIMEOUT)
-        self.close()
-        await self.node.wait_until(lambda: self.router.assignments.is_reported, current_time() + TYPE_END_TIMEOUT)
-
     def close(self) -> None:
         """The type has ended here: refuse held messages, and later ones of other nodes."""
-        if not self.over:
-            self.over = True
+        if not self.router.has_ended:
+            self.router.has_ended = True
             self._perform(self.router.assignments.close(self.node.now()))
             self._refuse_all(ActorStoppedError(f"{self.shard_type} is stopping on {self.node.runtime.node_id}"))
 
@@ -706,14 +457,14 @@ class Region:
         self.close()
         self.node.routes_changed = True
         self.node.notify()
-        self.entities.find_expected()
+        self.entities.bind_watches()
         if self.entities.remembering is not None:
             self.entities.remembering.close()
 
     def _refuse_all(self, error: AskError | ShardCountError) -> None:
         """Refuse all messages with an error, and stop the entities."""
         self.router.rejection = error
-        self.entities.stop_entities(str(error))
+        self.shards.stop_entities(str(error))
         self.router.lose_held(error)
         self._lose_remaining(error)
 
@@ -731,13 +482,13 @@ class Region:
     def node_downed(self) -> None:
         """This node was removed from the cluster, and will join again as a new member. Others soon host its shards."""
         reason = f"{self.node.runtime.node_id} is no member of the cluster any more"
-        self.entities.stop_entities(reason, at_once=True)
+        self.shards.stop_entities(reason, at_once=True)
         self._lose_remaining(ActorStoppedError(reason))
         self._forget_members()
 
     def _forget_members(self) -> None:
         for shard in range(self.router.num_shards):
-            self.entities.release_remembered_ids(shard)
+            self.shards.release_remembered_ids(shard)
         self.router.assignments = RegionAssignments(0, self.router.num_shards, hosts=False)
         self._moves, self._waits_for_store = MoveSchedule(self.node.settings), False
         self.incoming = IncomingHandOff()
@@ -747,16 +498,3 @@ class Region:
 async def wait_shards_moved(node: NodeContext, regions: Sequence[Region], until: float) -> None:
     """Wait until the shards of types have moved to other members, if there are any, or until a point in scheduler time."""
     await node.wait_until(lambda: not any(region.must_hand_off for region in regions), until)
-
-
-def _part_way(part: float, until: float) -> float:
-    """The point in time after a part of the time between now and `until`."""
-    now = current_time()
-    return now + (until - now) * part
-
-
-def _call(path: str, name: str, function: Callable[[Any], Any], message: object) -> Any:
-    try:
-        return function(message)
-    except Exception as error:
-        raise UsageError(f"{path}: {name} failed on a {type(message).__name__}: {describe_error(error)}") from error

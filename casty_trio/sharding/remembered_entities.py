@@ -33,7 +33,8 @@ from casty_trio.model.entity import EntityStore, ShardClaim, daemon_id
 from casty_trio.model.failures import describe_error
 from casty_trio.model.recent_counter import RecentCounter
 from casty_trio.model.restart_strategies import Backoff
-from casty_trio.sharding.routing import NodeContext, ShardRouter
+from casty_trio.sharding.node_context import NodeContext
+from casty_trio.sharding.routing import ShardRouter
 
 FORGET_FACTOR: Final = 2.0
 """Failures are forgotten after this many times the longest delay."""

@@ -7,9 +7,6 @@ A message from an actor or a client of this node goes to `ShardRouter.route`, an
 - into a buffer, until the owner is known.
 
 `Region` keeps the owners (`ShardRouter.assignments`) up to date, and calls `send_held` when a shard has a new one.
-
-`NodeContext` has what all sharded types of a node share: the members, and the messages between coordinators and regions.
-`ShardingService` passes it to them, so that none of them needs the service itself.
 """
 
 from __future__ import annotations
@@ -19,15 +16,9 @@ from collections.abc import Awaitable, Callable, Iterable, Set as AbstractSet
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
-import anyio
 import msgspec
 
-from casty_trio.actors.actor_task import ActorTask
-from casty_trio.actors.runtime import ActorRuntime
-from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.actors.timeout_explainer import MOVE
-from casty_trio.cluster.service import ClusterService
-from casty_trio.cluster.state_machines import EffectQueue, WakeupTimer
 from casty_trio.errors import (
     ActorStoppedError,
     AskError,
@@ -44,16 +35,11 @@ from casty_trio.errors import (
     WaitedFor,
 )
 from casty_trio.event_loop import current_time
-from casty_trio.logs import PrefixedLog, ThrottledLogger
 from casty_trio.model.ask_retries import REPEAT_FOR, REPEATED_ASKS, TOO_OLD, may_be_repeated
 from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.entity import shard_of
 from casty_trio.model.failures import ShardMovedError
-from casty_trio.model.member import Member
-from casty_trio.remote.node import Node
 from casty_trio.serialization.encoded_message import EncodedMessage
-from casty_trio.settings import ShardingSettings
-from casty_trio.sharding.coordinator import can_host
 from casty_trio.sharding.held_messages import (
     AcceptedMessage,
     EntityMessage,
@@ -61,10 +47,9 @@ from casty_trio.sharding.held_messages import (
     fail_if_not_joined,
     unwrapped,
 )
-from casty_trio.sharding.messages import AssignmentsAck, RegionMessage, RegionReport, ShardTypeMessage
-from casty_trio.sharding.queries import ShardQueries
+from casty_trio.sharding.messages import RegionReport
+from casty_trio.sharding.node_context import NodeContext
 from casty_trio.sharding.region_assignments import RegionAssignments
-from casty_trio.sharding.send_windows import SendWindows
 from casty_trio.transport import messages as wire
 from casty_trio.transport.frames import FrameKind
 
@@ -98,138 +83,6 @@ UNKNOWN_TYPE_TIMEOUT: Final = 3.0
 OVERTAKEN: Final = "it waited for a removed owner, and later messages may have been handled elsewhere since"
 
 
-# --- The node ---------------------------------------------------------------------------------------------------------
-
-
-class NodeContext:
-    """Members, messages and wake-ups, shared by all sharded types of a node.
-
-    Parameters:
-        cluster: the membership of the node.
-        receive: handles a message of this node to itself. It gets the uid of the sender, the type and the message.
-        due: the time of the next `tick`.
-        tick: called when something is due.
-        on_durable_type: called when `durable_types` has changed.
-
-    Attributes:
-        cluster: the membership of the node, and the connections to other members.
-        runtime: the actors of the node.
-        remote: the connections of the node.
-        cluster_log: the log for this node's part in the cluster.
-        throttled_log: the same, for warnings that may be repeated.
-        settings: the settings of sharding.
-        members: the members by uid, oldest first; empty while this node is no member.
-        senders: tasks that wait for room to send a message.
-        send_windows: the credit of this node for messages to entities.
-        sent_to_self: messages between a coordinator and a region that are both on this node. `notify` handles them.
-        routes_changed: whether a shard has another owner since clients were last informed.
-        durable_types: the types whose entities are durable. The node that starts the first one informs all members.
-        remembered_types: the types that were spawned here with ``remember_entities=True``.
-        nursery: runs the tasks of all sharded types.
-        queries: answers the queries for shards of this node.
-        timer: calls `tick`. Call its method `wake` if the next tick may be due earlier.
-    """
-
-    def __init__(
-        self,
-        cluster: ClusterService,
-        *,
-        receive: Callable[[int, str, RegionMessage], None],
-        due: Callable[[], float],
-        tick: Callable[[], None],
-        on_durable_type: Callable[[], None],
-    ) -> None:
-        self.cluster: ClusterService = cluster
-        self.runtime: ActorRuntime = cluster.runtime
-        self.remote: Node = cluster.node
-        self.cluster_log: PrefixedLog = cluster.node.cluster_log
-        self.throttled_log: ThrottledLogger = cluster.node.throttled_log
-        self.settings: ShardingSettings = cluster.runtime.all_settings.sharding
-        self.members: dict[int, Member] = {}
-        self.senders: dict[object, ActorTask | None] = {}
-        self.send_windows: SendWindows = SendWindows()
-        self.sent_to_self: EffectQueue[tuple[str, RegionMessage]] = EffectQueue(
-            lambda sent: receive(self.runtime.uid, *sent)
-        )
-        self.routes_changed: bool = False
-        self.durable_types: set[str] = set()
-        self.remembered_types: set[str] = set()
-        self._on_durable_type = on_durable_type
-        self.nursery: ServiceNursery = ServiceNursery(cluster.runtime.name)
-        self.queries: ShardQueries = ShardQueries(self.remote, self.nursery)
-        self.timer: WakeupTimer = WakeupTimer(self.now, due, tick)
-        self._changed = anyio.Event()
-
-    def now(self) -> float:
-        """The time of the node's clock, by which deadlines of sharding are set."""
-        return self.runtime.env.now()
-
-    # --- Members ------------------------------------------------------------------------------------------------------
-
-    def oldest_host(self, role: str) -> int:
-        """The uid of the oldest member that is up and has a role: it coordinates the types of the role. 0 if none has."""
-        hosts = (uid for uid, member in self.members.items() if can_host(member, role))
-        return next(hosts, 0)
-
-    def is_only_host(self, role: str) -> bool:
-        """Whether no other member could host shards of the types of a role."""
-        return not any(can_host(member, role) for uid, member in self.members.items() if uid != self.runtime.uid)
-
-    def possible_owners(self, shard_type: str) -> dict[int, Member]:
-        """The members that may still run entities of a type, oldest first.
-
-        If the process of a member seems to have ended, other nodes start its durable entities before the member is removed.
-        The process may still run, behind a firewall that refuses connections. Then the store refuses its changes of these
-        entities.
-        """
-        if shard_type not in self.durable_types:
-            return self.members
-        return {uid: member for uid, member in self.members.items() if not self.cluster.has_ended(member)}
-
-    def add_durable_type(self, shard_type: str) -> None:
-        """The entities of a type are durable. If this is new, inform all members, because any may coordinate the type."""
-        if shard_type not in self.durable_types:
-            self.durable_types.add(shard_type)
-            for uid in self.members:
-                self.send(uid, shard_type, AssignmentsAck((0, 0), 0))  # confirms nothing: only the name of the type matters
-            self._on_durable_type()
-
-    def send(self, uid: int, shard_type: str, message: RegionMessage) -> None:
-        """Send a message between coordinator and region. It is lost without a connection: the sender repeats it."""
-        if uid == self.runtime.uid:
-            self.sent_to_self.add((shard_type, message))
-            return
-        # A node that was declared down must not report that it hosts nothing, because its entities may still be stopping.
-        connection = self.cluster.connections.connection_to(uid) if self.members else None
-        if connection is not None:
-            remembers = shard_type in self.remembered_types
-            frame = ShardTypeMessage(shard_type, message, remembers, shard_type in self.durable_types)
-            kinds = FrameKind.SHARDS, FrameKind.PLACEMENT
-            self.cluster.connections.write_control(connection, kinds, wire.pack(frame), f"the shards of {shard_type!r}")
-
-    # --- Changes ------------------------------------------------------------------------------------------------------
-
-    def notify(self) -> None:
-        """Wake the tasks in `wait_changed`, handle messages of this node to itself, and look when the next tick is due."""
-        self._changed.set()
-        self._changed = anyio.Event()
-        self.sent_to_self.run()
-        self.timer.wake()
-
-    async def wait_changed(self) -> None:
-        """Wait until shards, entities or members have changed in any way."""
-        await self._changed.wait()
-
-    async def wait_until(self, is_done: Callable[[], bool], until: float = math.inf) -> None:
-        """Wait until something is done, or until a point in scheduler time. It looks again after each change."""
-        with anyio.CancelScope(deadline=until):
-            while not is_done():
-                await self.wait_changed()
-
-
-# --- Messages for entities --------------------------------------------------------------------------------------------
-
-
 class LocalEntities(Protocol):
     """The entities of a type on this node; implemented by `EntityChildren`."""
 
@@ -248,7 +101,7 @@ class LocalEntities(Protocol):
     def lose(self, entity_id: str, message: Any, slot: ReplySlot | None, error: Exception) -> None:
         """Turn a message into a dead letter, and fail its ask with the error."""
 
-    def find_expected(self) -> None:
+    def bind_watches(self) -> None:
         """No messages of a shard are held any more: bind watches that have waited for that."""
 
     def start_absent(self, entity_id: str) -> bool:
@@ -344,6 +197,7 @@ class ShardRouter:
         entities: the entities on this node.
         forwards: whether no program has spawned the type here, not even with ``proxy=True``. This node forwards its messages
             nevertheless, mostly those of clients.
+        has_ended: whether the type has ended here, so that another region takes the messages, if there is one.
         assignments: the owner of each shard.
         rejection: the error for all messages, if this node neither hosts nor routes the type.
         held: messages for shards without a known owner.
@@ -362,6 +216,7 @@ class ShardRouter:
         self.num_shards: int = behavior.num_shards
         self.role: str = behavior.role
         self.forwards: bool = False
+        self.has_ended: bool = False
         self.assignments: RegionAssignments = RegionAssignments(0, self.num_shards)
         self.rejection: AskError | ShardCountError | None = None
         self.held: ShardMessageBuffer = ShardMessageBuffer(
@@ -650,7 +505,7 @@ class ShardRouter:
         unsent = self.held.send_all(shard, partial(self.route, is_new=False))
         if unsent:
             self._send_held_soon(shard, unsent)
-        self.entities.find_expected()
+        self.entities.bind_watches()
 
     def _send_held_soon(self, shard: int, unsent: bytes) -> None:
         if shard in self.held:

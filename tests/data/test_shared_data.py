@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from casty_trio import ActorRef, Behaviors, ClusteredActorSystem, UsageError
-from casty_trio.data import replica, service
+from casty_trio.data import quorums, replica, replication, service
 from casty_trio.errors import EncodeError, NotEnoughNodesError, SettingsError, SystemClosedError
 from casty_trio.model.shared_data import Level, SharedData, SharedSet, SharedValue, ValueName
 from casty_trio.model.shared_views import ItemReader
@@ -364,8 +364,8 @@ def test_unused_shared_data_sends_no_messages() -> None:
         async with cluster(sim, "n1", "n2") as nodes:
             one, other = await start_cluster(nodes, "n1", "n2")
             await trio.sleep(20)
-            assert not one._cluster.data._versions
-            assert not other._cluster.data._versions
+            assert not one._cluster.data.replicator.reported
+            assert not other._cluster.data.replicator.reported
 
     run(scenario)
 
@@ -443,7 +443,7 @@ def test_set_may_contain_several_refs_of_entities() -> None:
 
 
 def test_single_node_keeps_its_values_for_days(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service, "FORGET_AFTER", 5.0)
+    monkeypatch.setattr(replication, "FORGET_AFTER", 5.0)
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, "n1") as nodes:
@@ -620,7 +620,7 @@ def test_value_too_large_for_a_joining_node_is_logged(caplog: pytest.LogCaptureF
 
 
 def test_values_survive_when_all_nodes_rejoin_after_days(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service, "FORGET_AFTER", 10.0)
+    monkeypatch.setattr(replication, "FORGET_AFTER", 10.0)
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, "n1", "n2", "n3", on_downed="rejoin") as nodes:
@@ -636,7 +636,7 @@ def test_values_survive_when_all_nodes_rejoin_after_days(monkeypatch: pytest.Mon
 
 
 def test_former_member_is_forgotten_after_its_last_value_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service, "FORGET_AFTER", 20.0)
+    monkeypatch.setattr(replication, "FORGET_AFTER", 20.0)
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, "n1", "n2", "n3") as nodes:
@@ -657,7 +657,7 @@ def test_former_member_is_forgotten_after_its_last_value_changes(monkeypatch: py
 
 
 def test_former_member_is_forgotten_although_all_nodes_are_replaced_earlier(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service, "FORGET_AFTER", 100.0)
+    monkeypatch.setattr(replication, "FORGET_AFTER", 100.0)
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, "n1") as nodes:
@@ -863,7 +863,7 @@ def test_confirmed_writes_of_all_nodes_at_once_wait_for_no_repetition() -> None:
     async def scenario(nodes: Cluster, online: list[SharedSet[str]]) -> None:
         async def count(data: SharedData) -> None:
             for _ in range(40):
-                await data.counter("visits").add(1, write="all", timeout=service.CONFIRM_INTERVAL / 2)
+                await data.counter("visits").add(1, write="all", timeout=quorums.CONFIRM_INTERVAL / 2)
 
         await online[0].read("all")
         async with trio.open_nursery() as nursery:

@@ -703,7 +703,7 @@ MUTANTS = [
         "S1-leave",
         "entities that have stopped on a leaving node can start there again",
         "sharding/test_moves.py::test_leaving_node_does_not_restart_stopped_entities",
-        ("ShardingService._stop_entities", "region.entities.stop_for_good()", "region.entities.stop_entities('')"),
+        ("ShardHandOver._stop_entities", "region.shards.stop_for_good()", "region.shards.stop_entities('')"),
     ),
     _mutant(
         "S2-work",
@@ -776,9 +776,9 @@ MUTANTS = [
         "the coordinator of one type receives the messages of all types",
         "sharding/test_entities.py::test_entities_of_two_types_are_independent",
         (
-            "ShardingService._receive_for_coordinator",
-            "self._coordinators.get(name)",
-            "next(iter(self._coordinators.values()), None)",
+            "LocalCoordinators.receive",
+            "self.by_type.get(name)",
+            "next(iter(self.by_type.values()), None)",
         ),
     ),
     _mutant(
@@ -815,7 +815,7 @@ MUTANTS = [
         "S8-order",
         "messages on the way to the old host of a singleton are overtaken",
         "sharding/test_singleton.py::test_messages_in_transit_stay_in_order",
-        ("SingletonManager._release", "self._held.take(0)", "()"),
+        ("SingletonRouter.send_remaining", "self._held.take(0)", "()"),
     ),
     _mutant(
         "S8-lease",
@@ -904,7 +904,7 @@ MUTANTS = [
         "V3-store",
         "a majority of the members is enough, although the store may let the others continue",
         "sim/test_store_splits.py::test_majority_reads_see_all_writes_whichever_side_keeps_the_store",
-        ("DataService._wait_stored", "storage is None", "True"),
+        ("Quorums._wait_stored", "storage is None", "True"),
     ),
     _mutant(
         "C12-late",
@@ -1141,7 +1141,7 @@ MUTANTS = [
         "V3",
         "a third of the nodes counts as a majority",
         "data/test_shared_data.py::test_majority_read_sees_majority_writes_during_a_partition",
-        ("DataService._needed", "members // 2 + 1", "members // 3 + 1"),
+        ("Quorums._needed", "members // 2 + 1", "members // 3 + 1"),
     ),
     _mutant(
         "V3-clocks",
@@ -1153,7 +1153,7 @@ MUTANTS = [
         "V3-removals",
         "a write is confirmed without the removals on which it depends",
         "data/test_shared_data.py::test_confirmed_write_includes_the_unconfirmed_deletion_that_it_has_seen",
-        ("DataService.wait_confirmed", "dict(self._replica.versions)", "dict([self.last_edit])"),
+        ("Quorums.wait_confirmed", "dict(self._replica.versions)", "dict([self.last_edit])"),
     ),
     _mutant(
         "M3",

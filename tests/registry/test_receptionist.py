@@ -24,7 +24,7 @@ from casty_trio import (
 )
 from casty_trio.errors import ProtocolError, UnsupportedTypeError
 from casty_trio.events import DeadLetter
-from casty_trio.registry import receptionist, registry as buckets
+from casty_trio.registry import registry as buckets, replication
 from casty_trio.registry.registry import FullBucket, RegistryEntry
 from casty_trio.testing import Conditions, Simulation
 from casty_trio.transport.frames import FrameKind
@@ -140,7 +140,7 @@ def test_services_follow_nodes_that_join_leave_and_crash() -> None:
 
 
 def test_service_of_a_new_node_is_found_without_a_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(receptionist, "COMPARE_INTERVAL", 600.0)
+    monkeypatch.setattr(replication, "COMPARE_INTERVAL", 600.0)
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim) as nodes:

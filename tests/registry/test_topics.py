@@ -380,16 +380,16 @@ def test_change_at_one_path_leaves_the_known_actors_at_other_paths(node: str) ->
             topics, listeners = services_of(nodes.systems["n1"]).topics, Listeners(nodes)
             listeners.put(node, "a")
             await trio.sleep(0.5)
-            before = topics.subscribers(path_key("/a"))
+            before = topics.subscriptions.subscribers(path_key("/a"))
             assert before.all
             ref = listeners.put(node, "b")
             await trio.sleep(0.5)
-            assert topics.subscribers(path_key("/b")).all
-            assert topics.subscribers(path_key("/a")) is before
+            assert topics.subscriptions.subscribers(path_key("/b")).all
+            assert topics.subscriptions.subscribers(path_key("/a")) is before
             await nodes.systems[node].stop(ref)
             await trio.sleep(0.5)
-            assert not topics.subscribers(path_key("/b")).all
-            assert topics.subscribers(path_key("/a")) is before
+            assert not topics.subscriptions.subscribers(path_key("/b")).all
+            assert topics.subscriptions.subscribers(path_key("/a")) is before
 
     run(scenario)
 

@@ -14,6 +14,7 @@ from casty_trio import ActorRef, Behaviors, ClusteredActorSystem, Passivation, S
 from casty_trio.model.entity import shard_of
 from casty_trio.sharding.entities import EntityChildren
 from casty_trio.sharding.held_messages import EntityMessage
+from casty_trio.sharding.local_shards import LocalShards
 from casty_trio.testing import Simulation, simulate
 from tests.internals import services_of
 from tests.sharding.recorded_entities import Close, Diary, GetActorNumber, Msg, Record
@@ -53,7 +54,7 @@ class Drain:
     def __init__(self, children: EntityChildren, shard: int) -> None:
         self._children = children
         self._shard = shard
-        children.drain_shard(shard)
+        LocalShards(children).drain_shard(shard)
 
     @property
     def finished(self) -> bool:
@@ -82,7 +83,7 @@ def test_drained_entities_finish_their_current_messages() -> None:
             send(region, each, 1, work=2.0)
         await trio.sleep(0.1)
         drain = Drain(children, 0)
-        children.drain_shard(0)  # the drain continues
+        LocalShards(children).drain_shard(0)  # the drain continues
         send(region, SHARD_0[0], 3)
         send(region, SHARD_1[0], 3)
         await trio.sleep(1.5)
@@ -134,7 +135,7 @@ def test_stopped_drain_returns_unhandled_messages() -> None:
             send(region, SHARD_0[1], 4)
             await trio.sleep(3)
             assert not drain.finished
-            children.stop_shard(0, 5.0)
+            LocalShards(children).stop_shard(0, 5.0)
             await wait_finished(drain)
             returned = [(each, message.number) for each, message, _ in drain.remaining if isinstance(message, Record)]
             assert sorted(returned, key=itemgetter(0)) == [(SHARD_0[0], 2), (SHARD_0[0], 3), (SHARD_0[1], 4)]
@@ -238,8 +239,8 @@ def test_cancelled_move_does_not_keep_the_least_recently_used_entity() -> None:
         for each in SHARD_1[:2]:
             await trio.sleep(0.1)
             send(region, each, 1)
-        children.drain_shard(0)
-        children.resume_shard(0)
+        LocalShards(children).drain_shard(0)
+        LocalShards(children).resume_shard(0)
         await trio.sleep(10)
         assert diary.living == {(each, 1) for each in SHARD_1[:2]}
 
@@ -266,7 +267,7 @@ def test_each_message_is_handled_or_returned_once(
         async def cut_short() -> None:
             await trio.sleep(time)
             if children.is_draining(0):
-                children.stop_shard(0, 5.0)
+                LocalShards(children).stop_shard(0, 5.0)
 
         async with trio.open_nursery() as nursery:
             for number, (entity_id, work, pause, passivate) in enumerate(steps):

@@ -168,7 +168,7 @@ def test_new_term_of_a_coordinator_logs_the_same_owners_only_once(caplog: pytest
         await cluster.form("n1", begin=recorded_carts(Log(), {}))
         await trio.sleep(1)
         system = cluster.systems["n1"]
-        coordinator, uid = services_of(system).sharding._coordinators["cart"], system.self_node.uid
+        coordinator, uid = services_of(system).sharding._coordinators.by_type["cart"], system.self_node.uid
         coordinator.receive(uid, RegionReport((coordinator.machine.term[0] + 1, uid)))
         await trio.sleep(1)
 

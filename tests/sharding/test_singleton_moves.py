@@ -23,7 +23,7 @@ from casty_trio import (
 from casty_trio.errors import SelfAskError
 from casty_trio.events import DeadLetter
 from casty_trio.settings import LinkSettings, SingletonSettings
-from casty_trio.sharding.singleton import SingletonService
+from casty_trio.sharding.singleton_service import SingletonService
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.simulated_clusters import cluster, run
 from tests.long_cases import long_after

@@ -169,7 +169,7 @@ def shared(bench: Bench) -> NodeProgram:
             "shared", name, PORT, name, seed_nodes=seeds, link=link, insecure=True, env=env, store=numbers.store
         )
         if not keeps_changes:  # nodes then send each other all entries, in many parts
-            system._cluster.data._part, system._cluster.data._replica.kept = 200, 1_000
+            system._cluster.data.replicator.part_size, system._cluster.data._replica.kept = 200, 1_000
         async with system, trio.open_nursery() as nursery:
             life = bench.observer.attach(name, system)
             numbers.systems[life] = system

@@ -11,6 +11,7 @@ import trio
 
 from casty_trio.sharding.singleton import SingletonManager
 from casty_trio.sharding.singleton_placement import SingletonState
+from casty_trio.sharding.singleton_routing import SingletonRouter
 from casty_trio.testing import InvariantError, Plan, Swarm, run_plan
 from casty_trio.testing.faults import Leave
 from casty_trio.testing.observer import Life
@@ -55,7 +56,7 @@ def do_nothing(self: Any, *_: Any) -> None:
     ("plan", "kind", "name", "bug", "seen"),
     [
         (PLANNED, SingletonState, "_others", see_nobody, "S8 one singleton.*runs the singleton, and so does node-"),
-        (BUSY, SingletonManager, "_hold", do_nothing, "S8 complete.*were not handled"),
+        (BUSY, SingletonRouter, "_hold", do_nothing, "S8 complete.*were not handled"),
         (
             QUIET,
             SingletonManager,

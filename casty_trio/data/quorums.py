@@ -1,0 +1,220 @@
+"""Reads and writes of shared values that wait for other nodes: a number of them, a majority, or all.
+
+With a store, a majority of the members is not enough for V3. The store may let a minority remove the others, or a new node
+replace all members, while they still run. Then two majorities have no common node. So the levels "majority" and "all"
+also wait for a commit of the storing node: the store is the one copy that all sides have in common.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import anyio
+from anyio.lowlevel import checkpoint
+
+from casty_trio.cluster.service import ClusterService
+from casty_trio.data import replica as protocol
+from casty_trio.data.replica import Replica, VersionMap
+from casty_trio.data.replication import Replicator
+from casty_trio.errors import NotEnoughNodesError, SystemClosedError
+from casty_trio.model.member import MemberStatus
+from casty_trio.model.shared_data import EntryId, Level
+
+CONFIRM_INTERVAL: Final = 0.5
+"""Seconds after which a change is sent again to nodes that have not confirmed it."""
+
+
+class Quorums:
+    """Waits until enough nodes have confirmed a write, or have sent their changes for a read.
+
+    Parameters:
+        cluster: the members.
+        replica: the copy of this node.
+        replicator: sends the requests, and records the replies.
+
+    Attributes:
+        is_closed: whether the system stops, so that no more replies arrive.
+    """
+
+    def __init__(self, cluster: ClusterService, replica: Replica, replicator: Replicator) -> None:
+        self._cluster = cluster
+        self._runtime = cluster.runtime
+        self._now = cluster.runtime.env.now
+        self._replica = replica
+        self._replicator = replicator
+        self.is_closed: bool = False
+
+    async def wait_initialized(self, deadline: float) -> None:
+        """Wait until this node has received the values of the cluster for the first time, or raise `NotEnoughNodesError`."""
+        await self._wait_for(1, deadline, "", self._replicator.initialized.is_set, self._replicator.compare_all)
+
+    @property
+    def last_edit(self) -> EntryId:
+        """The last `Edit` of this node."""
+        return self._replica.author, self._replica.versions.get(self._replica.author, 0)
+
+    def _count_with(self, versions: VersionMap) -> int:
+        """The number of nodes that have these edits, this node included."""
+        return 1 + sum(_includes(each.versions, versions) for each in self._replicator.reported.values())
+
+    async def wait_confirmed(self, write: Level, timeout: float, *, with_others: bool = False) -> None:
+        """Wait until enough nodes have all changes that were made by this node until now.
+
+        Parameters:
+            write: how many nodes are needed.
+            timeout: time limit in seconds.
+            with_others: whether they also need the changes that this node has received. A change does not remove an entry
+                again that another node has removed, so it is complete only together with that removal.
+
+        Raises:
+            NotEnoughNodesError: there are too few in time.
+        """
+        versions = dict(self._replica.versions) if with_others else dict([self.last_edit])
+
+        def ask() -> None:
+            is_enough = self._replicator.has_unsent and not with_others
+            self._replicator.send_edits(confirm=is_enough)
+            if not is_enough:
+                self._replicator.compare_all()  # the others request what they lack, and confirm it
+
+        try:
+            deadline = self._now() + timeout
+            await self._wait_for(write, deadline, "have the change", lambda: self._count_with(versions), ask)
+            await self._wait_stored(write, deadline, versions)
+        finally:
+            self._replicator.send_soon()  # nothing was sent if no other node is needed, or if the caller was cancelled
+
+    async def catch_up(self, level: Level, timeout: float) -> None:
+        """Wait until this node has all changes that enough nodes have now.
+
+        Raises:
+            NotEnoughNodesError: too few have answered, or this node has not received the changes in time.
+        """
+        deadline = self._now() + timeout
+        versions: dict[int, VersionMap] = {}
+
+        def ahead() -> set[int]:
+            """The nodes that had changes which are missing here."""
+            return {uid for uid, each in versions.items() if self._replica.lacks(each)}
+
+        def has_all() -> bool:
+            return ahead().isdisjoint(self._replicator.others)
+
+        def request() -> None:
+            for uid in ahead().intersection(self._replicator.others):
+                self._replicator.request_missing(uid)  # does nothing after the first one
+
+        while not versions or ahead():  # again if a node has left before it has sent its changes: others may have them
+            versions = await self._read_versions(level, deadline)
+            await self._wait_for(1, deadline, "", has_all, request)
+
+    async def _read_versions(self, level: Level, deadline: float) -> dict[int, VersionMap]:
+        """The present versions of enough nodes, by node."""
+
+        def ask() -> None:
+            self._replicator.send(
+                protocol.ReadRequest(number), *(uid for uid in self._replicator.others if uid not in answers)
+            )
+
+        def count() -> int:
+            return sum(uid in self._replicator.others for uid in answers) + self._replicator.is_caught_up
+
+        with self._replicator.collect_replies() as (number, answers):
+            await self._wait_for(level, deadline, "have answered", count, ask)
+        stored = await self._wait_stored(level, deadline, {})
+        return {**answers, **stored, self._runtime.uid: self._replica.versions}
+
+    async def _wait_stored(self, level: Level, deadline: float, versions: VersionMap) -> dict[int, VersionMap]:
+        """Wait for a new commit that contains some edits, if there is a store and the level needs it.
+
+        Returns:
+            The versions in the store, by the node that has written them.
+        """
+        storage = self._replicator.storage
+        if storage is None or level not in ("majority", "all"):
+            return {}
+
+        def ask() -> None:
+            self._replicator.request_commit(storage, number, versions)
+
+        with self._replicator.collect_replies() as (number, replies):
+            try:
+                await self._wait_for(1, deadline, "", lambda: len(replies), ask)
+            except NotEnoughNodesError:
+                raise NotEnoughNodesError(f"the store is needed for {level!r}, and no node has reached it in time") from None
+        return replies
+
+    async def hand_over(self, timeout: float) -> None:
+        """Wait until a member that stays has the present values, because this node leaves.
+
+        Returns at once if no other member stays or can be reached.
+        """
+        versions = {
+            author: number for author, number in self._replica.versions.items() if author not in self._replicator.unused
+        }
+
+        def count() -> int:
+            state = self._cluster.state
+            staying = {member.uid for member in state.members if member.status < MemberStatus.LEAVING}
+            staying -= {self._runtime.uid, *(member.uid for member in state.unreachable)}
+            reports = [each.versions for uid, each in self._replicator.reported.items() if uid in staying]
+            return sum(_includes(each, versions) for each in reports) if staying else 1
+
+        if self._replicator.is_used and self._replicator.others:
+            try:
+                await self._wait_for(1, self._now() + timeout, "have all values", count, self._replicator.compare_all)
+            except NotEnoughNodesError as error:
+                self._runtime.log.warning("leaving, although no other node has all shared values: %s", error)
+            except SystemClosedError:
+                return
+
+    async def _wait_for(
+        self,
+        level: Level,
+        deadline: float,
+        what: str,
+        count: Callable[[], int],
+        ask: Callable[[], object],
+    ) -> None:
+        """Wait until enough nodes have answered. Ask them again from time to time.
+
+        Parameters:
+            level: how many nodes are needed.
+            deadline: end of the time limit.
+            what: what they have to do, for errors; empty if this node waits for values.
+            count: returns the number of nodes that have done it, or whether this node has the values.
+            ask: asks the others.
+        """
+
+        def reached() -> bool:
+            return bool(self._cluster.members) and count() >= self._needed(level)  # a node in no cluster is no majority
+
+        await checkpoint()
+        with anyio.move_on_after(max(0.0, deadline - self._now())):
+            while not reached():
+                if self.is_closed or self._cluster.has_left:
+                    raise SystemClosedError(f"{self._runtime.node_id} is in no cluster any more, and reaches no other node")
+                ask()
+                with anyio.move_on_after(CONFIRM_INTERVAL):
+                    while not reached():
+                        await self._replicator.waiters.park()
+        if reached():
+            return
+        needed, members = self._needed(level), len(self._replicator.others) + 1
+        if not self._cluster.members:
+            raise NotEnoughNodesError(f"{self._runtime.node_id} is in no cluster at the moment; its log says why")
+        if needed > members:
+            raise NotEnoughNodesError(f"{needed} nodes are needed, and the cluster has only {members}")
+        if not what:
+            raise NotEnoughNodesError(f"{self._runtime.node_id} has not received all shared values in time")
+        raise NotEnoughNodesError(f"{needed} of {members} nodes are needed, and only {count()} {what} in time")
+
+    def _needed(self, level: Level) -> int:
+        members = len(self._replicator.others) + 1
+        return level if isinstance(level, int) else {"local": 1, "majority": members // 2 + 1, "all": members}[level]
+
+
+def _includes(versions: VersionMap, others: VersionMap) -> bool:
+    """Whether a node with these versions has all edits of some other versions."""
+    return all(versions.get(author, 0) >= number for author, number in others.items())

@@ -1,0 +1,93 @@
+"""Hands the shards of a leaving node over to other members, and stops the entities that no other member takes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import anyio
+
+from casty_trio.event_loop import current_time, open_nursery
+from casty_trio.sharding.node_context import NodeContext
+from casty_trio.sharding.region import Region, wait_shards_moved
+
+ABANDONED_INTERVAL: Final = 0.1
+"""Seconds between two searches of a leaving node for asks that no node can answer."""
+
+MOVE_RESERVE: Final = 5.0
+"""The last seconds of `leave_timeout`. Entities that still work use half of them to stop, and the rest is for the move."""
+
+
+class ShardHandOver:
+    """The steps by which all sharded types of a node leave the cluster.
+
+    Parameters:
+        node: members and connections.
+        running: returns the regions that have not ended.
+    """
+
+    def __init__(self, node: NodeContext, running: Callable[[], list[Region]]) -> None:
+        self._node = node
+        self._running = running
+
+    @property
+    def holds_messages(self) -> bool:
+        """Whether messages wait here for shards that other members have, or will get."""
+        return any(region.router.held.count and region.must_hand_off for region in self._running())
+
+    def stop_hosting(self, until: float) -> None:
+        """Have the shards of this node move to others, as far as there are any, before a point in scheduler time."""
+        left = until - current_time()
+        reserve = _reserve(left)
+        for region in self._running():
+            region.stop_hosting(work_for=left - reserve, cancel_after=left - reserve / 2)
+
+    async def hand_over(self, until: float) -> None:
+        """Wait until the shards of this node have moved, or until a point in scheduler time, and stop all entities."""
+        self.stop_hosting(until)
+        began = current_time()
+        await wait_shards_moved(self._node, self._running(), until)
+        if late := [repr(region.shard_type) for region in self._running() if region.must_hand_off]:
+            text = "the shards of %s have not moved in time, so messages to them may be lost: raise %s"
+            self._node.cluster_log.warning(text, ", ".join(late), "ShardingSettings.leave_timeout")
+        for region in self._running():  # a step that started now would be cancelled in a moment
+            region.entities.is_ending = True
+        async with open_nursery() as nursery:
+            nursery.start_soon(self._fail_abandoned_asks)
+            await self._wait_for_tasks(began, until - _reserve(until - began))
+            await self._finish_entities()
+            await self._stop_entities()
+            nursery.cancel_scope.cancel()
+
+    async def _wait_for_tasks(self, began: float, until: float) -> None:
+        """Let entities that no other member takes finish the tasks that they have begun before a point in time."""
+        with anyio.CancelScope(deadline=until):
+            while any(region.shards.has_tasks(began) for region in self._running()):  # noqa: ASYNC110 - no end is announced
+                await anyio.sleep(ABANDONED_INTERVAL)
+
+    async def _fail_abandoned_asks(self) -> None:
+        """Fail asks that no node can answer, because this node waits for the handlers that have sent them."""
+        while True:
+            for region in self._running():
+                region.router.fail_abandoned_asks()
+            await anyio.sleep(ABANDONED_INTERVAL)
+
+    async def _finish_entities(self) -> None:
+        """Let entities that no other member takes finish, and handle their stop message."""
+        until = current_time() + self._node.settings.drain_timeout
+        async with open_nursery() as nursery:
+            for region in self._running():
+                if not region.must_hand_off:
+                    nursery.start_soon(region.shards.finish, until)
+
+    async def _stop_entities(self) -> None:
+        """Stop entities that other members will start when this node is removed, and wait until the last one has ended."""
+        regions = [region for region in self._running() if not self._node.is_only_host(region.router.role)]
+        for region in regions:
+            region.shards.stop_for_good()
+        await self._node.wait_until(lambda: all(region.entities.empty or region.cell.ended for region in regions))
+
+
+def _reserve(seconds: float) -> float:
+    """The last part of the time of a leaving node, in which it does not wait for work any more."""
+    return min(seconds / 5, MOVE_RESERVE)
