@@ -487,7 +487,7 @@ class ClusterClient(ScheduleAccess, Asker):
     async def _inspect(self, request: requests.Request) -> bytes:
         runtime = self._parts.runtime
         contact = ClientRef(self._parts.refs, ActorAddress(runtime.system_name, requests.PATH))
-        timeout = requests.ACTION_TIMEOUT if isinstance(request, requests.Action) else requests.QUESTION_TIMEOUT
+        timeout = requests.ACTION_TIMEOUT if isinstance(request, requests.Action) else requests.INSPECTION_TIMEOUT
         reply: bytes = await runtime.ask(contact, lambda _: requests.ask_for(request), timeout, watch=False)
         return reply
 

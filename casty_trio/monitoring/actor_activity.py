@@ -1,8 +1,8 @@
 """Describes the actors of this node: the work of one, the tree, and those that need attention.
 
 Handling a message costs nothing for this. The rate of an actor is the difference between its count of handled messages
-and a *mark* of that count. A node with few actors takes marks all the time. A node with many does so only while somebody
-asks, so the first question waits a moment.
+and a *mark*, a snapshot of that count. A node with few actors takes marks all the time. A node with many does so only
+while it gets queries, so the first query waits a moment.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ ALWAYS_MARKED: Final = 20_000
 """The number of actors up to which a node takes marks even if nobody asks."""
 
 MARKED_FOR: Final = 60.0
-"""Seconds after a question for which a node with more actors takes marks."""
+"""Seconds after a query for which a node with more actors takes marks."""
 
 MIN_WINDOW: Final = 0.1
 """The shortest time over which a rate is measured, in seconds."""
@@ -78,7 +78,7 @@ ENVELOPES: Final = (
 
 
 class Activities:
-    """The actors of one node, as operators see them.
+    """Reports what the actors of one node are doing: their rates, mailboxes, running handlers and failures.
 
     Parameters:
         runtime: the actors.
@@ -95,7 +95,11 @@ class Activities:
     # --- Rates --------------------------------------------------------------------------------------------------------
 
     async def mark(self, actors: int, *, was_idle: bool) -> None:
-        """Begin the next window for rates. ``was_idle`` is whether no message was handled since the last call."""
+        """Take a snapshot of each actor's count of handled messages, from which rates are computed.
+
+        ``actors`` is their number; a node with many takes no snapshots without a recent query. ``was_idle`` is whether no
+        message was handled since the last call.
+        """
         now = self._runtime.clock()
         if actors > ALWAYS_MARKED and now > self._asked_at + MARKED_FOR:
             self._marks.clear()
@@ -111,7 +115,7 @@ class Activities:
         self._marks.append((now, counts))
 
     async def _walk(self, top_level: str | None = None) -> AsyncIterator[list[Cell]]:
-        """All actors, or those below one, in portions between which other tasks run."""
+        """Yield all actors, or those below one top-level actor, in batches between which other tasks run."""
         root = self._runtime.top_level
         start = root if top_level is None else getattr(root.cells.get(top_level), "children", None)
         cells = iter(()) if start is None else start.descendants()
@@ -130,7 +134,7 @@ class Activities:
     # --- Many actors --------------------------------------------------------------------------------------------------
 
     async def top(self, limit: int, shard_type: str | None) -> Top:
-        """See `Inspector.top`."""
+        """The busiest, most queued, stuck and failing actors of this node; at most ``limit`` in each list."""
         self._asked_at = self._runtime.clock()
         if not self._marks:
             await self._take_marks()
@@ -159,7 +163,7 @@ class Activities:
         return tuple(self.at(path, failures) for path in worst)
 
     def tree(self) -> Tree:
-        """See `Inspector.tree`."""
+        """The supervision tree of this node as a flat, bounded list. The entities of a type share one row."""
         failures, root = self._runtime.recent_problems.failures(), self._runtime.top_level
         shown = self._choose_rows(root)
         rows: list[TreeRow] = []
@@ -175,7 +179,7 @@ class Activities:
         return Tree(self._runtime.node_id, tuple(rows), len(root.cells) - len(shown[root]))
 
     def _choose_rows(self, root: Children[Cell]) -> dict[Children[Cell], list[Cell]]:
-        """The children that get rows, for each parent. Upper levels come first."""
+        """Select the actors that the tree shows, grouped by parent. Upper levels get the `MAX_ROWS` rows first."""
         shown: dict[Children[Cell], list[Cell]] = {}
         parents, left = deque([root]), MAX_ROWS
         while parents and left:
@@ -188,12 +192,12 @@ class Activities:
     # --- One actor ----------------------------------------------------------------------------------------------------
 
     def at(self, path: str, failures: dict[str, RecentFailure]) -> Activity:
-        """The work of the actor with a path, which may have stopped."""
+        """The status of the actor with a path. For one that has stopped, it has only the recent failures."""
         ref = self._runtime.lookup(path)
         return self.of(ref.cell, failures) if isinstance(ref, LocalRef) else self._stopped(path, failures)
 
     def of(self, cell: Cell, failures: dict[str, RecentFailure]) -> Activity:
-        """The work of an actor."""
+        """The status, the rate, the mailbox length and the running handler of an actor. ``failures`` are keyed by path."""
         busy_for = cell.busy_for
         place = "" if busy_for is None else cell.waiting_place()
         return replace(
@@ -232,12 +236,12 @@ def stack_of(cell: Cell) -> tuple[str, ...]:
 
 
 def first_messages(items: Iterable[object]) -> tuple[str, ...]:
-    """The first items of a mailbox, as texts."""
+    """The first items of a mailbox, as strings."""
     return tuple(map(message_text, islice(items, MAX_QUEUED)))
 
 
 def message_text(item: object) -> str:
-    """A message with its fields or arguments, as a bounded text."""
+    """A message with its fields or arguments, as a string of limited length."""
     message = _content(item)
     if isinstance(message, Call):
         return call_text(message)

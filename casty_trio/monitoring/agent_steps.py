@@ -42,13 +42,19 @@ class _Response(msgspec.Struct):
 
 
 class AgentSteps:
-    """Rewrites the steps of one journal. Pass them in the order of their ends: a request has the arguments of its tools."""
+    """Makes the stored steps of agents readable, for one journal.
+
+    Pass the steps in the order of their ends, because the arguments of a tool are in the result of the preceding request.
+    """
 
     def __init__(self) -> None:
         self._arguments: dict[tuple[str, str], Value] = {}  # by the agent and the key of the tool's step
 
     def describe(self, detail: OperationDetail, result: bytes = b"") -> OperationDetail:
-        """Return the detail of any operation. ``result`` is its encoded result, if it has one."""
+        """Return an agent's request or tool call in readable form, and any other operation unchanged.
+
+        ``result`` is its encoded result, if it has one.
+        """
         match detail.arguments:
             case Value(json={"key": str(key)}) if detail.kind == "step":
                 pass
@@ -102,7 +108,7 @@ def _parse(text: str) -> Any:
 
 
 def _arguments_of(call: _Part) -> Value:
-    """A model sends them as an object, or as a string that should be JSON."""
+    """The arguments of a tool call, cut for display. A model sends an object, or a string that should be JSON."""
     arguments = _parse(call.args) if isinstance(call.args, str) else call.args
     return limited_value("", arguments or {}, MAX_MESSAGE_LENGTH)
 

@@ -1,4 +1,4 @@
-"""Answers the requests of an `Inspector` for the whole cluster: asks the members for their parts, and joins them."""
+"""Handles the requests of an `Inspector` for the whole cluster: asks the members for their parts, and joins them."""
 
 from __future__ import annotations
 
@@ -45,10 +45,10 @@ T = TypeVar("T")
 U = TypeVar("U")
 
 PART_TIMEOUT: Final = 0.7
-"""Seconds that a member has for its part of an answer."""
+"""Seconds that a member has for its part of a reply."""
 
 UNREACHABLE_TIMEOUT: Final = 0.1
-"""The same for a member that is suspected. It may still answer this node."""
+"""Seconds that an unreachable member has for its part of a reply. This node may still reach it."""
 
 WORKFLOW_TIMEOUT: Final = 4.0
 """Seconds for which an action waits for its workflow."""
@@ -58,18 +58,18 @@ RESUMED_TOGETHER: Final = 20
 
 
 class Parts(NamedTuple, Generic[T]):
-    """The parts of the members that have answered, and the node ids of the others."""
+    """The replies of the members to one request, and the node ids of those that have not replied in time."""
 
     of: dict[Member, T]
     silent: tuple[str, ...]
 
 
 class ClusterView:
-    """The cluster, as operators see it from this node.
+    """Handles the queries and actions of an `Inspector` for the whole cluster, with the members and the store.
 
     Parameters:
         cluster: the services of the node.
-        own: answers for this node.
+        own: provides the part of this node.
         store: reads the store; None without one.
     """
 
@@ -83,8 +83,8 @@ class ClusterView:
         self._own = own
         self._store = store
 
-    async def query(self, request: requests.Question) -> object:  # noqa: C901 - one case for each question
-        """Return the record for a question.
+    async def query(self, request: requests.Query) -> object:  # noqa: C901 - one case for each query
+        """Return the result of a read-only request, such as `Top` for `GetTop`.
 
         Raises:
             RequestRefusedError: it names a node or a type that does not exist.
@@ -116,11 +116,11 @@ class ClusterView:
                 return ScheduleList() if self._store is None else await self._store.schedules(request)
 
     async def act(self, request: requests.SingleAction, asker: str) -> None:
-        """Carry out an action, and log it together with ``asker``.
+        """Resume or cancel a workflow, resolve a message, or drain or down a node. The log names ``asker`` as the source.
 
         Raises:
             RequestRefusedError: it names something that does not exist or has ended, or drains the last member.
-            AskError: the store or the drained member has not answered.
+            AskError: the store or the drained member has not replied.
         """
         self._node.cluster_log.info("%s %s", asker, await self._carry_out(request, asker))
 
@@ -148,7 +148,7 @@ class ClusterView:
 
     @property
     def _members(self) -> list[Member]:
-        """The members by their node ids; only this node while it is in no cluster."""
+        """The members, sorted by their node ids; only this node while it is in no cluster."""
         is_member = self._runtime.uid in self._cluster.by_uid and self._life_cycle.ended is None
         return sorted(self._cluster.members, key=lambda each: each.node_id) if is_member else [self._cluster.self_node]
 
@@ -161,7 +161,7 @@ class ClusterView:
         return found
 
     async def _gather(self, request: Request, part: type[T], members: Sequence[Member] | None = None) -> Parts[T]:
-        """Ask members for their parts at the same time; by default all."""
+        """Send a request to members concurrently, by default to all, and collect their replies of the type ``part``."""
         members = self._members if members is None else members
         found: dict[Member, T] = {}
 
@@ -172,10 +172,10 @@ class ClusterView:
                     member, request, part, UNREACHABLE_TIMEOUT if is_suspected else PART_TIMEOUT
                 )
             except AskError as error:
-                self._node.cluster_log.debug("%s does not answer an inspection: %s", member.node_id, error)
+                self._node.cluster_log.debug("%s does not reply to an inspection: %s", member.node_id, error)
 
         async with anyio.create_task_group() as tasks:
-            for member in sorted(members, key=lambda each: each.uid == self._runtime.uid):  # the others can begin sooner
+            for member in sorted(members, key=lambda each: each.uid == self._runtime.uid):  # the others can start sooner
                 tasks.start_soon(add, member)
         silent = tuple(member.node_id for member in members if member not in found)
         return Parts({member: found[member] for member in members if member in found}, silent)
@@ -226,7 +226,7 @@ class ClusterView:
         if all(member in drained or part.is_leaving for member, part in parts.of.items()):
             raise RequestRefusedError(f"no other member could take over from {request.node}: start another node first")
         if not (await self._gather(request, type(None), drained)).of:
-            raise AskTimeoutError(f"{request.node} does not answer: if it has died, declare it down")
+            raise AskTimeoutError(f"{request.node} does not reply: if it has died, declare it down")
 
     # --- Actors -------------------------------------------------------------------------------------------------------
 
@@ -335,7 +335,7 @@ class ClusterView:
 
 
 async def _both(first: Callable[[], Awaitable[T]], second: Callable[[], Awaitable[U]]) -> tuple[T, U]:
-    """Await two calls at the same time."""
+    """Await two calls concurrently."""
     firsts, seconds = list[T](), list[U]()
 
     async def run_second() -> None:

@@ -39,7 +39,7 @@ LAST_NUMBER = 2**63 - 1
 class Inspector:
     """Shows what happens in the whole cluster. Get it from ``system.inspector`` or ``client.inspector``.
 
-    Each question is answered within a second. Members that do not answer in time are named in ``silent``. A question
+    Each query returns within a second. Members that do not reply in time are named in ``silent``. A query
     starts no entity and changes nothing. The results are the records of `casty_trio.monitoring.inspector_results`.
 
     A client needs ``AccessSettings(client_inspect=...)`` on the nodes. For the methods that change something, such as
@@ -48,7 +48,7 @@ class Inspector:
     All methods raise:
 
     - `RequestRefusedError` if the client lacks the permission, or the request names something that does not exist;
-    - another `AskError` if the contact of a client does not answer;
+    - another `AskError` if the contact of a client does not reply;
     - `SettingsError` if an argument is not valid;
     - `SystemClosedError` if the system or client is not running.
 
@@ -81,7 +81,7 @@ class Inspector:
         return await self._ask(requests.GetTop(limit, type), Top)
 
     async def entity(self, type: str, id: str) -> EntityDetail:  # noqa: A002 - as in the records
-        """Return the state and the present work of an entity, also while its handler hangs or the store is unavailable.
+        """Return the state and the current work of an entity, also while its handler hangs or the store is unavailable.
 
         A workflow is an entity, too: see `EntityDetail.workflow`.
 
@@ -281,14 +281,14 @@ class Inspector:
     async def drain(self, node: str) -> None:
         """Let the member with a node id hand over its shards, singletons and clients, and leave the cluster.
 
-        The call returns when the member has begun. As after `ClusteredActorSystem.leave`, its process keeps running without
-        a cluster, and never joins again: stop it when it is no longer among the members. The last member is not drained.
+        The call returns when the member starts to leave. As after `ClusteredActorSystem.leave`, its process keeps running
+        without a cluster, and never joins again: stop it when it is no longer a member. The last member is not drained.
         """
         check_text("node", node)
         await self._send(requests.Drain(node))
 
     async def down(self, node: str) -> None:
-        """Declare the member with a node id down, as `ClusteredActorSystem.down` does. It need not answer."""
+        """Declare the member with a node id down, as `ClusteredActorSystem.down` does. It need not reply."""
         check_text("node", node)
         await self._send(requests.Down(node))
 
@@ -297,7 +297,7 @@ class Inspector:
 
 
 def _check_id(what: str, value: str) -> None:
-    """The ids of workflows and the names of schedules may be longer than other names."""
+    """Refuse a workflow id or a schedule name that is empty or cannot be stored. It may be longer than other names."""
     if not (isinstance(value, str) and value and is_storable(value)):
         refuse(what, value, f"a string of 1 to {MAX_KEY_BYTES} bytes without NUL characters")
 
@@ -305,4 +305,4 @@ def _check_id(what: str, value: str) -> None:
 def _check_entity(type_name: str, entity_id: str) -> None:
     check_text("type", type_name)
     if not is_entity_id(entity_id):
-        refuse("id", entity_id, "a text that is not empty")
+        refuse("id", entity_id, "a string that is not empty")

@@ -1,7 +1,7 @@
 """The results of an `Inspector`. Unlike reports, they contain ids and states, so only operators may see them.
 
 All records are frozen, and ``msgspec.json.encode`` converts them to JSON. Their sizes are bounded. Nodes are named by their
-ids. Durations are in seconds, and times in seconds since 1970. ``silent`` lists the members that did not answer in time.
+ids. Durations are in seconds, and times in seconds since 1970. ``silent`` lists the members that did not reply in time.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class MemberDetail(msgspec.Struct, frozen=True):
         roles: its roles.
         is_reachable: whether the failure detector of the asked node reaches it.
         is_leader: whether it carries out changes of the membership.
-        report: its measurements; None if it did not answer.
+        report: its measurements; None if it did not reply.
         shards: the numbers of its shards, for each sharded type.
     """
 
@@ -48,7 +48,7 @@ class ClusterDetail(msgspec.Struct, frozen=True):
 
 
 class Point(msgspec.Struct, frozen=True):
-    """The work of one type, of all types or of the store during one step of a `History`.
+    """The work of one type, of all types or of the store during one interval of a `History`.
 
     Attributes:
         at: the end of the step.
@@ -70,7 +70,7 @@ class Point(msgspec.Struct, frozen=True):
 
 
 class History(msgspec.Struct, frozen=True):
-    """The last minutes of the cluster, for charts. All series have the same times, and begin with the oldest point.
+    """The last minutes of the cluster, for charts. All series have the same times, and start with the oldest point.
 
     Attributes:
         step: the time between two points.
@@ -98,7 +98,7 @@ class Failure(msgspec.Struct, frozen=True):
 
 
 class Activity(msgspec.Struct, frozen=True):
-    """The present work of one entity or other actor.
+    """The current work of one entity or other actor.
 
     Attributes:
         node: its node.
@@ -135,7 +135,7 @@ class Activity(msgspec.Struct, frozen=True):
 
 
 class Top(msgspec.Struct, frozen=True):
-    """The entities and actors that need attention. Each list begins with the worst one.
+    """The entities and actors that need attention. Each list starts with the worst one.
 
     Attributes:
         busiest: those with the highest `Activity.rate`.
@@ -153,12 +153,12 @@ class Top(msgspec.Struct, frozen=True):
 
 
 class Value(msgspec.Struct, frozen=True):
-    """A state or an event, without its class.
+    """A stored state, event, argument or result as plain data, which needs no class of the program.
 
     Attributes:
         name: the name of its class.
-        json: its fields as dicts, lists, texts and numbers.
-        is_cut: whether it was too large. Then ``json`` is the beginning of its text.
+        json: its fields as dicts, lists, strings and numbers.
+        is_cut: whether it was too large. Then ``json`` is the start of its JSON string.
     """
 
     name: str
@@ -397,12 +397,12 @@ class EntityDetail(msgspec.Struct, frozen=True):
     Attributes:
         type: its sharded type.
         id: its id.
-        shard: the number of its shard; None if no member that has answered hosts the type.
+        shard: the number of its shard; None if no member that has replied hosts the type.
         node: the owner of the shard; None if there is none.
-        activity: its present work; None if its node did not answer, or if it neither runs nor has failed recently.
+        activity: its current work; None if its node did not reply, or if it neither runs nor has failed recently.
         message: the message that it handles, with its arguments; empty if there is none.
         stack: the lines at which its handler waits, the innermost one last.
-        mailbox: the first messages in its mailbox, as texts.
+        mailbox: the first messages in its mailbox, as strings.
         state: its state after its last message, without the changes of a running method; None if it has none.
         revision: the number of its last change.
         state_revision: the revision to which ``state`` belongs. It is lower if ``state`` is the snapshot of an
@@ -411,7 +411,7 @@ class EntityDetail(msgspec.Struct, frozen=True):
         timers: its timers, the next one first.
         messages: the stored messages that wait for it, have failed or were set aside, the oldest one first.
         store_error: the reason why the store could not be read; then events, timers and messages are missing.
-        silent: the members that did not answer.
+        silent: the members that did not reply.
         workflow: its progress, if it is a workflow. This takes the place of its state, events and timers.
     """
 
@@ -440,7 +440,7 @@ class TreeRow(msgspec.Struct, frozen=True):
     Attributes:
         depth: the number of its ancestors.
         name: the last part of its path.
-        activity: its present work.
+        activity: its current work.
         entities: for a sharded type, the number of its running entities. They have no rows.
         omitted: the number of its other children that have no rows, because they are too many.
     """
@@ -519,7 +519,7 @@ class StoreDetail(msgspec.Struct, frozen=True):
     Attributes:
         kind: the name of its class, such as ``PostgresStore``; empty if there is no store.
         location: its file or its server, without a password.
-        unavailable_on: the members that cannot use it at present.
+        unavailable_on: the members that cannot use it now.
         last_error: the last error of one of these members, or else of any member.
         unstored: the changes that wait for their commit, on all members.
         oldest_unstored: the age of the oldest of them.
@@ -527,7 +527,7 @@ class StoreDetail(msgspec.Struct, frozen=True):
         is_partial: whether the store is so large that it is not counted completely, or not yet. Then the counts are lower
             bounds.
         store_error: the reason why the store could not be read; then ``types`` is empty.
-        silent: the members that did not answer.
+        silent: the members that did not reply.
     """
 
     kind: str = ""

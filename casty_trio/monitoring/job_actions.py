@@ -27,7 +27,7 @@ TIMEOUT: Final = 8.0
 
 
 class JobActions:
-    """The queues and schedules of the cluster, as operators change them through this node."""
+    """Pauses, resumes and changes queues and schedules on behalf of an `Inspector`."""
 
     def __init__(self, cluster: ClusterRuntime) -> None:
         self._queues = Queues(cluster.entities.gateway, lambda _: None)

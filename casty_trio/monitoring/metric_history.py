@@ -25,7 +25,10 @@ NO_DURATIONS: Final = Histogram()
 
 
 class Work(msgspec.Struct, frozen=True, array_like=True):
-    """The work of one type, or of the store, in one sample; see `Point`. ``durations`` is None if there were none."""
+    """The rates, gauges and durations of one actor type, or of the store, in one sample.
+
+    `Point` describes the fields. ``durations`` is None if there were none.
+    """
 
     calls: float = 0.0
     failures: float = 0.0
@@ -35,7 +38,7 @@ class Work(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Sample(msgspec.Struct, frozen=True, array_like=True):
-    """The work of one node during one step."""
+    """The measurements of one node for one interval of `STEP` seconds."""
 
     types: dict[str, Work] = {}
     store: Work = Work()
@@ -56,7 +59,10 @@ class Samples:
         self.recent: deque[Sample] = deque(maxlen=MAX_SAMPLES)
 
     def add(self, report: NodeReport, steps: int) -> None:
-        """Add the work since the last report. It covers several steps if the node was frozen."""
+        """Append a sample with the difference to the previous report.
+
+        It is repeated for ``steps`` intervals, which are several if the node was frozen.
+        """
         last, self._last = self._last, report
         seconds = max(report.uptime - last.uptime, STEP / 10)
         before = {each.name: each for each in last.types}
@@ -87,7 +93,7 @@ def _or_none(durations: Histogram) -> Histogram | None:
 
 
 def join_samples(nodes: Mapping[str, Sequence[Sample]], now: float, silent: tuple[str, ...]) -> History:
-    """Add up the samples of the nodes. ``now`` is the present time, in seconds since 1970."""
+    """Add up the samples of the nodes. ``now`` is the current time, in seconds since 1970."""
     steps = list(zip_longest(*map(reversed, nodes.values()), fillvalue=Sample()))[::-1]  # each has a sample of each node
     times = [(now // STEP - age) * STEP for age in reversed(range(len(steps)))]
 

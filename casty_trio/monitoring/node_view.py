@@ -1,4 +1,4 @@
-"""The part that one node contributes to each answer of an `Inspector`."""
+"""The part that one node contributes to each result of an `Inspector`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from casty_trio.open_sockets import sockets_at
 
 
 class MemberPart(msgspec.Struct, frozen=True):
-    """The report and the shards of a node, and whether it has begun to leave."""
+    """The report and the shards of a node, and whether it has started to leave."""
 
     report: NodeReport
     shards: dict[str, tuple[int, ...]]
@@ -42,14 +42,18 @@ class EntityPart(msgspec.Struct, frozen=True):
 
     @property
     def rank(self) -> tuple[bool, bool, float, bool]:
-        """The sort key for the answers of nodes: first the running entity, then its last failure, then its home."""
+        """The sort key that selects the best reply among the nodes.
+
+        The node that runs the entity wins, then the one with its latest failure, and then one that has the owner of its
+        shard.
+        """
         activity = self.activity
         failed_at = 0.0 if activity is None or activity.last_failure is None else activity.last_failure.at
         return activity is not None and activity.status != "stopped", activity is not None, failed_at, self.node is not None
 
 
 class NodeView:
-    """Answers requests for this node alone.
+    """Provides this node's share of the data for an `Inspector`, and samples its metrics.
 
     Parameters:
         cluster: the services of the node.
@@ -64,7 +68,10 @@ class NodeView:
         self._samples: Samples | None = None
 
     async def take_samples(self, on_step: Callable[[], None]) -> None:
-        """Keep the history and the marks for rates, and call a function after each step. Runs for ever."""
+        """Sample the metrics and the message counts of the actors every `STEP` seconds, and then call ``on_step``.
+
+        It runs for ever.
+        """
         clock, report = self._runtime.clock, self._report()
         self._samples = Samples(report)
         await self._activities.mark(report.actors, was_idle=False)
@@ -79,7 +86,7 @@ class NodeView:
             on_step()
 
     async def part(self, request: requests.Request) -> object:
-        """The part of the answer that this node has. For `Drain`, the node begins to leave."""
+        """Return this node's data for a request. For `Drain`, start to leave the cluster instead."""
         match request:
             case requests.GetCluster() | requests.GetStore():
                 return self._member()
@@ -99,6 +106,7 @@ class NodeView:
             case requests.GetWorkflows():
                 return list(self._cluster.workflows.served)
             case requests.Drain():
+                # The process does not end, because a supervisor would start it again, and it would take shards again.
                 self._cluster.life_cycle.start_leaving()
             case _:
                 pass

@@ -18,7 +18,7 @@ STALLED_AFTER: Final = 1.0
 """Seconds for which a change or a load may wait for the store."""
 
 FLOODED_FROM: Final = 100
-"""Messages in one mailbox."""
+"""The number of messages in one mailbox from which it is reported."""
 
 SEVERE_AFTER: Final = 5.0
 """Seconds after which most callers have given up. A handler that has run for a shorter time is only a warning."""
@@ -26,7 +26,7 @@ SEVERE_AFTER: Final = 5.0
 SEVERE_FAILURES: Final = 5
 
 RECOVERED_AFTER: Final = 60.0
-"""Seconds after the last failure of an actor."""
+"""Seconds after its last failure from which an actor no longer counts as failing."""
 
 STANDSTILL_AFTER: Final = 900.0
 """Seconds for which workflows may wait in a queue that admits none. The alert has the same number."""
@@ -45,7 +45,7 @@ class Problem(msgspec.Struct, frozen=True):
         kind: the kind of the problem.
         subject: the entity, actor, type, queue, store or member that has it.
         node: the nodes that report it; empty if it concerns a member or the whole cluster.
-        text: the rest of the sentence that begins with the subject.
+        text: the rest of the sentence that starts with the subject.
         activity: the work of the entity or actor; None for other subjects.
         error: the last error; empty if there is none.
         place: the line at which the handler waits or has failed; empty if there is none.
@@ -117,7 +117,11 @@ def queues_of(cluster: ClusterDetail) -> tuple[QueueReport, ...]:
 
 
 def status_of_queue(queue: QueueReport) -> Literal["paused", "blocked", "stalled", "working", "idle"]:
-    """One word for a queue. The first three have a `problem_of_queue` while workflows wait."""
+    """The status of a queue for display.
+
+    ``blocked`` means that too many of its workflows are paused, and ``stalled`` that it has admitted none for
+    `STANDSTILL_AFTER`.
+    """
     if queue.is_paused:
         return "paused"
     if queue.is_blocked:
@@ -160,7 +164,7 @@ def _of_node(report: NodeReport, seen_by: str) -> Iterator[Problem]:
 
 
 def _of_failed_messages(reports: list[NodeReport]) -> Iterator[Problem]:
-    """Each node counts the messages of the whole store."""
+    """The warnings about set-aside and retried messages. Each node counts the whole store, so the maximum is used."""
     stores = [report.store for report in reports if report.store]
     if found := max((store.set_aside for store in stores), default=0):
         text = f"keeps {'at least ' * (found >= MAX_COUNTED)}{count(found, 'message')} that could not be handled"
@@ -171,7 +175,7 @@ def _of_failed_messages(reports: list[NodeReport]) -> Iterator[Problem]:
 
 
 def _of_workflows(reports: list[NodeReport]) -> Iterator[Problem]:
-    """Each node that serves a type counts the paused workflows of the whole cluster."""
+    """One problem for each type with paused workflows. Each node counts the whole cluster, so the maximum is used."""
     counts = sorted((each.name, each.workflows.paused) for report in reports for each in report.types if each.workflows)
     for name, paused in dict(counts).items():
         if paused:
@@ -201,6 +205,6 @@ def _of_members(cluster: ClusterDetail) -> Iterator[Problem]:
         yield Problem("split", cluster.name, "", f"has {len(ids)} cluster ids")
     for member in cluster.members:
         if not member.is_reachable:
-            yield Problem("unreachable", member.node, "", "does not answer heartbeats")
+            yield Problem("unreachable", member.node, "", "does not reply to heartbeats")
         elif member.node in cluster.silent:
-            yield Problem("silent", member.node, "", "did not answer in time; its event loop may be blocked")
+            yield Problem("silent", member.node, "", "did not reply in time; its event loop may be blocked")

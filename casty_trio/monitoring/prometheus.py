@@ -55,7 +55,7 @@ _SHARD_METRICS: Final = (
 _WORKFLOW_METRICS: Final = (
     ("workflows_started_total", "started", "Workflows that have started."),
     ("workflow_pauses_total", "pauses", "How often a workflow has paused."),
-    ("paused_workflows", "paused", "Workflows that are paused at present in the whole cluster, at most 100."),
+    ("paused_workflows", "paused", "Workflows that are currently paused in the whole cluster, at most 100."),
 )
 
 _QUEUE_METRICS: Final = (
@@ -77,14 +77,14 @@ _STORE_METRICS: Final = (
     ("store_oldest_load_age_seconds", "oldest_loading", "Longest wait of an actor for its state."),
     ("store_stored_changes_total", "stored", "Stored changes."),
     ("store_poison_messages_total", "poison_messages", "Messages that were set aside immediately, without a back-off."),
-    ("store_set_aside_messages", "set_aside", "Messages that are set aside at present in the whole store, at most 100."),
+    ("store_set_aside_messages", "set_aside", "Messages that are currently set aside in the whole store, at most 100."),
     ("store_retrying_messages", "retrying", "Failed messages in the whole store that are tried again, at most 100."),
     ("store_deleted_events_total", "deleted_events", "Events whose retention was over."),
     ("outbox_lag_seconds", "outbox_lag", "Time since this node has last emptied the outbox."),
 )
 
 _CALL_HISTOGRAMS: Final = (
-    ("waiting", "Time from the arrival of a message until its handler began."),
+    ("waiting", "Time from the arrival of a message until its handler started."),
     ("handling", "Time in the handler."),
     ("committing", "Time from the end of the handler until its change was stored."),
 )
@@ -143,7 +143,7 @@ def report_in_loop(runtime: ActorRuntime, report: Callable[[], NodeReport]) -> l
     try:
         return [results.get(timeout=SCRAPE_TIMEOUT).unwrap()]
     except Empty:
-        raise WaitTimeoutError(f"the event loop of {runtime.node_id} has not answered for {SCRAPE_TIMEOUT:g} s") from None
+        raise WaitTimeoutError(f"the event loop of {runtime.node_id} has not responded for {SCRAPE_TIMEOUT:g} s") from None
 
 
 def _node_metrics(report: NodeReport) -> Iterator[Metric]:
@@ -205,6 +205,7 @@ def _workflow_metrics(types: dict[str, WorkflowReport]) -> Iterator[Metric]:
 
 
 def _job_metrics(report: NodeReport) -> Iterator[Metric]:
+    # All nodes report the same numbers for a queue. So these are only gauges, because people add up counters.
     for name, field, text in _QUEUE_METRICS:
         values = {each.name: getattr(each, field) for each in report.queues}
         yield _metric(name, text, ("queue",), {(key,): value for key, value in values.items() if value is not None})

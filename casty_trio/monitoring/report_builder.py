@@ -35,9 +35,9 @@ def report_system(runtime: ActorRuntime) -> NodeReport:
     """The report of a system, without the fields that concern a cluster."""
     meters, persistence = runtime.meters, runtime.persistence
     now = runtime.clock() if runtime.running else runtime.stopped_at
-    began: dict[TypeMeter, float] = {}
+    started: dict[TypeMeter, float] = {}
     for cell, at in runtime.slow_actors.handlers.items():  # the oldest comes first
-        began.setdefault(cell.meter.type, at)
+        started.setdefault(cell.meter.type, at)
     types = [meter for _, meter in sorted(meters.types.items())]
     return NodeReport(
         system=runtime.name,
@@ -53,7 +53,7 @@ def report_system(runtime: ActorRuntime) -> NodeReport:
         cancelled_work=meters.cancelled_work,
         skipped_runs=_report_skipped_runs(meters),
         store=_report_store(persistence, now) if isinstance(persistence, PersistenceService) else None,
-        types=tuple(_report_type(meter, now, began.get(meter, now), has_calls=meters.is_on) for meter in types),
+        types=tuple(_report_type(meter, now, started.get(meter, now), has_calls=meters.is_on) for meter in types),
     )
 
 
@@ -78,7 +78,10 @@ def report_node(node: ClusterRuntime, queues: tuple[QueueReport, ...]) -> NodeRe
 
 
 def _report_skipped_runs(meters: Meters) -> dict[str, dict[str, int]]:
-    """Any type of workflows may get a schedule. Its counters start at 0, so that the first skipped run is an increase."""
+    """The numbers of skipped runs of schedules and recurring timers, by type and reason.
+
+    Each workflow type has counters from 0, because it may get a schedule, and its first skipped run must be an increase.
+    """
     skipped = {name: {"missed": 0, "overlap": 0} for name, meter in meters.types.items() if meter.workflows}
     for (name, reason), number in meters.skipped_runs.items():
         skipped.setdefault(name, {})[reason] = number
@@ -151,7 +154,10 @@ def _report_method(name: str, meter: MethodMeter) -> MethodReport:
 
 
 def _add_region(report: TypeReport, region: Region) -> TypeReport:
-    """Add the numbers of a region. The types beyond the limit share one report."""
+    """Add the shard counts of a region to the report of its type.
+
+    They are summed, because the types beyond the limit of names share one report.
+    """
     router, remembering = region.router, region.entities.remembering
     coordinator = region.node.members.get(region.node.oldest_host(router.role))
     return replace(

@@ -16,7 +16,7 @@ from casty_trio.model.metric_outcomes import ASK_OUTCOMES as ASK_OUTCOMES, CALL_
 from casty_trio.model.statistics import ActorKind
 
 FAILED_ASKS: Final = ASK_OUTCOMES[3:]
-"""The outcomes that are failures. An `ApplicationError` is an answer, and a caller may cancel for its own reasons."""
+"""The outcomes that are failures. An `ApplicationError` is a reply, and a caller may cancel for its own reasons."""
 
 
 def is_internal_type(name: str) -> bool:
@@ -74,7 +74,7 @@ class MethodReport(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         name: name of the method, or of the message class; ``(other)`` for unknown methods, and beyond the limit of names.
         calls: number of ended handlers for each of the `CALL_OUTCOMES`.
-        waiting: time from the arrival in the mailbox until the handler began.
+        waiting: time from the arrival in the mailbox until the handler started.
         handling: time in the handler.
         committing: time from the end of the handler until its change was stored.
     """
@@ -112,7 +112,7 @@ class WorkflowReport(msgspec.Struct, frozen=True, kw_only=True):
         started: number of workflows that have started on this node.
         ended: number of workflows that have ended on this node, for each status.
         pauses: how often a workflow has paused on this node.
-        paused: number of workflows that are paused at present in the whole cluster, at most 100. It is some seconds old.
+        paused: number of workflows that are currently paused in the whole cluster, at most 100. It is some seconds old.
         steps: the attempts on this node by step, sorted by name.
         queue: name of the queue that the class declares; "" for none.
     """
@@ -192,7 +192,7 @@ class StoreReport(msgspec.Struct, frozen=True, kw_only=True):
         commits: durations of successful commits, without those of shared data and remembered entities.
         stored: number of stored changes. Divided by ``commits.count``, it is the mean size of a batch.
         poison_messages: number of asks, stored messages and timers that this node has set aside.
-        set_aside: number of messages that are set aside at present in the whole store, at most 100. It is some seconds old.
+        set_aside: number of messages that are currently set aside in the whole store, at most 100. It is some seconds old.
         retrying: the same for the stored messages and timers that have failed, and wait for their next attempt.
         deleted_events: number of events that this node has deleted, because their ``event_retention`` was over.
         outbox_lag: time since this node has last emptied the outbox, usually under a second. No row has waited longer.

@@ -1,7 +1,7 @@
 """The requests that an `Inspector` sends to the path `/$inspection` of a node. Their replies are encoded records.
 
 A client sends a request to its contact. The contact, or the node on which the inspector is used, asks each member for its
-part of the answer, and joins the parts.
+part of the reply, and joins the parts.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ PATH: Final = "/$inspection"
 MAX_ROWS: Final = 100
 """The largest ``limit`` of a request."""
 
-QUESTION_TIMEOUT: Final = 3.0
+INSPECTION_TIMEOUT: Final = 3.0
 """Seconds that a client waits for its contact, which needs less than one unless it is frozen."""
 
 ACTION_TIMEOUT: Final = 10.0
@@ -112,7 +112,7 @@ class ControlSchedule(_Request, frozen=True):
 
 
 class TriggerSchedule(_Request, frozen=True):
-    """The reply is `Triggered`."""
+    """Starts a workflow of a schedule now. The reply is `Triggered`."""
 
     name: str
 
@@ -151,7 +151,7 @@ class Down(_Request, frozen=True):
     node: str
 
 
-Question: TypeAlias = (
+Query: TypeAlias = (
     GetCluster
     | GetWorkers
     | GetHistory
@@ -168,12 +168,12 @@ Question: TypeAlias = (
 SingleAction: TypeAlias = Resume | Cancel | Resolve | Drain | Down
 JobAction: TypeAlias = ControlQueue | ControlSchedule | TriggerSchedule
 Action: TypeAlias = SingleAction | ResumePage | JobAction
-Request: TypeAlias = Question | Action
+Request: TypeAlias = Query | Action
 
 
 @message("casty_trio.Inspect")
 class Inspect(ShardQuery, frozen=True):
-    """An encoded `Request`. With ``is_part``, the node answers for itself alone; only nodes may send that.
+    """An encoded `Request`. With ``is_part``, the node replies for itself alone; only nodes may send that.
 
     Like other queries, it becomes no dead letter if it is lost.
     """
@@ -201,4 +201,4 @@ def unpack(reply: bytes, cls: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(zlib.decompress(reply), type=cls)
     except (zlib.error, msgspec.MsgspecError) as error:
-        raise ReplyDecodeError(f"the answer to an inspection cannot be decoded: {error}") from error
+        raise ReplyDecodeError(f"the reply to an inspection cannot be decoded: {error}") from error

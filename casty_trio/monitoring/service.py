@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from anyio.lowlevel import checkpoint
@@ -26,11 +26,11 @@ from casty_trio.remote.connection import PeerConnection, RemoteReplyRef
 from casty_trio.stores.state_store import StateStore
 
 MAX_OPEN: Final = 32
-"""The number of requests of clients that a node works on at the same time, and again of requests of other nodes."""
+"""The maximum number of concurrent requests of clients on one node. Other nodes have a separate limit of this size."""
 
 
 class InspectionService:
-    """Answers the inspector of this node, those of its clients, and other members.
+    """Handles the requests of this node's inspector, of its clients, and of other members.
 
     Parameters:
         cluster: the services of the node.
@@ -56,11 +56,15 @@ class InspectionService:
         node.incoming.endpoints[requests.PATH] = self._receive
 
     def start(self) -> None:
-        """Begin the history. The task ends with the connections of the node, so a leaving node still has one."""
+        """Start the task that samples the metrics. It ends with the node's connections, so it runs while the node leaves."""
         self._node.nursery.start_soon(partial(self._own.take_samples, self._read_store), "history")
 
     def _read_store(self) -> None:
-        """Only the store has these numbers, because paused workflows and idle queues leave the memory."""
+        """Start tasks that update the counts of paused workflows and the states of queues, for the report of this node.
+
+        Only the store has these numbers. If the owner of a queue reported them, they would vanish while its entity is
+        passivated, moves or hangs, which is when the alert is needed.
+        """
 
         async def count(store: StoreView, name: str, meter: WorkflowMeter) -> None:
             page = await store.workflows(requests.GetWorkflows(name, "paused", "", requests.MAX_ROWS))
@@ -79,7 +83,7 @@ class InspectionService:
                 self._node.nursery.start_soon(partial(count, self._store, name, served.meter), "counts paused workflows")
 
     async def handle(self, request: Request, asker: str = "the program") -> bytes:
-        """Answer for the whole cluster; see `Inspector`. ``asker`` is for the log."""
+        """Handle a request for the whole cluster, and return the encoded reply. ``asker`` names its sender in the log."""
         self._runtime.check_running()
         self._runtime.check_loop()
         await checkpoint()
@@ -111,7 +115,7 @@ class InspectionService:
         if connection.peer is None:
             self._check_permission(connection, is_action=isinstance(request, requests.Action))
             if message.is_part:
-                raise RequestRefusedError("only nodes may ask for a part of an answer")
+                raise RequestRefusedError("only nodes may ask for a part of a reply")
         if self._open[message.is_part] >= MAX_OPEN:
             raise OverloadedError(f"{self._runtime.node_id} is working on {MAX_OPEN} inspections already: try again")
         return request
@@ -129,7 +133,7 @@ class InspectionService:
     async def _reply(self, request: Request, slot: RemoteReplyRef, *, is_part: bool) -> None:
         with catch_failures(partial(self._fail, slot)):
             if slot.closed:  # the request has waited while this node was frozen
-                reply: Any = None
+                reply: bytes | None = None
             elif is_part:
                 reply = requests.pack(await self._own.part(request))
             else:

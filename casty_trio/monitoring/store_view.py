@@ -50,7 +50,7 @@ COUNTING_TIME: Final = 5.0
 """Seconds after which the counting of messages ends, and again that of states."""
 
 QUICK_COUNT: Final = 0.1
-"""Seconds up to which a count is repeated for each question."""
+"""Seconds up to which a count is repeated for each query."""
 
 COUNTING_SHARE: Final = 0.05
 """The largest share of its time that the store spends on counting. In between, the last counts are shown."""
@@ -64,7 +64,7 @@ STATE_PAGE: Final = 2_000
 
 
 class StoreView:
-    """The store of a node, as operators see it. The reads report a failure in the ``store_error`` of their result."""
+    """Reads the store for an `Inspector`, with timeouts. A read reports its failure in ``store_error`` of its result."""
 
     def __init__(self, store: StateStore, nursery: ServiceNursery, gateway: EntityGateway) -> None:
         self._store = store
@@ -107,7 +107,7 @@ class StoreView:
         )
 
     async def failed_messages(self, request: GetFailedMessages) -> FailedMessages:
-        """See `Inspector.retrying` and `Inspector.set_aside`."""
+        """One page of the stored messages that wait for a retry, or of those that are set aside."""
         read, limit = self._store.set_aside if request.set_aside else self._store.retrying, request.limit
         try:
             found = await self._within(READ_TIMEOUT, partial(read, request.after, limit + 1))
@@ -116,28 +116,31 @@ class StoreView:
         return FailedMessages(tuple(map(message_detail, found[:limit])), has_more=len(found) > limit)
 
     async def workflows(self, request: GetWorkflows) -> Workflows:
-        """See `Inspector.workflows`."""
+        """One page of the workflows of a type, in the order of their ids."""
         try:
             return await self._within(READ_TIMEOUT, partial(self._workflows.page, request))
         except StoreUnavailableError as error:
             return Workflows(store_error=str(error))
 
     async def queues(self, declared: Mapping[str, Limits]) -> QueueList:
-        """See `StoredJobs.queues`."""
+        """The limits and lengths of the stored queues, and of the ``declared`` ones that were never used."""
         try:
             return await self._within(READ_TIMEOUT, partial(self._jobs.queues, declared))
         except StoreUnavailableError as error:
             return QueueList(store_error=str(error))
 
     async def schedules(self, request: GetSchedules) -> ScheduleList:
-        """See `Inspector.schedules`."""
+        """One page of the schedules, in the order of their names."""
         try:
             return await self._within(READ_TIMEOUT, partial(self._jobs.schedules, request))
         except StoreUnavailableError as error:
             return ScheduleList(store_error=str(error))
 
     async def check_open_workflow(self, kind: str, workflow_id: str) -> None:
-        """Raise `RequestRefusedError` unless an entity is a workflow that has not ended, or `StoreUnavailableError`."""
+        """Raise `RequestRefusedError` unless the workflow exists and has not ended.
+
+        A failed read raises `StoreUnavailableError`.
+        """
         state = await self._within(CHANGE_TIMEOUT, partial(self._workflows.state, kind, workflow_id))
         name = escaped(f"{kind}/{workflow_id}")
         if state is None:
@@ -173,7 +176,7 @@ class StoreView:
             raise RequestRefusedError(f"the store has no message {number} that has failed or is set aside")
 
     async def _within(self, timeout: float, call: Callable[[], Awaitable[T]]) -> T:
-        """Return the result of a call, or raise a `StoreUnavailableError`."""
+        """Return the result of a call to the store. Raises a `StoreUnavailableError` if it fails or exceeds the timeout."""
         results: list[T] = []
         failures: list[Exception] = []
         ended, deadline = anyio.Event(), current_time() + timeout
@@ -193,7 +196,7 @@ class StoreView:
 
 
 def _timeout_text(timeout: float) -> str:
-    return f"the store has not answered within {timeout:g} s"
+    return f"the store has not replied within {timeout:g} s"
 
 
 class _Count:
@@ -219,7 +222,7 @@ class _Count:
         return current_time() >= self._valid_until
 
     async def run(self) -> None:
-        began, failures = current_time(), list[Exception]()
+        started, failures = current_time(), list[Exception]()
         with catch_failures(failures.append):
             with anyio.move_on_after(COUNTING_TIME) as messages:
                 await self._count_messages()
@@ -228,8 +231,8 @@ class _Count:
             self.is_complete = not (messages.cancelled_caught or states.cancelled_caught)
         if failures or not self.pages:
             self.error = shortened(describe_error(failures[0])) if failures else _timeout_text(COUNTING_TIME)
-        took = current_time() - began
-        self._valid_until = began if self.error or took < QUICK_COUNT else began + took / COUNTING_SHARE
+        took = current_time() - started
+        self._valid_until = started if self.error or took < QUICK_COUNT else started + took / COUNTING_SHARE
         self.ended.set()
 
     async def _count_messages(self) -> None:

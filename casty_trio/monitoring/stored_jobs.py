@@ -28,7 +28,7 @@ class StoredJobs:
         self._gateway = gateway
 
     async def queues(self, declared: Mapping[str, Limits]) -> QueueList:
-        """See `Inspector.queues`. A queue of ``declared`` is also listed before its first use."""
+        """The limits and lengths of the stored queues, and of the ``declared`` ones that were never used."""
         self._gateway.codec.declare(QueueState)
         page = await self._store.find(StateQuery(QUEUE_TYPE, limit=MAX_QUEUES)) or StatePage()
         states = {name: QueueState(limits) for name, limits in declared.items()}
@@ -37,7 +37,7 @@ class StoredJobs:
         return QueueList(tuple(_queue_report(name, states[name], now) for name in sorted(states)[:MAX_QUEUES]))
 
     async def schedules(self, request: GetSchedules) -> ScheduleList:
-        """See `Inspector.schedules`."""
+        """One page of the schedules, in the order of their names."""
         if not (is_storable(request.prefix) and is_storable(request.after)):
             return ScheduleList()
         self._gateway.codec.declare(ScheduleState)

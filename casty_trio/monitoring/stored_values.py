@@ -1,6 +1,8 @@
 """Shows stored states, events and messages without the classes of the program: as plain data, or as one line of text.
 
 Secrets are masked. All stored values reach the dashboard, the JSON API and the command line through this module.
+
+Without the classes, the encoding itself has to mark a secret (M4); see `serialization/secret_values.py`.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ MAX_DECODED: Final = 8
 """A value is not decoded if its bytes are this many times the characters that may be shown. That would block the loop."""
 
 MAX_STATE_LENGTH: Final = 32_000
-"""Characters of JSON."""
+"""The characters of JSON that are shown of one state."""
 
 MAX_MESSAGE_LENGTH: Final = 500
 """Characters of the text of a message."""
@@ -65,7 +67,7 @@ def as_text(value: dict[str, Any]) -> str:
 
 
 def bounded_value(stored: bytes, max_length: int) -> Value:
-    """A stored state or event whose JSON has at most ``max_length`` characters."""
+    """Decode a stored state or event for display, and cut its JSON to ``max_length`` characters."""
     name = shortened(state_codec.stored_name(stored))
     if len(stored) > MAX_DECODED * max_length:
         return Value(name, f"({len(stored)} bytes)", is_cut=True)
@@ -83,7 +85,7 @@ def limited_value(name: str, value: object, max_length: int) -> Value:
 
 
 def message_detail(stored: StoredMessage) -> MessageDetail:
-    """A stored message or timer, with a bounded text."""
+    """Describe a stored message or timer for display. Long contents are cut."""
     text = _bounded_text(
         state_codec.stored_name(stored.message), len(stored.message), lambda: as_text(plain_value(stored.message))
     )
@@ -101,7 +103,7 @@ def message_detail(stored: StoredMessage) -> MessageDetail:
 
 
 def call_text(call: Call) -> str:
-    """The method and the arguments of a call, as a bounded text."""
+    """The method and the arguments of a call, as a string of limited length."""
 
     def write() -> str:
         return _call_text(call.method, {name: _as_json(_decode(each)) for name, each in call.arguments.items()})
@@ -117,7 +119,7 @@ def _bounded_text(name: str, size: int, write: Callable[[], str]) -> str:
     return shortened(text, MAX_MESSAGE_LENGTH)
 
 
-def _call_text(method: str, arguments: dict[str, Any]) -> str:
+def _call_text(method: str, arguments: dict[str, object]) -> str:
     return f"{method}({', '.join(f'{name}={json.dumps(each, ensure_ascii=False)}' for name, each in arguments.items())})"
 
 
@@ -136,7 +138,7 @@ def _show_extension(code: int, payload: memoryview) -> str:
 _decode: Final = msgspec.msgpack.Decoder(ext_hook=_show_extension).decode
 
 
-def _as_json(value: Any) -> Any:
+def _as_json(value: Any) -> object:
     """Convert decoded MessagePack to values that JSON has, and mask the secrets."""
     if type(value) is bytes and ENCODED_KEY in value:  # an encoded value in another one, as in the journal of a workflow
         return MASK
@@ -146,5 +148,5 @@ def _as_json(value: Any) -> Any:
             return MASK
         return {key if isinstance(key, str) else json.dumps(_as_json(key)): _as_json(fields[key]) for key in fields}
     if type(value) is list or type(value) is tuple:
-        return [_as_json(part) for part in cast("list[Any]", value)]
+        return [_as_json(part) for part in cast("list[object]", value)]
     return value if value is None or isinstance(value, str | int | float) else msgspec.to_builtins(value)

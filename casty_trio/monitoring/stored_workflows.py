@@ -75,7 +75,7 @@ class StoredWorkflows:
         return None if row is None else self.decode(row.state)
 
     async def page(self, request: GetWorkflows) -> Workflows:
-        """See `Inspector.workflows`."""
+        """One page of the workflows of a type, in the order of their ids, and optionally with one status."""
         if not (is_storable(request.type) and is_storable(request.after)):
             return Workflows()
         page = await self._find(request.type, request.status, request.after, request.limit) or StatePage()
@@ -100,7 +100,7 @@ class StoredWorkflows:
         return await self._store.find(StateQuery(kind, values, after=after, limit=limit))
 
     async def journal(self, kind: str, workflow_id: str, state: WorkflowState) -> list[JournalEntry] | None:
-        """The entries that belong to a state; None if the workflow has ended since."""
+        """Read the journal up to the length that ``state`` records; None if the workflow has ended since."""
         entries, after = list[JournalEntry](), 0
         while len(entries) < state.entries:
             events = (await self._store.history(kind, workflow_id, after, PAGE_ENTRIES, PAGE_BYTES)).events
@@ -146,7 +146,7 @@ class StoredWorkflows:
 
 
 def split_remedy(reason: str) -> tuple[str, str]:
-    """Return the cause and the remedy for the reason why ``run`` cannot continue."""
+    """Split the reason of a paused ``run`` into its cause and the advice. A reason without advice gets a general one."""
     if reason.endswith(REMEDY):
         return _without(REMEDY, reason), REMEDY
     return reason, "Correct the code, and deploy it. A new node tries again by itself; resume() tries immediately"
@@ -242,7 +242,7 @@ def _entry_details(
 
 
 def _value(encoded: bytes, max_length: int) -> Value:
-    """An argument or a result. They are stored without the name of their class."""
+    """Decode the argument or the result of a workflow or step for display. It is stored without the name of its class."""
     return bounded_value(encode(("", 1, msgspec.Raw(encoded))), max_length)
 
 

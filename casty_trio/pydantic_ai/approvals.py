@@ -21,7 +21,7 @@ from casty_trio.pydantic_ai.threads import with_threads
 _RESULTS: Final = TypeAdapter(DeferredToolResults)
 
 _pending: Final[ContextVar[DeferredToolRequests | None]] = ContextVar("casty_trio.pending_calls", default=None)
-"""The calls that the next wait of this task has to decide."""
+"""The tool calls that the next `Answer` for this task has to approve, deny or complete."""
 
 
 @message("casty_trio.pydantic_ai.Answer")
@@ -95,7 +95,10 @@ class AnswerWaiter(ExternalEventWaiter):
 
 
 def _mistake_in(payload: object, pending: DeferredToolRequests) -> str:
-    """pydantic-ai would raise an error for it. The answer is in the journal, so each replay would raise that error again."""
+    """Describe why a payload does not decide exactly the pending tool calls; empty if it does.
+
+    pydantic-ai would raise an error for such a payload. The `Answer` is in the journal, so each replay would raise it again.
+    """
     try:
         results = _RESULTS.validate_python(payload)
     except (ValueError, TypeError) as error:
@@ -108,19 +111,23 @@ def _mistake_in(payload: object, pending: DeferredToolRequests) -> str:
 
 
 class PendingCalls(AbstractCapability[Any]):
-    """Stands directly before a handler that takes a token, and shows its calls to the `AnswerWaiter`."""
+    """A capability that records the deferred tool calls, so that the `AnswerWaiter` can check an `Answer` against them.
+
+    It runs directly before a ``HandleDeferredToolCalls`` whose handler takes a token.
+    """
 
     def __init__(self, handler: AbstractCapability[Any], earlier: list[AbstractCapability[Any]]) -> None:
         self._ordering = CapabilityOrdering(position="innermost", wraps=[handler], wrapped_by=earlier)
 
     @classmethod
     def for_handlers_in(cls, root: AbstractCapability[Any]) -> list[Self]:
-        """Only a handler that takes a token has an ordering."""
+        """Create one instance for each ``HandleDeferredToolCalls`` of an agent whose handler takes a token."""
         leaves: list[AbstractCapability[Any]] = []
         root.apply(leaves.append)
         return [
             cls(each, leaves[:index])
             for index, each in enumerate(leaves)
+            # Only a handler that takes a token has an ordering.
             if isinstance(each, HandleDeferredToolCalls) and each.get_ordering() is not None
         ]
 

@@ -17,13 +17,13 @@ from casty_trio import NonRetryableError
 
 
 class _Codec:
-    def dump(self, tp: Any, value: Any) -> Any:
+    def dump(self, tp: Any, value: object) -> Any:
         try:
             return _adapter(tp).dump_python([value], mode="json", by_alias=tp is CallToolResult or None)[0]
         except (TypeError, ValueError) as error:  # another attempt would cost as much, and fail in the same way
             raise NonRetryableError(f"its result cannot be converted to JSON: {error}") from error
 
-    def load(self, tp: Any, payload: Any) -> Any:
+    def load(self, tp: Any, payload: object) -> Any:
         return _adapter(tp).validate_python([payload])[0]
 
 
@@ -32,6 +32,9 @@ CODEC: Final = _Codec()
 
 @cache
 def _adapter(tp: Any) -> TypeAdapter[list[Any]]:
-    """It is one for a list, because pydantic takes no configuration for a dataclass."""
+    """The pydantic adapter for ``list[tp]``, with bytes as Base64.
+
+    The list is needed because pydantic takes no configuration for a dataclass.
+    """
     list_type: Any = GenericAlias(list, (tp,))
     return TypeAdapter(list_type, config=ConfigDict(ser_json_bytes="base64", val_json_bytes="base64"))

@@ -1,7 +1,8 @@
 """The text of a response while the model writes it. Drafts are published to a topic, and are not stored.
 
 Each draft has the whole text so far. So a reader needs no offsets: the next draft makes up for one that was lost, for a
-connection that has broken, and for an attempt that has failed.
+connection that has broken, and for an attempt that has failed. A commit for each token would cost more than the request,
+and the complete response is stored anyway.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ MAX_INTERVAL: Final = 1.0
 """Seconds after which a draft is repeated, for readers that connect while the model is silent."""
 
 CHARACTERS_PER_SECOND: Final = 200_000
-"""Long texts are published less often, or the traffic would grow with the square of their length."""
+"""The maximum rate at which one response is published. Otherwise, the traffic would grow with the square of its length."""
 
 MAX_CHARACTERS: Final = 500_000
 """The length of a draft. With four bytes for each character, it still fits into a message."""
@@ -58,7 +59,7 @@ class Draft:
 
 
 def topic_of(channel: str) -> Topic[Draft]:
-    """The id of a workflow may be longer than the name of a topic."""
+    """The topic for the drafts of a channel. A long name is hashed, because a workflow id may not fit a topic name."""
     return Topic(DRAFTS + (channel if len(channel) <= 200 else sha256(channel.encode()).hexdigest()))
 
 
@@ -88,7 +89,10 @@ async def follow_drafts(source: PubSub | ClusterClient, channel: str, /) -> Asyn
 
 
 class _LatestDrafts:
-    """A node that is cut off, or an attempt after its time limit, may still publish while the next attempt runs."""
+    """Iterates over drafts, and drops those that belong to an older request or attempt than the last one of their run.
+
+    A node that is cut off, or an attempt after its timeout, may still publish while the next attempt runs.
+    """
 
     def __init__(self, messages: AsyncIterator[object]) -> None:
         self._messages = messages
@@ -156,7 +160,7 @@ class DraftPublisher:
                 await self._has_changed.wait()
 
     def _publish(self) -> int:
-        """Returns the length of the text, and at least 1 if nobody reads it."""
+        """Publish the text so far, and return its length. Without subscribers, it publishes nothing, and returns 1."""
         if not self._pubsub.count_subscribers(self._topic):  # it would be a dead letter
             return 1
         text = "".join(piece for index in sorted(self._parts) for piece in self._parts[index])[:MAX_CHARACTERS]

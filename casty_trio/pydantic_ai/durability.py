@@ -140,7 +140,7 @@ class CastyDurability(BaseDurabilityCapability[AgentDepsT]):
 
 @cache
 def _prepare_schemas() -> None:
-    """pydantic needs about half a second for them, in which the first step would block its node."""
+    """Build pydantic's schemas for stored results in advance. The first step would block its node for half a second."""
     for annotation in (ModelResponse, CallToolResult):
         with suppress(ValidationError):
             CODEC.load(annotation, None)

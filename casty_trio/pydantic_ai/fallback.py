@@ -27,10 +27,11 @@ def is_in_run() -> bool:
 
 @dataclass
 class ErrorOffer:
-    """The phase of the current request of a run.
+    """Records whether the errors of the current model request still go to the agent's hooks, such as ``ModelFallback``.
 
     Attributes:
-        first_model: the model for the second phase. It is None in that phase, and if the agent has no hooks.
+        first_model: the model on which the request is retried if no hook handles the error. It is None during these
+            retries, and if the agent has no hooks.
     """
 
     first_model: Model | str | None = None
@@ -44,7 +45,7 @@ def offers_errors() -> bool:
 
 
 class UnhandledErrors(AbstractCapability[Any]):
-    """The outermost capability. It gets the errors that no other one has handled."""
+    """The outermost capability. If no hook handles the error of a model, it repeats the request as a step with retries."""
 
     def get_ordering(self) -> CapabilityOrdering:
         return CapabilityOrdering(position="outermost")

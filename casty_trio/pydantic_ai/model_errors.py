@@ -1,4 +1,4 @@
-"""Sorts the errors of models, and stores them so that a replay raises them with their classes."""
+"""Classifies the errors of models, and stores them so that a replay raises them with their classes."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def needs_operator(error: BaseException) -> bool:
 
 
 def requested_delay(error: BaseException) -> float | None:
-    """The seconds of ``Retry-After``. A `FallbackModel` can go on when the first of its models can."""
+    """The seconds of ``Retry-After`` in an error; None without it. For a `FallbackModel`, the minimum of its models."""
     delays = [
         each.retry_after if isinstance(each, ModelAPIError) else None for each in _members(error) if not _is_refusal(each)
     ]
@@ -81,7 +81,10 @@ def _members(error: BaseException) -> Iterator[BaseException]:
 
 
 def _name_of(cls: type) -> str:
-    """The class of an HTTP error has the name of its category, so the name alone is not unique."""
+    """The name under which the class of an error is stored.
+
+    HTTP errors get a suffix, because their classes have the same names as their categories.
+    """
     return f"{cls.__module__}.{cls.__qualname__}{' (HTTP)' * issubclass(cls, ModelHTTPError)}"
 
 
@@ -97,7 +100,10 @@ def _fields_of(error: BaseException) -> dict[str, Any]:
 
 
 def _restore(fields: dict[str, Any]) -> Exception:
-    """Only classes that are loaded count, so the store never decides what is imported. Constructors are not called."""
+    """Recreate an error of pydantic-ai from its stored fields, without calling its constructor.
+
+    Only classes that are loaded count, so the store never decides what is imported.
+    """
     if "members" in fields:
         return FallbackExceptionGroup(fields["message"], [_restore(each) for each in fields["members"]])
     classes = [AgentRunError]

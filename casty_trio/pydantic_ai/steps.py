@@ -1,8 +1,8 @@
 """Runs each operation of an agent, such as a request or the call of a tool, as a step.
 
 A replay finds a step by the prompt of its run and its position there. Instructions, settings, models and the definitions of
-tools are code, so a deploy may change them. The messages are no part of the key either, or they would be stored or hashed
-again for each request.
+tools are code, so a deploy may change them. The messages are no part of the key either: they contain timestamps and
+instructions, so each replay would pause, and they would be stored or hashed again for each request.
 
 `monitoring/agent_steps.py` reads the names, the keys and the results of requests and tools.
 """
@@ -50,7 +50,7 @@ METADATA_KEY: Final = "casty_trio"
 """The key of a tool's step options in its ``metadata``."""
 
 DEFAULT_ATTEMPTS: Final = 16
-"""The default of `step`."""
+"""The default of ``attempts=`` in `step`."""
 
 MIN_DELAY: Final = 0.5
 """Seconds after a ``Retry-After`` of 0, which would otherwise cause a busy loop."""
@@ -85,7 +85,7 @@ class AgentOptions:
 
 
 class StepBackend(DurableOperationBackend[StepKeywords]):
-    """The engine, as pydantic-ai sees it."""
+    """Implements pydantic-ai's interface for durable engines: it binds each operation of an agent to a step."""
 
     def __init__(self, agent_name: str, options: AgentOptions) -> None:
         self._agent_name = agent_name
@@ -111,13 +111,16 @@ class StepBackend(DurableOperationBackend[StepKeywords]):
 
 
 def _attempt_number() -> int:
-    """``ctx.attempt`` counts only failures. After a crash or a ``Retry-After``, only the clock has risen."""
+    """A number that grows with each attempt of the current step.
+
+    It includes the time, because ``ctx.attempt`` counts only failures, and not crashes or ``Retry-After``.
+    """
     workflow = current_workflow()
     return int(workflow.now().timestamp() * 1_000) + workflow.attempt
 
 
 class BoundStep:
-    """One operation of an agent. Each call is a step."""
+    """Runs one kind of an agent's operations, such as model requests, as a workflow step each time it is called."""
 
     def __init__(self, operation: DurableOperation[Any, Any, Any], agent_name: str, options: AgentOptions) -> None:
         self.operation = operation
@@ -163,7 +166,10 @@ class BoundStep:
         return self.operation.result_codec.load(stored)
 
     def _name(self, params: Any) -> str:
-        """The name is stored, and ``retired=`` takes it. It has no model and no toolset, so that those can change."""
+        """The name of the step in the journal, such as ``support.tool.refund``.
+
+        The names of requests and tools contain no model and no toolset, so that a deploy can change these.
+        """
         match kind := self.operation.operation_id:
             case ModelRequestId():
                 name = "request"
@@ -186,7 +192,7 @@ class BoundStep:
     # --- In the step --------------------------------------------------------------------------------------------------
 
     async def _perform(self, params: Any, run: RunContext[Any]) -> object:
-        """Return the result as a JSON value."""
+        """Execute the operation inside its step, record its tokens, and return its result as a JSON value."""
         if isinstance(self.operation.operation_id, ToolsetCallToolId):
             return await self._call_tool(params, run)
         if isinstance(params, ModelRequestParams) and self._options.history is not None:
@@ -206,7 +212,10 @@ class BoundStep:
         return publisher.publishing()
 
     async def _call_tool(self, params: Any, run: RunContext[Any]) -> object:
-        """A tool gets live objects of ``run``, but a replay does not repeat its changes to them."""
+        """Call a tool, and return its result as a JSON value, together with the usage that it has added.
+
+        Logs a warning if the tool has changed the deps, metadata or messages of the run, because a replay would lack that.
+        """
         usage_before, before = copy(run.usage), _snapshots(run)
         usage = copy(usage_before)  # a tool passes it to another agent
         try:
@@ -224,7 +233,10 @@ class BoundStep:
 
 
 def _snapshots(run: RunContext[Any]) -> dict[str, object]:
-    """The parts of the messages are compared by identity, because a conversation may be large."""
+    """Capture the deps, metadata and messages of a run, to detect whether a tool changes them.
+
+    The parts of the messages are compared by identity, because a conversation may be large.
+    """
     parts = [id(part) for each in run.messages for part in each.parts]
     return {"deps": repr(run.deps), "metadata": repr(run.metadata), "messages": parts}
 
@@ -235,14 +247,14 @@ def _record_tokens(usage: RequestUsage | RunUsage) -> None:
 
 
 def _uses_mcp(kind: DurableOperationId) -> bool:
-    """The client of MCP needs asyncio."""
+    """Whether an operation may contact an MCP server. The client of MCP needs asyncio, also if the node runs on Trio."""
     return isinstance(kind, ToolsetGetInstructionsId) or getattr(kind, "toolset_kind", None) == "mcp"
 
 
 def _defer_emitted_events() -> None:
     """Let the events of ``ctx.emit`` reach ``run`` with the stored result, as they do in a replay.
 
-    pydantic-ai delivers them immediately if the step has inherited this variable. It has no option to prevent that.
+    pydantic-ai delivers them immediately if the step has inherited one of its context variables, and has no option for that.
     """
     for variable in copy_context():
         if variable.name == "pydantic_ai.unit_bodies_run_here":
@@ -250,7 +262,10 @@ def _defer_emitted_events() -> None:
 
 
 def _step_failure(error: Exception, options: StepKeywords, *, is_offered: bool) -> Exception | None:
-    """The exception that tells the engine what to do about a failed attempt; None for the usual retry."""
+    """Translate the error of an attempt into an exception that stores it, postpones the step, or ends the retries.
+
+    Returns None for the usual retry. ``is_offered`` means that the agent's hooks get the error first, so it is stored.
+    """
     if can_be_stored(error) and (is_offered or is_outcome(error)):
         return AgentError(error)
     if (delay := requested_delay(error)) is not None:
@@ -264,7 +279,11 @@ def _step_failure(error: Exception, options: StepKeywords, *, is_offered: bool) 
 
 
 def _key(params: object, run: RunContext[Any]) -> str:
-    """The key of a step. If two runs have the same keys, a replay matches them by their order."""
+    """The value by which a replay finds a step: a hash of the agent's prompt, and the position in the agent's run.
+
+    Without the prompt, two runs that a deploy has reordered would get each other's results. The id of the run is left out,
+    because it depends on that order. If two runs have the same keys, a replay matches them by their order.
+    """
     prompt = [run.prompt] if isinstance(run.prompt, str) else [each for each in run.prompt or () if isinstance(each, str)]
     subject = run.deps if isinstance(run.deps, str | int) else None  # other deps have clients and secrets, which change
     key = f"{sha256(ascii((prompt, subject)).encode()).hexdigest()[:12]} #{run.run_step}"
@@ -274,7 +293,10 @@ def _key(params: object, run: RunContext[Any]) -> str:
 
 
 def _json_text(value: object) -> str:
-    """A result without an annotation is stored with the type of each value in it, which takes more than twice the space."""
+    """Encode the result of a step as compact JSON.
+
+    Stored as a value without an annotation, each part would carry its type, which takes more than twice the space.
+    """
     text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
     return text.encode(errors="backslashreplace").decode()  # a lone surrogate becomes its escape sequence in JSON
 

@@ -177,7 +177,7 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         return DequeueOrder(state, self._items, self._now())
 
     async def _commit(self, order: DequeueOrder, due: float = 0.0) -> None:
-        """Finish a transaction: end the delays up to ``due``, admit the next workflows, and store the timers and the rows."""
+        """Finish a transaction: end the delays up to ``due``, admit the next workflows, and store timers and rows."""
         state, now = self.state, self._now()
         next_due = await order.end_delays(due, BATCH)
         admitted, has_more = await order.admit(BATCH)

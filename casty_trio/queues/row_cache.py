@@ -1,6 +1,6 @@
 """The sorted rows of one queue, behind a cache; see `StateStore.items`.
 
-The cache contains some *ranges* of keys completely, so it can also tell that a key is missing. A short queue is one such range,
+The cache has some *ranges* of keys completely, so it can also tell that a key is missing. A short queue is one such range,
 and needs no reads at all. The cache is ahead of the store, so a read never replaces a key that was written.
 """
 

@@ -81,7 +81,7 @@ class ScheduleService:
         self._wakeup.set()
 
     def cluster_changed(self, *_: object) -> None:
-        """Report the schedules again if this node has rejoined with a new uid, because its previous reports no longer count."""
+        """Report the schedules again if this node has rejoined with a new uid, because the old reports no longer count."""
         if self._reported_uid not in (0, self._runtime.uid):
             self._wakeup.set()
 

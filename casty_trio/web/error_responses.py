@@ -76,7 +76,7 @@ RETRY_AFTER: Final = 1
 
 
 def status_of(error: Exception, statuses: dict[type[Exception], int] = STATUSES) -> int:
-    """The status of the nearest class of an error; 500 if the table has none."""
+    """The HTTP status for the nearest class of an error in the table; 500 if the table has none."""
     status = next((statuses[each] for each in type(error).__mro__ if each in statuses), 500)
     return 503 if status == 504 and was_not_handled(error) else status
 

@@ -18,5 +18,5 @@ _ENCODER: Final = msgspec.json.Encoder(enc_hook=_simplify)
 
 
 def to_json(value: object) -> bytes:
-    """Encode a value as one line of JSON. A value that has no form in JSON becomes its text."""
+    """Encode a value as one line of JSON. A value that has no form in JSON is converted with `str`."""
     return _ENCODER.encode(value)

@@ -1,8 +1,8 @@
 """The events of an entity, or the end of a workflow, as server-sent events.
 
-A browser connects again whenever a stream ends, but gives up after any status except 200. So the response begins at once,
-before any reply of the cluster, and a failure only ends the stream. The end of a workflow has the id `END_ID`. The browser
-sends it back when it connects again, and gets the status 204.
+A browser connects again whenever a stream ends, but gives up after any status except 200. So the response starts
+immediately, before any reply of the cluster, and a failure only ends the stream. The end of a workflow has the id `END_ID`.
+The browser sends it back when it connects again, and gets the status 204.
 
 sse-starlette sends the heartbeats, and notices that the browser has gone. It notices the stop of a server only for uvicorn,
 so the stream also watches the `Listener` of its server.
@@ -50,7 +50,7 @@ RETRY: Final = 1_000
 """Milliseconds after which a browser connects again."""
 
 RETRY_AFTER_FAILURE: Final = 10_000
-"""The same after a failure, which may last until the program is corrected."""
+"""Milliseconds after which a browser connects again after a failure, which may last until the program is corrected."""
 
 END_TIMEOUT: Final = 2.0
 """Seconds in which a browser has to take the last message after the server has started to stop."""
@@ -150,7 +150,7 @@ def event_stream(
     def follow(number: int) -> Events:
         return EntityEvents[object](target, event_types, number, follows=True, reports_deletion=True)
 
-    events = follow(_last_event_id(request, after))  # here, so that a wrong argument fails before the response begins
+    events = follow(_last_event_id(request, after))  # here, so that a wrong argument fails before the response starts
     return _EventResponse(_messages(events, follow, request.scope["path"]), live, heartbeat)
 
 
@@ -251,7 +251,7 @@ async def _workflow_messages(workflow: WorkflowHandle[Any, Any], path: str) -> A
 
 
 async def _wait_for_end(workflow: WorkflowHandle[Any, Any]) -> ServerSentEvent | None:
-    """Return the last message; None if the workflow is paused."""
+    """Wait for the end of a workflow, and return the event ``result`` or ``failed``; None if it pauses instead."""
     try:
         result = await workflow.result()
     except WorkflowPausedError:

@@ -225,7 +225,7 @@ class Execution:
 
     @property
     def left_over(self) -> tuple[int, ...]:
-        """The numbers of the stored operations that the replay has not requested, or whose stored error has an unknown class."""
+        """The numbers of the stored operations that the replay has not requested, or whose error class is unknown."""
         return (*self._stored.missing, *self._unknown_errors)
 
     @property

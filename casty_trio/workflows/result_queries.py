@@ -115,7 +115,7 @@ class WorkflowResults:
         return waiter.state
 
     async def _read(self, workflow_id: str) -> tuple[WorkflowState | None, bool]:
-        """Read the state of a workflow, and whether a message for it, such as its start, waits in the store or the outbox."""
+        """Read the state of a workflow, and whether a message, such as its start, waits in the store or the outbox."""
         stored, has_mail = await self._calls.retry(partial(self._calls.store.read_with_mail, self._type_name, workflow_id))
         state = None if stored is None or stored.state is None else self._codec.decode(stored.state)
         return state if isinstance(state, WorkflowState) and state.run_id else None, has_mail

@@ -336,7 +336,7 @@ class StepAttempts:
                 await anyio.sleep(THREAD_INTERVAL)
 
     def _report(self, attempt: Attempt, result: Returned | Raised | Failed | None) -> None:
-        """Give the entity the result of an attempt whose clean-up or threads still run, and mark the attempt as lingering."""
+        """Give the entity the result of an attempt whose clean-up or threads still run, and mark it as lingering."""
         if attempt.number not in self.lingering and not attempt.is_taken:
             attempt.result, self.lingering[attempt.number], self.ended[attempt] = result, attempt, None
             attempt.usage = attempt.recorder.take()

@@ -71,7 +71,7 @@ class WorkflowType:
             raise InvalidCallError(f"{self.run} has got a wrong argument: {error}") from error
 
     def scheduled_argument(self, start: ScheduledStart) -> bytes:
-        """The encoded argument of a scheduled start: the given one, the planned time if ``run`` takes a `datetime`, or None."""
+        """Encode the argument of a scheduled start. By default, it is the planned time if ``run`` takes one, or None."""
         if start.argument:
             return start.argument
         takes_time = datetime in map(runtime_class, union_members(self.argument.annotation))

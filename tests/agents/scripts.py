@@ -17,7 +17,7 @@ Body: TypeAlias = Callable[[], Awaitable[str]]
 
 
 class Script:
-    """Each request takes the next turn: a text, calls of tools, or an error. The last turn is repeated."""
+    """Each request takes the next turn: a string, calls of tools, or an error. The last turn is repeated."""
 
     def __init__(self, *turns: Turn, name: str = "scripted") -> None:
         self.turns = list(turns)

@@ -150,7 +150,7 @@ async def test_model_retry_reaches_the_model_and_is_not_repeated(entity_system: 
     assert ("try a shorter query" in str(part), len(attempts)) == (True, 1)
 
 
-class NoSuchOrder(ApplicationError):  # noqa: N818 - an answer
+class NoSuchOrder(ApplicationError):  # noqa: N818 - a reply
     pass
 
 

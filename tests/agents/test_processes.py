@@ -140,7 +140,7 @@ class Cluster:
     Attributes:
         nodes: the processes that run, by their ids.
         proxies: by the port of the node.
-        drafts: the texts that the reader of each agent has got.
+        drafts: the drafts that the reader of each agent has got.
     """
 
     def __init__(self, tasks: trio.Nursery, provider: Provider, provider_port: int, log: Path) -> None:
@@ -249,8 +249,8 @@ def check_attempts(cluster: Cluster) -> None:
 def check_drafts(cluster: Cluster) -> None:
     """Each draft is the start of one attempt's text, and no reader goes back."""
     for agent, drafts in cluster.drafts.items():
-        texts = [each.text for step in STEPS if "request" in step for each in cluster.provider.attempts[agent, step]]
-        places = [([text.startswith(draft) for text in texts].index(True), len(draft)) for draft in drafts if draft]
+        responses = [each.text for step in STEPS if "request" in step for each in cluster.provider.attempts[agent, step]]
+        places = [([text.startswith(draft) for text in responses].index(True), len(draft)) for draft in drafts if draft]
         assert places == sorted(places), drafts
 
 

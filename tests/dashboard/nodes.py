@@ -31,7 +31,7 @@ class Nodes:
 
 @contextmanager
 def running_nodes(folder: Path, count: int, program: str = "tests.dashboard.program:Note") -> Generator[Nodes]:
-    """Start the nodes n1, n2 and so on, with actions. The block begins when all are ready."""
+    """Start the nodes n1, n2 and so on, with actions. The block starts when all are ready."""
     store, processes, urls = str(folder / "store.db"), {}, {}
     variables = {**os.environ, "CASTY_HTTP_TOKEN": TOKEN}
     with ExitStack() as stack:

@@ -117,7 +117,7 @@ def test_the_overview_shows_a_node_that_is_killed_and_then_its_own_end(nodes: No
     expect(page.get_by_role("region", name="Health")).to_contain_text(re.compile(r"(Silent|Unreachable)\s+n3"))
     expect(page.locator(".verdict")).to_contain_text("2 of 2 members", timeout=60_000)
     nodes.processes["n1"].kill()
-    expect(page.get_by_role("alert")).to_contain_text("The node of this page does not answer")
+    expect(page.get_by_role("alert")).to_contain_text("The node of this page does not reply")
 
 
 def test_the_overview_names_a_stalled_store_until_it_works_again(node: Nodes, page: Page, tmp_path: Path) -> None:

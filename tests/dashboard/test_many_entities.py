@@ -28,7 +28,7 @@ async def start_entities(client: ClusterClient) -> None:
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_each_page_answers_within_a_second_with_100_000_running_entities(tmp_path: Path) -> None:
+def test_each_page_loads_within_a_second_with_100_000_running_entities(tmp_path: Path) -> None:
     with running_nodes(tmp_path, 1) as node, httpx.Client(base_url=node.urls["n1"], trust_env=False) as http:
         http.headers["Authorization"] = f"Bearer {TOKEN}"
         node.portal.call(start_entities, node.client)
@@ -40,7 +40,7 @@ def test_each_page_answers_within_a_second_with_100_000_running_entities(tmp_pat
                 page = http.get(address)
                 durations.append(time.perf_counter() - start)
                 assert page.status_code == 200
-                assert "did not answer" not in page.text
+                assert "did not reply" not in page.text
                 assert "cannot be read" not in page.text
             slowest[address] = round(max(durations), 3)
         print(slowest)

@@ -77,7 +77,7 @@ async def test_a_stuck_entity_is_named_with_its_line_and_its_mailbox() -> None:
         calls.start_soon(attempt, system.entity(Note, "ann").write, "next")
         await anyio.sleep(1)
         assert re.search(r"Stuck Note/ann has been in hang for 7 s.*program\.py", words(await http.get("")))
-        assert re.search(r"Present message.*hang.*waits here.*program\.py.*Mailbox.*next", words(await http.get(PAGES[3])))
+        assert re.search(r"Current message.*hang.*waits here.*program\.py.*Mailbox.*next", words(await http.get(PAGES[3])))
         calls.cancel_scope.cancel()
 
 

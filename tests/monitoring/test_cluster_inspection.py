@@ -58,7 +58,7 @@ def test_each_node_and_client_sees_the_whole_cluster() -> None:
 
 
 @pytest.mark.parametrize("fault", ["pause", "crash"])
-def test_silent_member_delays_no_answer_and_changes_no_counter(fault: str) -> None:
+def test_silent_member_delays_no_reply_and_changes_no_counter(fault: str) -> None:
     """M3."""
 
     async def scenario(sim: Simulation) -> None:

@@ -114,7 +114,7 @@ async def test_running_entity_is_shown_within_a_second_while_the_store_hangs(des
     desk.store.is_frozen = True
     with anyio.fail_after(1):
         ann = await desk.node.inspector.entity("Notebook", "ann")
-    assert "has not answered" in str(ann.store_error)
+    assert "has not replied" in str(ann.store_error)
     assert ann.state is not None
     assert ann.state.json == {"lines": ["a"]}
 
@@ -126,7 +126,7 @@ async def test_large_store_is_counted_in_the_background(desk: Desk[TestSystem]) 
     desk.store.page_time = 0.3
     with anyio.fail_after(1):
         assert (await desk.node.inspector.store()).is_partial
-    for pause in (5, 40):  # the next count has begun after the second one
+    for pause in (5, 40):  # the next count has started after the second one
         await anyio.sleep(pause)
         store = await desk.node.inspector.store()
         assert ([each.states for each in store.types], store.is_partial) == ([5], False)
@@ -196,7 +196,7 @@ async def test_tree_counts_entities_and_omits_many_children(desk: Desk[TestSyste
     assert len(rows) == 102
 
 
-async def test_dead_letters_are_texts_that_keep_no_message_alive(desk: Desk[TestSystem]) -> None:
+async def test_dead_letters_are_strings_that_keep_no_message_alive(desk: Desk[TestSystem]) -> None:
     ref = desk.node.spawn(Behaviors.receive(ignore), "gone")
     await desk.node.stop(ref)
     ref.tell(Note("a"))

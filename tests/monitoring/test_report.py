@@ -222,12 +222,12 @@ async def test_age_of_a_flood_of_stored_tells_grows_beyond_one_read() -> None:
     assert (notebooks.oldest_queued, notebooks.oldest_handler) == pytest.approx((110.5, 0.5))
 
 
-async def test_new_system_counts_the_messages_that_a_former_one_has_set_aside() -> None:
+async def test_new_system_counts_the_messages_that_a_previous_one_has_set_aside() -> None:
     store = MemoryStore()
-    async with TestSystem(store=store) as former:
-        former.serve(Note)
-        await former.entity(Note, "ann").invite("bob")
-        await former.settle()
+    async with TestSystem(store=store) as previous:
+        previous.serve(Note)
+        await previous.entity(Note, "ann").invite("bob")
+        await previous.settle()
     async with ActorSystem("test", store=store) as system:
         await anyio.sleep(6)
         assert store_report(system).set_aside == 1
@@ -311,6 +311,6 @@ def test_difference_of_histograms_has_the_durations_in_between() -> None:
     assert (added.quantile(0.5), added.mean, Histogram().quantile(0.5)) == (1.75, 2.0, None)
 
 
-def test_histogram_of_a_restarted_node_begins_again() -> None:
+def test_histogram_of_a_restarted_node_starts_again() -> None:
     before, after = Histogram((5,) + (0,) * 16, 0.0), Histogram((1,) + (0,) * 16, 0.0)
     assert after - before == after

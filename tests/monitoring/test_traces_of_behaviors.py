@@ -92,7 +92,7 @@ async def test_handler_continues_the_trace_of_the_sender(how: str) -> None:
 
 @pytest.mark.parametrize("how", ["tell", "send", "ask"])
 @pytest.mark.usefixtures("autojump_clock")
-async def test_message_outside_a_span_begins_no_trace(how: str) -> None:
+async def test_message_outside_a_span_starts_no_trace(how: str) -> None:
     traces = Traces()
     async with ActorSystem("work", settings=traces.settings) as system:
         await deliver(system, system.spawn(worker()), how)
@@ -124,7 +124,7 @@ async def test_failure_of_a_plain_handler_sets_the_status() -> None:
 
 
 @pytest.mark.usefixtures("autojump_clock")
-async def test_exception_without_a_text_stays_the_failure() -> None:
+async def test_exception_without_a_message_stays_the_failure() -> None:
     class UnprintableError(Exception):
         def __str__(self) -> str:
             raise RuntimeError("no text")

@@ -155,7 +155,7 @@ async def test_near_timer_continues_the_trace() -> None:
     assert traces.lineage("process Till.add") == ["send Till.run", "process Till.run", "process Till.add"]
 
 
-async def test_far_timer_begins_a_linked_trace_also_after_a_restart() -> None:
+async def test_far_timer_starts_a_linked_trace_also_after_a_restart() -> None:
     async def remind(till: Till) -> None:
         till.ctx.schedule("later", timedelta(days=1), till.add, 1)
 

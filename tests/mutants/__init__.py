@@ -1180,7 +1180,7 @@ MUTANTS = [
     _mutant(
         "M3-silent",
         "an answer waits for a frozen member",
-        "monitoring/test_cluster_inspection.py::test_silent_member_delays_no_answer_and_changes_no_counter",
+        "monitoring/test_cluster_inspection.py::test_silent_member_delays_no_reply_and_changes_no_counter",
         ("ClusterView._part", "timeout", "5.0"),
     ),
     _mutant(

@@ -40,7 +40,7 @@ class Task(Workflow[str, str], num_shards=2):
         self.records = records
 
     @step(attempts=1)
-    async def begin(self, name: str) -> None:
+    async def record_start(self, name: str) -> None:
         if name in self.records.broken:
             raise ConnectionError("no route")
         self.records.started.append(name)
@@ -48,7 +48,7 @@ class Task(Workflow[str, str], num_shards=2):
     async def run(self, name: str) -> str:
         if name in self.records.buggy:
             raise ZeroDivisionError
-        await self.begin(name)
+        await self.record_start(name)
         if (await self.ctx.receive(Finish)).fails:
             raise ApplicationError("bad task")
         return name.upper()

@@ -14,7 +14,7 @@ MINUTE, HOUR, DAY = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
 
 @dataclass
 class Runs:
-    """The runs that have begun, and how the next ones behave.
+    """The runs that have started, and how the next ones behave.
 
     Attributes:
         times: their planned times.
@@ -33,13 +33,13 @@ class Report(Workflow[datetime, None], retention=60):
         self.runs = runs
 
     @step
-    async def begin(self, planned: datetime) -> tuple[float, bool]:
+    async def record_start(self, planned: datetime) -> tuple[float, bool]:
         self.runs.times.append(planned)
         self.runs.ids.append(self.ctx.id)
         return self.runs.duration, self.runs.has_bug
 
     async def run(self, planned: datetime) -> None:
-        duration, has_bug = await self.begin(planned)
+        duration, has_bug = await self.record_start(planned)
         if has_bug and self.runs.has_bug:
             raise ZeroDivisionError
         if duration:

@@ -88,7 +88,7 @@ async def test_timer_recurs_with_a_new_call_id_also_after_its_entity_has_stopped
     assert (await sweeper.count(), len(set(calls.ids))) == (3, 3)
 
 
-async def test_daily_timer_keeps_its_local_time_when_summer_time_begins(entity_system: TestSystem) -> None:
+async def test_daily_timer_keeps_its_local_time_when_summer_time_starts(entity_system: TestSystem) -> None:
     """J8."""
     sweeper, calls = serve(entity_system)
     await go_to(entity_system, 2061, 3, 26)

@@ -54,7 +54,7 @@ class Server:
         return result
 
     def wait_for(self, text: str, count: int = 1) -> None:
-        """Wait until the log contains a text so many times."""
+        """Wait until the log contains a string so many times."""
         self.wait_until(lambda: self.log.count(text) >= count, f"{text!r} is not {count} times in the log")
 
     def get(self, http: httpx.Client, path: str) -> httpx.Response:
@@ -65,7 +65,7 @@ class Server:
                 return http.get(path)
             return None
 
-        return self.wait_until(attempt, "the server does not answer")
+        return self.wait_until(attempt, "the server does not reply")
 
     def stop(self) -> None:
         """Stop the server in the usual way, and wait for its end."""
@@ -107,7 +107,7 @@ def web_server(
 def uvicorn(
     app: str, folder: Path, *options: str, store: str = "", workers: int = 1, variables: Mapping[str, str] | None = None
 ) -> Generator[Server]:
-    """Run an app with `folder` as the working directory. The block begins when all workers serve requests."""
+    """Run an app with `folder` as the working directory. The block starts when all workers serve requests."""
     command = shlex.join(["uvicorn", app, "--port={port}", f"--workers={workers}", "--no-access-log", *options])
     with web_server(command, folder, store=store, variables=variables) as server:
         server.wait_for("Uvicorn running on")

@@ -274,7 +274,7 @@ async def test_responses_forbid_inline_scripts_frames_and_caches() -> None:
     assert (headers["cache-control"], headers["x-content-type-options"]) == ("no-store", "nosniff")
 
 
-async def test_api_answers_each_question_of_the_inspector(entity_system: TestSystem) -> None:
+async def test_api_serves_each_query_of_the_inspector(entity_system: TestSystem) -> None:
     entity_system.serve(Safe)
     await entity_system.entity(Safe, "../a/b?<c>").put("gold")
     http = connect(mounted(system=entity_system, protected=True))

@@ -171,9 +171,9 @@ async def test_stream_with_a_topic_ends_after_a_failure(room: Room) -> None:
 
 async def test_idle_stream_has_heartbeats(room: Room) -> None:
     async with connect(room, Said, heartbeat=5) as browser:
-        began = anyio.current_time()
+        started_at = anyio.current_time()
         assert [list(await browser.fields()) for _ in range(2)] == [[""], [""]]
-        assert anyio.current_time() - began == pytest.approx(10, abs=0.1)
+        assert anyio.current_time() - started_at == pytest.approx(10, abs=0.1)
 
 
 @pytest.mark.parametrize("last_id", ["1", "1000"])
@@ -241,7 +241,7 @@ async def test_stream_that_starts_after_the_stop_of_its_server_ends(room: Room) 
                 assert await browser.fields() == {}
 
 
-async def test_wrong_arguments_fail_before_the_response_begins(room: Room) -> None:
+async def test_wrong_arguments_fail_before_the_response_starts(room: Room) -> None:
     calls: list[tuple[Any, ...]] = [(request_with(None), room), (request_with(None), "lobby", Said), (room, Said)]
     for arguments in calls:
         with pytest.raises(SettingsError):

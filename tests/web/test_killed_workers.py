@@ -22,7 +22,7 @@ from tests.web.server import STARTED, Server, uvicorn
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 WORKERS = 3
-KILLS = (1, 1, 2, 1, 3)  # how many workers are killed at once in each round
+KILLS = (1, 1, 2, 1, 3)  # how many workers are killed together in each round
 USERS = 8
 FOLLOWERS = 2  # for each user
 

@@ -19,9 +19,9 @@ pytestmark = pytest.mark.anyio
 def signals() -> Iterator[list[int]]:
     """Handles SIGTERM as a server does."""
     received: list[int] = []
-    former = signal.signal(signal.SIGTERM, lambda number, frame: received.append(number))
+    previous = signal.signal(signal.SIGTERM, lambda number, frame: received.append(number))
     yield received
-    signal.signal(signal.SIGTERM, former)
+    signal.signal(signal.SIGTERM, previous)
 
 
 async def run_lifespan_that_fails(when: str) -> None:

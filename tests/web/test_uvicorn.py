@@ -34,7 +34,7 @@ def test_cart_of_the_documentation_has_less_than_40_lines() -> None:
 
 
 @pytest.mark.parametrize("store", ["sqlite", "postgres"])
-def test_workers_that_start_at_once_on_an_empty_store_share_a_durable_cart(folder: Path, store: str) -> None:
+def test_workers_that_start_concurrently_on_an_empty_store_share_a_durable_cart(folder: Path, store: str) -> None:
     location = new_database() if store == "postgres" else ""
     for before in (0, 20):
         with uvicorn("shop:app", folder, store=location, workers=4) as server:

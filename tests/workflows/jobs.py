@@ -56,7 +56,7 @@ class Plan:
         actions: the body of a step, by its argument. Without one, a step returns its argument in capitals.
         attempts: the argument of each attempt of a step.
         call_ids: the id of each attempt.
-        runs: the number of times that `run` has begun.
+        runs: the number of times that `run` has started.
         is_ledger_broken: whether `Ledger.add` has a bug.
     """
 
@@ -240,7 +240,7 @@ class Office:
         return str(info.reason)
 
     async def replay(self, script: Script | None = None) -> None:
-        """Stop the job, and send it an approval. `run` begins again, if given with new code."""
+        """Stop the job, and send it an approval. `run` starts again, if given with new code."""
         await self.node.restart_entities()
         runs = self.plan.runs
         self.plan.scripts["main"] = script or self.plan.scripts["main"]

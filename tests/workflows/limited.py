@@ -26,7 +26,7 @@ class Service:
     times: list[float] = field(default_factory=list[float])
     callers: list[str] = field(default_factory=list[str])
     running: int = 0
-    most_running: int = 0
+    max_running: int = 0
 
 
 class Calls(Workflow[int, None], num_shards=6):
@@ -42,7 +42,7 @@ class Calls(Workflow[int, None], num_shards=6):
         if len(service.times) <= service.failures:
             raise ConnectionError("the service is down")
         service.running += 1
-        service.most_running = max(service.most_running, service.running)
+        service.max_running = max(service.max_running, service.running)
         try:
             if service.work is not None:
                 await service.work(self)

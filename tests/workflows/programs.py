@@ -118,7 +118,7 @@ class Interpreter:
                     await self._operation(node, "step", "step", str(node.label))
             case "ask":
                 await self._operation(node, "step", "ask", str(node.label))
-                await self._operation(node, "receive", "receive answer")
+                await self._operation(node, "receive", "receive reply")
             case "receive" | "timed receive":
                 await self._operation(node, "receive", "receive")
             case "sleep":

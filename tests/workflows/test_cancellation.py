@@ -134,7 +134,7 @@ async def test_cancellation_is_raised_once_in_each_branch(office: Office) -> Non
 @pytest.mark.parametrize("wait", [lambda job: job.ledger.add("a", 3), lambda job: job.pay("slow")], ids=["call", "shield"])
 @long_on_asyncio
 async def test_sent_call_or_shielded_step_returns_before_the_cancellation(office: Office, wait: Script) -> None:
-    """F6: the next step does not begin."""
+    """F6: the next step does not start."""
 
     async def script(job: Job) -> object:
         result = await wait(job)
@@ -148,7 +148,7 @@ async def test_sent_call_or_shielded_step_returns_before_the_cancellation(office
     assert "next" not in office.plan.attempts
 
 
-async def test_running_step_is_cancelled_before_the_compensation_begins(office: Office) -> None:
+async def test_running_step_is_cancelled_before_the_compensation_starts(office: Office) -> None:
     async def hang(job: Job) -> None:
         try:
             await anyio.sleep_forever()

@@ -188,7 +188,7 @@ def fields_of(row: bytes) -> dict[str, Any]:
     return msgspec.msgpack.decode(decode_row(row)[2], type=dict[str, Any])
 
 
-async def until_answered(call: Callable[[], Awaitable[T]]) -> T:
+async def until_replied(call: Callable[[], Awaitable[T]]) -> T:
     while True:
         try:
             return await call()
@@ -200,12 +200,12 @@ async def follow_up(client: ClusterClient, order_id: str, order: Order, may_appr
     checkout = client.workflow(Checkout, order_id)
     await trio.sleep(random.uniform(0, 5))
     if order.plan == "cancelled":
-        await until_answered(client.entity(Desk, order_id).cancel)
+        await until_replied(client.entity(Desk, order_id).cancel)
     elif order.plan in ("preordered", "approved"):
         if may_approve is not None:
             await may_approve.wait()
         with suppress(WorkflowEndedError):  # a call without a reply has had its effect
-            await until_answered(partial(checkout.send, Approval()))
+            await until_replied(partial(checkout.send, Approval()))
 
 
 async def place_orders(client: ClusterClient, shop: Shop, seconds: float) -> dict[str, Order]:
@@ -218,12 +218,12 @@ async def place_orders(client: ClusterClient, shop: Shop, seconds: float) -> dic
         return len(running if shop.is_rolled_out.is_set() else running - held)
 
     async def place(order_id: str) -> None:
-        await until_answered(partial(client.workflow(Checkout, order_id).start, orders[order_id]))
+        await until_replied(partial(client.workflow(Checkout, order_id).start, orders[order_id]))
         await follow_up(client, order_id, orders[order_id], shop.is_rolled_out if order_id in held else None)
 
     async def place_all() -> None:
         for number, plan in enumerate(cycle(PLANS)):
-            while plan == PLANS[0] and await until_answered(count_running) > MAX_RUNNING:  # noqa: ASYNC110 - no event announces it
+            while plan == PLANS[0] and await until_replied(count_running) > MAX_RUNNING:  # noqa: ASYNC110 - no event announces it
                 await trio.sleep(1)
             order_id = f"order-{number}"
             if plan in ("preordered", "approved") and number // len(PLANS) % 2 == 0:
@@ -248,7 +248,7 @@ async def wait_for_the_ends(client: ClusterClient) -> dict[str, str]:
 
     end = trio.current_time() + SECONDS_TO_END
     while True:
-        found = await until_answered(statuses)
+        found = await until_replied(statuses)
         if {"running", "paused"}.isdisjoint(found.values()) or trio.current_time() >= end:
             return found
         await trio.sleep(1)

@@ -51,8 +51,8 @@ class Stage:
         assert await self.play.start("main", reuse_id=True)
         await self.system.restart_entities()
 
-    async def send(self, *texts: str) -> None:
-        for text in texts:
+    async def send(self, *words: str) -> None:
+        for text in words:
             await self.play.send(Note(text))
             await self.system.restart_entities()
 
@@ -619,18 +619,18 @@ async def test_step_of_a_killed_run_gives_no_result_to_the_next_run(stage: Stage
 
 
 @pytest.mark.parametrize("has_passed", [False, True])
-async def test_patch_has_one_answer_for_the_whole_run(stage: Stage, has_passed: bool) -> None:
+async def test_patch_has_one_result_for_the_whole_run(stage: Stage, has_passed: bool) -> None:
     async def old(play: Play) -> None:
         for _ in range(3):
             await play.act(await play.note())
 
     async def new(play: Play) -> list[bool]:
-        answers = []
+        results = []
         for _ in range(3):
             text = await play.note()
-            answers.append(play.ctx.patched("loud"))
-            await play.act(text.upper() if answers[-1] else text)
-        return answers
+            results.append(play.ctx.patched("loud"))
+            await play.act(text.upper() if results[-1] else text)
+        return results
 
     await stage.start(old)
     await stage.send(*["a"] * has_passed)

@@ -135,8 +135,8 @@ async def test_long_period_outlasts_deploys_and_loses_nothing(autojump_clock: Mo
             system.serve(Calls, service)
             await start_all(system, 3, prefix=f"{deploy}-")
             assert len(service.times) == min(10, 3 * (deploy + 1))
-            began = anyio.current_time()
-        assert anyio.current_time() - began < 1  # the waiting steps do not delay the shutdown
+            started_at = anyio.current_time()
+        assert anyio.current_time() - started_at < 1  # the waiting steps do not delay the shutdown
 
 
 class Mailing(Workflow[None, None], num_shards=1):
@@ -171,10 +171,10 @@ async def test_test_system_skips_the_wait_for_a_shared_rate(entity_system: TestS
 def test_check_workflow_does_not_wait_for_rates() -> None:
     async def scenario(system: CrashingSystem) -> object:
         system.serve(Calls, service := Service({"rate": Rate(1, per=DAY), "limit_per_node": 1}))
-        began, calls = system.now(), system.workflow(Calls, "a")
+        started_at, calls = system.now(), system.workflow(Calls, "a")
         await calls.start(2)
         await calls.result()
-        assert (system.now(), service.most_running) == (began, 1)
+        assert (system.now(), service.max_running) == (started_at, 1)
         return None
 
     check_workflow(scenario, orders=1, cancel=False)

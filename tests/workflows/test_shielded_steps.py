@@ -1,4 +1,4 @@
-"""A shield protects only a step that has begun."""
+"""A shield protects only a step that has started."""
 
 from __future__ import annotations
 

@@ -44,13 +44,13 @@ async def run_other(system: TestSystem, workflow_id: str = "a") -> None:
 
 
 @on_virtual_time
-@pytest.mark.parametrize(("limit_per_node", "label", "most"), [(2, "limit_per_node", 2), (None, "max_steps", 3)])
-async def test_so_many_attempts_run_and_the_others_wait_in_order(limit_per_node: int | None, label: str, most: int) -> None:
+@pytest.mark.parametrize(("limit_per_node", "label", "limit"), [(2, "limit_per_node", 2), (None, "max_steps", 3)])
+async def test_so_many_attempts_run_and_the_others_wait_in_order(limit_per_node: int | None, label: str, limit: int) -> None:
     """J5: the wait is no part of the timeout."""
     service = Service({"limit_per_node": limit_per_node, "timeout": 1.5, "attempts": 1}, work=take_a_second)
     async with node(service) as system:
         ids = await start_all(system, 12)
-        assert (service.most_running, await statuses(system, ids)) == (most, ["completed"] * 12)
+        assert (service.max_running, await statuses(system, ids)) == (limit, ["completed"] * 12)
         assert all(abs(int(each) - place) < most for place, each in enumerate(service.callers))
         assert step_report(system).waiting == {label: 0}
 
@@ -101,9 +101,9 @@ async def test_steps_that_wait_for_each_other_get_further_places(caplog: pytest.
         await start_all(system, 1, 7)
         assert [round((each - service.times[0]) / 30) for each in service.times] == [0, 0, 0, 1, 1, 1, 2]
         assert "raise WorkflowSettings.max_steps" in caplog.text
-        service.work, service.most_running = take_a_second, 0
+        service.work, service.max_running = take_a_second, 0
         await start_all(system, 1, 7, prefix="later")
-        assert service.most_running == 3
+        assert service.max_running == 3
 
 
 @on_virtual_time
@@ -111,7 +111,7 @@ async def test_limit_per_node_holds_if_nothing_ends_and_the_log_says_why(caplog:
     service = Service({"limit_per_node": 1}, work=lambda _: anyio.sleep(40))
     async with node(service) as system:
         await start_all(system, 1, 2)
-    assert service.most_running == 1
+    assert service.max_running == 1
     assert "1 attempts of the step Calls.call wait for its limit_per_node=1" in caplog.text
 
 

@@ -20,7 +20,7 @@ from casty_trio.monitoring.inspector import Inspector
 from casty_trio.web.admin.context import Admin
 from casty_trio.web.json_values import to_json
 
-QUESTIONS: Final = (
+QUERIES: Final = (
     "cluster",
     "history",
     "top",
@@ -44,14 +44,14 @@ ACTIONS: Final = (
 def api_routes(admin: Admin) -> list[BaseRoute]:
     return [
         Route(f"/api/{name.replace('_', '-')}", _endpoint(admin, name), methods=["POST" if name in ACTIONS else "GET"])
-        for name in (*QUESTIONS, *ACTIONS)
+        for name in (*QUERIES, *ACTIONS)
     ]
 
 
 def _endpoint(admin: Admin, name: str) -> Callable[[Request], Awaitable[Response]]:
     arguments_class = _arguments_class(getattr(Inspector, name))
 
-    async def answer(request: Request) -> Response:
+    async def endpoint(request: Request) -> Response:
         try:
             arguments = msgspec.convert(dict(request.query_params), arguments_class, strict=False)
         except msgspec.ValidationError as error:
@@ -60,7 +60,7 @@ def _endpoint(admin: Admin, name: str) -> Callable[[Request], Awaitable[Response
         result = await getattr(admin.system(request).inspector, name)(**msgspec.structs.asdict(arguments))
         return Response(status_code=204) if result is None else Response(to_json(result), media_type="application/json")
 
-    return answer
+    return endpoint
 
 
 def _arguments_class(method: Callable[..., object]) -> type[msgspec.Struct]:

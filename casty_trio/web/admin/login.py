@@ -28,7 +28,7 @@ from casty_trio.web.admin.tokens import Tokens
 SESSION_SECONDS: Final = 12 * 3_600
 
 MAX_FORM: Final = 16_384
-"""Bytes of a form."""
+"""The maximum size of a posted form, in bytes."""
 
 CHALLENGE: Final = {"WWW-Authenticate": "Bearer"}
 
@@ -102,7 +102,7 @@ class Login:
         return PlainTextResponse(f"{WRONG_TOKEN}. {self._hint}", 401, CHALLENGE)
 
     async def log_in(self, request: Request) -> Response:
-        """Answer the form of the login page."""
+        """Check the token in the posted login form. Sets the cookie and redirects, or shows the form again."""
         if is_from_other_site(request):
             raise HTTPException(403, OTHER_SITE)
         form = await read_form(request)
@@ -156,12 +156,12 @@ def _sign(key: bytes, text: str) -> str:
 
 
 def _cookie_name(key: bytes) -> str:
-    """Each token has its own cookie, because browsers share cookies between the ports of a host."""
+    """The name of the session cookie. It depends on the token, because browsers share cookies between ports."""
     return f"casty_admin_{_sign(key, 'name')[:8]}"
 
 
 def _digest(token: str) -> bytes:
-    """Digests have one length, so a comparison does not reveal that of the token."""
+    """Hash a token for comparisons. All digests have one length, so the timing does not reveal that of the token."""
     return sha256(token.strip().encode()).digest()
 
 

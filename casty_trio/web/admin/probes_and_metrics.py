@@ -20,7 +20,7 @@ from casty_trio.web.listening_socket import listener_of
 
 
 def probe_routes(admin: Admin, is_ready: Callable[[], bool] | None) -> list[BaseRoute]:
-    """``is_ready`` is a further condition of the program."""
+    """The routes ``/live``, ``/ready`` and ``/metrics``. ``is_ready`` is the program's own condition for ``/ready``."""
 
     def health(request: Request) -> str:
         system = admin.find_system(request)

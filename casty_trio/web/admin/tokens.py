@@ -18,7 +18,7 @@ from casty_trio.transport.authentication import MIN_BYTES, secret_text
 from casty_trio.web.admin.context import Observed
 
 MIN_TOKEN: Final = 16
-"""Characters. Nothing limits the attempts, so a token must be too long to guess."""
+"""The minimum length of a token. Nothing limits the login attempts, so it must be too long to guess."""
 
 LINK_PERIOD: Final = 600.0
 """Seconds before the same link is logged again. Strangers can cause that line, and an old one may be gone from the log."""

@@ -23,7 +23,7 @@ Variables: TypeAlias = dict[str, Any]
 
 @dataclass(frozen=True)
 class Visit:
-    """One request."""
+    """One request to the dashboard: the inspector to use, and the parameters from its URL and its form."""
 
     inspector: Inspector
     query: Mapping[str, str]
@@ -40,23 +40,23 @@ class Visit:
             raise HTTPException(400, f"the parameter {name} must be a number") from None
 
 
-async def _together(**questions: Callable[[], Awaitable[object]]) -> Variables:
-    """Ask at the same time, so that a silent member delays a page only once."""
-    answers: Variables = {}
+async def _together(**queries: Callable[[], Awaitable[object]]) -> Variables:
+    """Run queries concurrently, and return their results by name. So a silent member delays a page only once."""
+    results: Variables = {}
 
     async def ask(name: str) -> None:
         try:
-            answers[name] = await questions[name]()
+            results[name] = await queries[name]()
         except CastyError as error:
-            answers[name] = error
+            results[name] = error
 
     async with anyio.create_task_group() as tasks:
-        for name in questions:
+        for name in queries:
             tasks.start_soon(ask, name)
-    for answer in answers.values():
-        if isinstance(answer, CastyError):
-            raise answer
-    return answers
+    for result in results.values():
+        if isinstance(result, CastyError):
+            raise result
+    return results
 
 
 async def overview(visit: Visit) -> Variables:
@@ -72,7 +72,7 @@ async def one_type(visit: Visit) -> Variables:
     found = await _together(cluster=inspector.cluster, history=inspector.history, top=partial(inspector.top, type=name))
     reports = types_of(found["cluster"]).get(name)
     if reports is None:
-        raise HTTPException(404, f"no member that has answered has the type {name}")
+        raise HTTPException(404, f"no member that has replied has the type {name}")
     problems = [each for each in find_problems(found["cluster"], found["top"]) if each.activity]
     return {**found, "type": name, "reports": reports, "methods": methods_of(reports.values()), "problems": problems}
 

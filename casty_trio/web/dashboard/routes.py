@@ -54,7 +54,7 @@ def dashboard_routes(admin: Admin) -> list[BaseRoute]:
 
 
 def _file_route(name: str, media_type: str) -> Route:
-    """A file from memory, so that a request needs neither the disk nor a thread."""
+    """The route for a static file. It is served from memory, so that a request needs neither the disk nor a thread."""
     content = (files("casty_trio.web.dashboard") / "static" / name).read_bytes()
 
     async def send(request: Request) -> Response:
@@ -103,7 +103,7 @@ def _templates() -> jinja2.Environment:
 
 
 class _Dashboard:
-    """Answers requests. An error becomes a page, too."""
+    """Renders the pages of the dashboard, and performs its actions. An error becomes a page, too."""
 
     def __init__(self, admin: Admin) -> None:
         self._admin = admin
@@ -126,7 +126,7 @@ class _Dashboard:
             return self._explain(request, error)
 
     async def _visit(self, request: Request) -> pages.Visit:
-        """The fields of a posted form count as parameters of the address."""
+        """Collect the inspector and the parameters of a request: its query string, and the fields of a posted form."""
         form = await read_form(request) if request.method == "POST" else {}
         return pages.Visit(self._admin.system(request).inspector, {**form, **request.query_params})
 

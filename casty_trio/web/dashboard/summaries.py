@@ -48,7 +48,7 @@ def methods_of(reports: Iterable[TypeReport]) -> list[MethodReport]:
 
 
 def spans_of(operations: Sequence[OperationDetail]) -> dict[str, range]:
-    """The places of the operations on a common axis, by key; empty unless some have run concurrently.
+    """The bar of each operation in the timeline of a workflow, by key; empty unless some have run concurrently.
 
     The axis counts the starts and ends, and not seconds. Otherwise, one long wait would hide all steps.
     """
@@ -91,7 +91,7 @@ class Subtree:
 
 
 def branches_of(tree: Tree) -> list[Subtree]:
-    """The top-level actors. The rows of a tree are flat, and HTML is nested."""
+    """Nest the flat rows of an actor tree, and return the top-level actors."""
     levels: list[list[Subtree]] = [[]]
     for row in tree.rows:
         branch = Subtree(row)

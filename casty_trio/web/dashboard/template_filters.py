@@ -61,14 +61,17 @@ def _escapes(text: str, pattern: str, keep: str) -> dict[int, str]:
 
 
 def printable(value: object) -> object:
-    """Spell out invisible characters, which could disguise a text or turn its neighbours around. All output passes here."""
+    """Escape the invisible characters of a string, which could disguise it or reverse the text beside it.
+
+    Jinja applies this to all output.
+    """
     if not isinstance(value, str) or isinstance(value, Markup) or value.isprintable():
         return value
     return value.translate(_escapes(value, "{}", keep="\n"))
 
 
 def name(text: str) -> Markup:
-    """An id or another name. Its direction is its own, and its invisible characters are spelled out and marked."""
+    """Render an id or another name as HTML. Its writing direction is isolated, and invisible characters are shown."""
     marked = str(escape(text)).translate(_escapes(text, '<span class="escape">{}</span>', keep=""))
     return Markup(f"<bdi>{marked}</bdi>")
 

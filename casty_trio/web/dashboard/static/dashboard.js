@@ -2,7 +2,7 @@
 "use strict";
 
 const INTERVAL = 2000; // milliseconds between two updates
-const PATIENCE = 10000; // milliseconds until the node counts as gone
+const TIMEOUT = 10000; // milliseconds until the node counts as gone
 const root = document.documentElement;
 
 // This runs before the first paint, so the page does not flash in the other theme.
@@ -60,17 +60,17 @@ let updated = new Date();
 async function update() {
   let failure = "";
   try {
-    const response = await fetch(location.href, { cache: "no-store", signal: AbortSignal.timeout(PATIENCE) });
+    const response = await fetch(location.href, { cache: "no-store", signal: AbortSignal.timeout(TIMEOUT) });
     const page = new DOMParser().parseFromString(await response.text(), "text/html");
     if (response.status === 401) return location.reload();
-    if (!page.querySelector("#content")) failure = `answers with status ${response.status}`;
+    if (!page.querySelector("#content")) failure = `replies with status ${response.status}`;
     else {
       patchChildren(document.getElementById("content"), page.getElementById("content"));
       document.title = page.title;
       updated = new Date();
     }
   } catch {
-    failure = "does not answer";
+    failure = "does not reply";
   }
   showFailure(failure);
 }
