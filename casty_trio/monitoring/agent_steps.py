@@ -90,14 +90,14 @@ class AgentSteps:
         return replace(detail, arguments=None, value=None, summary=summary, model=shortened(response.model_name or ""))
 
 
-def _decode(result: bytes) -> Any:
+def _decode(result: bytes) -> object:
     try:
         return _parse(msgspec.msgpack.decode(result, type=str)) if len(result) <= MAX_BYTES else None
     except msgspec.DecodeError:
         return None
 
 
-def _parse(text: str) -> Any:
+def _parse(text: str) -> object:
     """Return the value of a JSON string, or the string itself if it has none that a node can send."""
     try:
         value = msgspec.json.decode(text)

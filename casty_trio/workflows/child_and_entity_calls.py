@@ -60,7 +60,7 @@ class WorkflowCalls:
         self._own = own
 
     def call(
-        self, remote: RemoteMethod, args: tuple[Any, ...], kwargs: Mapping[str, Any], identity: object
+        self, remote: RemoteMethod, args: tuple[object, ...], kwargs: Mapping[str, object], identity: object
     ) -> Coroutine[Any, Any, Any]:
         """Return the coroutine for a call of an entity's method.
 

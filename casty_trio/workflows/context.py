@@ -318,12 +318,12 @@ class WorkflowContext:
         /,
         *,
         key: object,
-        returns: Any = ...,
+        returns: object = ...,
         **options: Unpack[StepKeywords],
     ) -> Coroutine[None, None, T]: ...
     @overload
     def step(
-        self, name: str, function: Callable[[], T], /, *, key: object, returns: Any = ..., **options: Unpack[StepKeywords]
+        self, name: str, function: Callable[[], T], /, *, key: object, returns: object = ..., **options: Unpack[StepKeywords]
     ) -> Coroutine[None, None, T]: ...
     def step(
         self,
@@ -332,7 +332,7 @@ class WorkflowContext:
         /,
         *,
         key: object,
-        returns: Any = _REQUIRED,
+        returns: object = _REQUIRED,
         **options: Unpack[StepKeywords],
     ) -> Coroutine[Any, Any, Any]:
         """Run a function without parameters as a step. The further options are those of `casty_trio.step`.
@@ -358,7 +358,9 @@ class WorkflowContext:
             request = Request("step", name, _key_arguments(key), work)
         return self._calls.perform(name, request, result.decode)
 
-    def _call_step(self, step: StepDefinition, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, Any]:
+    def _call_step(
+        self, step: StepDefinition, args: tuple[object, ...], kwargs: dict[str, object]
+    ) -> Coroutine[Any, Any, Any]:
         with self._in_run(f"the step {step.name}"):
             method, own = self._node.steps.method_of(step), args[: bool(step.owner)]
             if not own and self._functions.setdefault(step.name, method) is not method:

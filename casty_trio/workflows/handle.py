@@ -81,7 +81,7 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
     def id(self) -> str:
         return self._target.id
 
-    async def start(self, argument: Any = None, /, **options: Unpack[StartKeywords]) -> bool:
+    async def start(self, argument: object = None, /, **options: Unpack[StartKeywords]) -> bool:
         return bool(await self._proxy.start.call((), self._start_arguments(argument, options), identity=[argument]))
 
     async def send(self, message: object, /) -> None:
@@ -116,7 +116,7 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
         except DecodeError as error:
             raise ReplyDecodeError(f"the workflow {self._name} has ended, but its result cannot be read: {error}") from error
 
-    def as_tell(self, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> list[ToldCall]:
+    def as_tell(self, name: str, args: tuple[object, ...], kwargs: Mapping[str, object]) -> list[ToldCall]:
         """Return the calls that ``ctx.tell`` stores for the method ``name`` of this handle; implements `ProxyWrapper`."""
         if name in ("cancel", "resume"):
             remote: RemoteMethod = getattr(self._proxy, name)

@@ -167,7 +167,7 @@ def step(
         definition = StepDefinition(function, name or function.__name__, owner or "self" * has_self, checked, key)
 
         @wraps(function)
-        def call(*args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+        def call(*args: object, **kwargs: object) -> Coroutine[Any, Any, Any]:
             if (caller := step_caller.get()) is not None:
                 return caller(definition, args, kwargs)
             return (
@@ -215,7 +215,7 @@ class StepCodecs:
             self._methods[code] = Method(definition.owner, function.__name__, function, self._codec)
         return self._methods[code]
 
-    def result_of(self, annotation: Any) -> AnnotationCodec:
+    def result_of(self, annotation: object) -> AnnotationCodec:
         """The codec for the result type of a function that is passed to ``ctx.step``."""
         if annotation not in self._results:
             self._results[annotation] = AnnotationCodec(self._codec, "casty_trio", "step", "result", annotation)

@@ -16,7 +16,7 @@ from casty_trio import ClusterClient, ClusteredActorSystem, Entity, web
 from casty_trio.env import RealEnv
 from casty_trio.errors import SettingsError
 from casty_trio.testing import TestSystem
-from casty_trio.web.admin.json_api import ACTIONS, QUESTIONS
+from casty_trio.web.admin.json_api import ACTIONS, QUERIES
 from casty_trio.web.admin.login import SESSION_SECONDS
 from casty_trio.web.admin.tokens import LINK_PERIOD
 
@@ -83,7 +83,7 @@ async def test_strangers_get_only_probes_and_metrics_without_ids_and_states(enti
     """M3."""
     entity_system.serve(Safe)
     await entity_system.entity(Safe, "hidden-id").put("hidden-state")
-    paths = ["/", "/entity?type=Safe&id=hidden-id", *(f"/api/{name.replace('_', '-')}" for name in QUESTIONS)]
+    paths = ["/", "/entity?type=Safe&id=hidden-id", *(f"/api/{name.replace('_', '-')}" for name in QUERIES)]
     for token in (None, TOKEN):
         http = connect(web.admin_app(entity_system, token=token, actions=True))  # from loopback, as a proxy does
         assert {(await http.get(path)).status_code for path in paths} == {401}

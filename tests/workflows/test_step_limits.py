@@ -51,7 +51,7 @@ async def test_so_many_attempts_run_and_the_others_wait_in_order(limit_per_node:
     async with node(service) as system:
         ids = await start_all(system, 12)
         assert (service.max_running, await statuses(system, ids)) == (limit, ["completed"] * 12)
-        assert all(abs(int(each) - place) < most for place, each in enumerate(service.callers))
+        assert all(abs(int(each) - place) < limit for place, each in enumerate(service.callers))
         assert step_report(system).waiting == {label: 0}
 
 
