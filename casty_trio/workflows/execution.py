@@ -17,7 +17,7 @@ from __future__ import annotations
 import heapq
 import math
 import re
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -145,7 +145,7 @@ class Execution:
         self.end: End | None = None
         self.pause: PauseReason | None = None
         self.warnings: list[str] = []
-        self.unawaited: dict[object, Coroutine[Any, Any, object]] = {}  # the operations that ``run`` has not awaited yet
+        self.unawaited: dict[object, Any] = {}  # the coroutines of operations that ``run`` has not awaited yet
         self._main, self._errors, self._retired = main, errors, retired
         self._stored = StoredOperations(journal.entries, retired)
         self._task: WorkflowTask[bytes] | None = None

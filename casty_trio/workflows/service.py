@@ -62,7 +62,7 @@ class WorkflowService:
         self._entity_ref = entity_ref
         self._set_aside: SetAsideCalls | None = None
 
-    def serve(self, cls: type, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+    def serve(self, cls: Any, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         """Host the workflows of a class on this node. ``args`` and ``kwargs`` go to its constructor."""
         gateway = self._entities.gateway
         workflow_type, host = hosted_type(gateway, cls)

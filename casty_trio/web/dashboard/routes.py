@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from functools import cache, partial
 from importlib.resources import files
-from typing import Final, cast
+from typing import Any, Final, cast
 
 import jinja2
 from starlette.exceptions import HTTPException
@@ -96,7 +96,7 @@ def _templates() -> jinja2.Environment:
         problem_detection.problems_of_actor,
         problem_detection.status_of_queue,
     )
-    cast("dict[str, object]", templates.globals).update(
+    cast("dict[str, Any]", templates.globals).update(
         {"nothing": template_filters.NOTHING, **{each.__name__: each for each in functions}}
     )
     return templates
