@@ -1,4 +1,4 @@
-"""Durable programs in the README and in docs/how-to/choose-a-store.md, with restarts and killed nodes (D3)."""
+"""Durable programs in the README and in the guides, with restarts and killed nodes (D3)."""
 
 from __future__ import annotations
 
@@ -77,3 +77,15 @@ def test_cart_keeps_confirmed_items_when_nodes_are_killed(store: str, tmp_path: 
         customer.kill()
         *printed, _ = customer.stdout.read().split("\n")  # the last line may be incomplete
         assert printed == [f"{number} books" for number in range(2, len(printed) + 2)]
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_event_sourced_account_of_the_guide_continues_with_the_stored_balance(tmp_path: Path) -> None:
+    first, *others = [block.code for block in blocks(ROOT / "docs/how-to/write-a-durable-behaviour.md")]
+    [event_sourced] = [code for code in others if "Behaviors.event_sourced" in code]
+    program = tmp_path / "program.py"
+    program.write_text(first, encoding="utf-8")
+    run_program(program)
+    program.write_text(first.replace("async def deposit", f"{event_sourced}\nasync def deposit"), encoding="utf-8")
+    assert run_program(program) == "ann has 220\nann has 240\n"
