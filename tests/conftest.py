@@ -15,6 +15,9 @@ from trio.testing import MockClock
 from casty_trio.testing import virtual_time
 from tests.event_loops import nothing_left_on_asyncio
 
+# With the default of 700 objects, the collector visits all imported modules again and again while the tests are collected.
+gc.set_threshold(50_000)
+
 FIXED = settings(deadline=None, derandomize=True, database=None, print_blob=True)  # the same examples in every run
 settings.register_profile("dev", max_examples=20, deadline=None)
 settings.register_profile("ci", FIXED, max_examples=20)

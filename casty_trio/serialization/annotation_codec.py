@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from itertools import count
 from typing import Any, Final
 
@@ -10,10 +11,22 @@ import msgspec
 from casty_trio.errors import DecodeError, EncodeError
 from casty_trio.serialization.memory_limit import MemoryLimit
 from casty_trio.serialization.state_codec import StateCodec, encode
-from casty_trio.serialization.type_names import set_wire_name
+from casty_trio.serialization.type_inspection import MAX_CACHED
+from casty_trio.serialization.type_names import set_wire_name, wire_name
 from casty_trio.serialization.unknown_fields import describe_unknown_field
 
 _numbers: Final = count()
+
+
+@lru_cache(MAX_CACHED)
+def _holder_class(module: str, owner: str, field: str, annotation: Any, spelling: str) -> type[msgspec.Struct]:
+    """Return a class with one field. Systems share these classes, because tests start many systems in one process.
+
+    ``spelling`` is only a part of the cache's key: it separates equal annotations, such as unions in different orders.
+    """
+    holder = msgspec.defstruct(owner, [(field, annotation)], module=module)
+    set_wire_name(holder, f"{owner}.{field}#{next(_numbers)}")  # it is never sent, and several owners may have one name
+    return holder
 
 
 class AnnotationCodec:
@@ -38,10 +51,12 @@ class AnnotationCodec:
         self.annotation: Any = annotation
         self._codec = codec
         self._field = field
-        self._holder = msgspec.defstruct(owner, [(field, annotation)], module=module)
-        self._name = f"{owner}.{field}#{next(_numbers)}"  # it is never sent, and several classes may have one name
+        try:
+            self._holder = _holder_class(module, owner, field, annotation, str(annotation))
+        except TypeError:  # the metadata in an `Annotated` need not be hashable
+            self._holder = _holder_class.__wrapped__(module, owner, field, annotation, "")
+        self._name = wire_name(self._holder)
         self._prefix = encode({field: None})[:-1]
-        set_wire_name(self._holder, self._name)
         codec.codec.register(self._holder)
 
     def encode(self, value: object, *, check: bool = False) -> bytes:

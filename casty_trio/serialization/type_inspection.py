@@ -14,6 +14,7 @@ import inspect
 import sys
 import typing
 from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache
 from typing import Any, Final, Literal, Optional, TypeVar, get_args, get_origin
 
 import attrs
@@ -40,6 +41,9 @@ from casty_trio.validation import is_typed_dict
 
 class_of: abc.Callable[[object], Any] = type
 """The real class of a value, whatever its ``__class__`` attribute says."""
+
+MAX_CACHED: Final = 2_000
+"""Maximum number of entries in each cache of annotations. Programs may create types without end."""
 
 
 class Field(msgspec.Struct, frozen=True):
@@ -108,6 +112,16 @@ def fields_of(annotation: Any) -> tuple[Field, ...]:
     Raises:
         UnsupportedTypeError: a type cannot be resolved, or the class has data that is not in a field.
     """
+    return _struct_fields(annotation) if type(annotation) is type(msgspec.Struct) else _read_fields(annotation)
+
+
+@lru_cache(MAX_CACHED)
+def _struct_fields(cls: type) -> tuple[Field, ...]:
+    """Return the fields of a msgspec struct. Every system registers those of the library, so they are read only once."""
+    return _read_fields(cls)
+
+
+def _read_fields(annotation: Any) -> tuple[Field, ...]:
     cls = get_origin(annotation) or annotation
     if is_model(cls):
         bound = _bound(cls, annotation)[cls]
@@ -284,10 +298,6 @@ class TypeInfo(msgspec.Struct, frozen=True, eq=False):
     wrapper: ValueConversion | None = None
 
 
-MAX_REMEMBERED: Final = 2_000
-"""Maximum number of annotations in the cache that is keyed by `id`."""
-
-
 class TypeInspector:
     """Inspects types, and caches the results.
 
@@ -299,7 +309,8 @@ class TypeInspector:
         self._is_custom = is_custom
         self._infos: dict[Any, TypeInfo] = {}
         self._by_identity: dict[int, tuple[Any, TypeInfo]] = {}
-        self._reach: dict[Any, dict[int, TypeInfo]] = {}
+        self._reach: dict[TypeInfo, tuple[TypeInfo, ...]] = {}
+        self._native: dict[TypeInfo, bool] = {}
         self._refused: set[Any] = set()
 
     def info(self, annotation: Any, context: str = MESSAGE_TYPE) -> TypeInfo:
@@ -324,33 +335,35 @@ class TypeInspector:
             if isinstance(problem, UnsupportedTypeError):
                 raise
             raise unsupported_type(context, annotation, f"it cannot be resolved here ({problem})") from problem
-        if len(self._by_identity) >= MAX_REMEMBERED:  # each evaluation of ``list[int]`` is a new object
+        if len(self._by_identity) >= MAX_CACHED:  # each evaluation of ``list[int]`` is a new object
             self._by_identity.clear()
         self._by_identity[id(annotation)] = annotation, known  # the reference keeps its id from being used again
         return known
 
-    def reach(self, annotation: Any) -> list[TypeInfo]:
+    def reach(self, annotation: Any) -> tuple[TypeInfo, ...]:
         """Return the structure of a type and of all types that its values can contain.
 
         Raises:
             UnsupportedTypeError: values of one of them cannot be sent.
         """
         first = self.info(annotation)
-        found = self._reach.get(first.annotation)
-        if found is None:
-            found = {}
+        if first not in self._reach:
+            found: dict[TypeInfo, None] = {}
             todo = [first]
             while todo:
                 info = todo.pop()
-                if id(info) not in found:
-                    found[id(info)] = info
+                if info not in found:
+                    found[info] = None
                     todo += [self.info(part, label) for part, label in parts_with_places(info, MESSAGE_TYPE)]
-            self._reach[first.annotation] = found
-        return list(found.values())
+            self._reach[first] = tuple(found)
+        return self._reach[first]
 
     def native(self, annotation: Any) -> bool:
         """Whether msgspec restores all values of a type exactly."""
-        return all(self._is_native_alone(info) for info in self.reach(annotation))
+        info = self.info(annotation)
+        if info not in self._native:
+            self._native[info] = all(map(self._is_native_alone, self.reach(annotation)))
+        return self._native[info]
 
     def holds_refs(self, annotation: Any) -> bool:
         """Whether values of a type can contain refs that msgspec decodes."""
@@ -386,6 +399,7 @@ class TypeInspector:
     def mark_refused(self, annotation: Any) -> None:
         """Record that msgspec cannot decode a type, so that `CattrsHooks` handles it from now on."""
         self._refused.add(self.info(annotation).annotation)
+        self._native.clear()  # the types that contain it are no longer native either
 
     def _is_native_alone(self, info: TypeInfo) -> bool:
         kind = info.kind
