@@ -60,13 +60,13 @@ class ClientAsk(msgspec.Struct, eq=False):
     number: int
     slot: ReplySlot
     target: Any
-    message: Any = None
+    message: object = None
     asked_at: float = -math.inf
     stream: AskStream | None = None
     on_reply: Callable[[int], object] | None = None
     repeated: int = 0
 
-    def reply(self, value: Any) -> None:
+    def reply(self, value: object) -> None:
         """End the ask with the reply of the cluster."""
         self.forget()
         if self.on_reply is not None:
@@ -176,7 +176,7 @@ class ClientAsks:
         return self._actors.env.now() >= ask.asked_at + REPEAT_FOR
 
     def end_old(self, ask: ClientAsk) -> None:
-        """End a repeated ask that is too old."""
+        """Fail an ask with `OutcomeUnknownError`, because it is too old to be repeated."""
         ask.slot.fail(OutcomeUnknownError(TOO_OLD))
 
     def _end_if_open(self, number: int) -> None:

@@ -648,6 +648,6 @@ def _check_contact_points(given: Addresses | None, *, has_store: bool) -> tuple[
 
 
 async def _find_in_store(directory: StoreDirectory, given: tuple[Contact, ...] | Lookup) -> Iterable[Contact]:
-    """Read the store. The contact points of the program replace its addresses, and then it provides only the secret."""
+    """Read the nodes' addresses and secret from the store. Return the ``given`` contact points, or else these addresses."""
     stored = await directory.addresses()
     return await given() if callable(given) else given or stored

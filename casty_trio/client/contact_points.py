@@ -55,7 +55,7 @@ def accepting_members(topology: TopologySnapshot, role: str) -> list[Member]:
 
 
 class ContactFinder:
-    """Knows the contact points of a client, and connects to one of them.
+    """Keeps the contact points of a client, and connects to one of them.
 
     Parameters:
         runtime: shared by all parts of the client.
@@ -93,7 +93,7 @@ class ContactFinder:
         return tuple(dict.fromkeys((*working, *(contact for contact in self._failed if contact in points))))
 
     def learn(self, members: Iterable[Member]) -> None:
-        """Replace the known members by some of the `accepting_members`, unless none of them is `SERVING`."""
+        """Keep a few members that accept clients as contact points. If none of them is up, keep the previous ones."""
         serving = [member.address for member in members if member.status in SERVING]
         if serving:
             before = self.points
@@ -124,7 +124,7 @@ class ContactFinder:
         self._failed = [each for each in self._failed if each != contact]
 
     def mark_failed(self, contact: Contact) -> None:
-        """Note a failed dial, or the end of a connection."""
+        """Move a contact point to the end of the dial order, after a failed dial or the end of its connection."""
         self._failed = [each for each in self._failed if each != contact and each in self.points] + [contact]
 
     def _rank(self, contact: Contact) -> bytes:
@@ -174,7 +174,10 @@ class ContactFinder:
 
     @property
     def can_do_without_node(self) -> bool:
-        """Whether the store has confirmed the name of the cluster, so that a missing node is no sign of a mistake."""
+        """Whether the client may start although no node replies. It may if its cluster has used the store before.
+
+        That is the only evidence against a wrong name or database.
+        """
         directory = self._runtime.directory
         return directory is not None and directory.has_cluster and not self._settings.needs_node
 
@@ -241,7 +244,7 @@ class ContactFinder:
         except BaseExceptionGroup as group:  # Ctrl-C must leave the client's block as a KeyboardInterrupt
             raise unwrap_group(group, anyio.get_cancelled_exc_class()) from None
         finally:
-            for _, link in answers:  # two have answered at once, or this call is cancelled
+            for _, link in answers:  # two have answered at the same time, or this call is cancelled
                 link.abandon("another contact answered")
                 with anyio.move_on_after(ABORT_TIMEOUT, shield=True):  # else a cancellation would leave the next ones open
                     await link.run(lambda kind, body: None)

@@ -24,7 +24,7 @@ from casty_trio.transport.link import Link
 
 
 class NodeAsk(ReplySlot):
-    """An ask of a node. It only reports failures: the actor replies to the ref in the message, which has its own route.
+    """The client's record of a node's ask. It only reports failures: the actor replies to the ref in the message.
 
     Parameters:
         link: the connection that the ask came from.
@@ -56,10 +56,10 @@ class NodeAsk(ReplySlot):
     def is_nested(self) -> bool:
         return False
 
-    def _tell_now(self, message: Any) -> None:
+    def _tell_now(self, message: object) -> None:
         raise AssertionError("no message contains this ref")
 
-    async def send(self, message: Any) -> None:
+    async def send(self, message: object) -> None:
         self.tell(message)
 
     def fail(self, error: Exception) -> None:

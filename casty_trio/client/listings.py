@@ -75,7 +75,7 @@ class ClientListings(RemoteListings):
         self._apply(frame, parts)
 
     def on_disconnect(self) -> None:
-        """Expect all services anew: the connection has ended, maybe between the frames of one report."""
+        """Discard an incomplete update when the connection ends, and expect a full list of services from the next contact."""
         self.version = 0
         self._parts.clear()
 

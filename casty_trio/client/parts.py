@@ -98,14 +98,14 @@ class ClientParts:
             raise ConnectError(f"{silent}: it may be in none yet, because other nodes are missing")
 
     async def wait_for_first_node(self) -> None:
-        """Wait if the block has started without a node. Raises `ConnectError` after ``connect_timeout``."""
+        """Wait until a node has sent the state of the cluster. Raises `ConnectError` after ``connect_timeout``."""
         with anyio.move_on_after(self._connect_timeout):
             await self.ready.wait()
         if not self.ready.is_set():
             raise self.finder.connect_error(self._connect_timeout)
 
     async def leave(self, error: BaseException | None) -> bool:
-        """See `ClusterClient.__aexit__`."""
+        """Stop the client's actors and connections at the end of its block. Returns whether ``error`` is suppressed."""
         cancelled = anyio.get_cancelled_exc_class()
         if has_cancellation(error, cancelled):  # after ``Task.cancel``, nothing else would cancel the handlers
             self.runtime.actors.stop_actors(grace=0.0)
@@ -122,7 +122,7 @@ class ClientParts:
                 await close()
 
     def on_frame(self, stream: Stream, link: Link, kind: int, body: memoryview) -> None:
-        """Handle one frame.
+        """Dispatch a frame from a node to the part of the client that handles its kind.
 
         Raises:
             ProtocolError: it has no meaning for a client, or is malformed.

@@ -164,11 +164,11 @@ class ClusterRef(AskableRef[M]):
             EncodeError: the message cannot be encoded.
         """
 
-    def route(self, message: Any, ask: ClientAsk | None) -> Stream:
+    def route(self, message: object, ask: ClientAsk | None) -> Stream:
         """Choose the stream for a message; by default, that to the contact."""
         return self.refs.router.contact
 
-    def submit(self, message: Any, ask: ClientAsk) -> None:
+    def submit(self, message: object, ask: ClientAsk) -> None:
         """Write the message of an ask.
 
         Raises:
@@ -214,8 +214,8 @@ class ClusterRef(AskableRef[M]):
             self.fail_unsent(error)
             raise
 
-    async def prepare_send(self, message: Any) -> tuple[int, bytes]:
-        """As `frame`, for `send`. The refs of entities also wait until the mailbox allows the message."""
+    async def prepare_send(self, message: object) -> tuple[int, bytes]:
+        """Encode a message for `send` as the kind and body of a frame. Refs of entities also wait for mailbox credit."""
         return self.frame(message, 0, None)
 
     def fail_unsent(self, error: Exception) -> None:
@@ -277,14 +277,14 @@ class ClientEntityRef(ClusterRef[M]):
     def _destination(self) -> Destination:
         return Destination(self.shard_type, self.entity_id)
 
-    def frame(self, message: Any, ask: int, timeout: float | None) -> tuple[int, bytes]:
+    def frame(self, message: object, ask: int, timeout: float | None) -> tuple[int, bytes]:
         num_shards = self.runtime.num_shards.get(self.shard_type) or self.refs.router.num_shards_of(self.shard_type)
         return _entity_frame(self.refs, self.shard_type, num_shards, self.entity_id, message, ask, timeout)
 
-    def route(self, message: Any, ask: ClientAsk | None) -> Stream:
+    def route(self, message: object, ask: ClientAsk | None) -> Stream:
         return self.refs.router.to_entity(self.shard_type, self.entity_id, ask)
 
-    async def prepare_send(self, message: Any) -> tuple[int, bytes]:
+    async def prepare_send(self, message: object) -> tuple[int, bytes]:
         kind, body = self.frame(message, 0, messages.ACCEPTED)
         num_shards = self.runtime.num_shards[self.shard_type]
         await self.refs.send_windows.spend((self.shard_type, self.entity_id), len(body), self._query_room)
@@ -304,7 +304,7 @@ class ClientEntityRef(ClusterRef[M]):
 
 
 def _entity_frame(
-    refs: ClientRefs, shard_type: str, num_shards: int, entity_id: str, message: Any, ask: int, timeout: float | None
+    refs: ClientRefs, shard_type: str, num_shards: int, entity_id: str, message: object, ask: int, timeout: float | None
 ) -> tuple[int, bytes]:
     check_entity_message(shard_type, entity_id, message)
     name, body = refs.codec.encode(message, refs.write_ref)
@@ -328,13 +328,13 @@ class ClientRef(ClusterRef[Any]):
     def _tracer(self) -> object:
         return None if ref_codec.is_reply(self._address.path) else self.runtime.actors.tracer
 
-    def frame(self, message: Any, ask: int, timeout: float | None) -> tuple[int, bytes]:
+    def frame(self, message: object, ask: int, timeout: float | None) -> tuple[int, bytes]:
         name, body = self.refs.codec.encode(message, self.refs.write_ref)
         address = self._address
         target = (address.path, address.incarnation)
         return FrameKind.ACTOR, messages.pack_actor(ask, timeout, target, name, body, address.uid)
 
-    def route(self, message: Any, ask: ClientAsk | None) -> Stream:
+    def route(self, message: object, ask: ClientAsk | None) -> Stream:
         return self.refs.router.to_node(self._address, ask)
 
     def fail_unsent(self, error: Exception) -> None:
@@ -369,7 +369,7 @@ class PathRef(ClusterRef[Any]):
         path = messages.topic_path(self._target) if self._delivery == messages.PUBLISH else self._target
         return ActorAddress(self.runtime.system_name, path)
 
-    def frame(self, message: Any, ask: int, timeout: float | None) -> tuple[int, bytes]:
+    def frame(self, message: object, ask: int, timeout: float | None) -> tuple[int, bytes]:
         name, body = self.refs.codec.encode(message, self.refs.write_ref)
         fields = (ask, timeout, self._delivery, self._receptionist, self._target, name, messages.raw(body))
         return FrameKind.SEND, messages.pack(fields)
@@ -384,12 +384,12 @@ class DataRef(ClusterRef[messages.ValueRequest]):
     def address(self) -> ActorAddress:
         return ActorAddress(self.runtime.system_name, "/$data")
 
-    def frame(self, message: Any, ask: int, timeout: float | None) -> tuple[int, bytes]:
+    def frame(self, message: messages.ValueRequest, ask: int, timeout: float | None) -> tuple[int, bytes]:
         return FrameKind.DATA, messages.pack(messages.DataRequest(ask, timeout, message))
 
 
 class ClientData(DataAccess):
-    """Sends each request of a program to the contact."""
+    """A client's access to shared values. It sends each read and change to its contact node."""
 
     def __init__(self, refs: ClientRefs) -> None:
         self._runtime: ClientRuntime = refs.runtime
@@ -472,5 +472,5 @@ class _ValueCopy:
 
 
 def _timeout_of_contact(timeout: float) -> float:
-    """The timeout for the contact, whose error says more than that of the client, and has to arrive first."""
+    """Shorten a timeout for the contact node, so that its more detailed error arrives before the client times out."""
     return timeout - min(MARGIN, timeout / 10)

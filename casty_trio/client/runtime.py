@@ -1,6 +1,6 @@
 """State and functions that all parts of a client share: identity, settings, actors, tasks, events and asks.
 
-`ClusterClient` creates one `ClientRuntime` and passes it to each part. This file knows none of the parts.
+`ClusterClient` creates one `ClientRuntime` and passes it to each part. This file imports none of the parts.
 
 A client owns an `ActorRuntime`, as a system does. That runs its actors, and also has the timeouts of its asks, and its
 events.
@@ -139,13 +139,13 @@ class ClientRuntime:
         self.actors.check_thread()
 
     def check_thread(self) -> None:
-        """Raise if another thread or event loop calls."""
+        """Raise if the caller runs in another thread or event loop. Such a call would not wake the tasks of the client."""
         if not self.actors.thread:
             self.check_open()
         self.actors.check_loop()
 
     def check_usable(self) -> None:
-        """Raise if nothing can begin that needs the tasks of the client."""
+        """Raise if the client is outside its block or has failed, or if the caller runs in another event loop."""
         if not self.is_open:
             raise self._closed_error()
         self.actors.check_loop()
@@ -187,7 +187,7 @@ class ClientRuntime:
         self._nursery.start_soon(run, name)
 
     def call_later(self, delay: float, call: Callable[[], object]) -> ScheduledCall:
-        """See `ActorRuntime.call_later`."""
+        """Call a function after ``delay`` seconds. Closing the result cancels the call."""
         return self.actors.call_later(delay, call)
 
     def ask(
@@ -229,7 +229,7 @@ class ClientRuntime:
             ask.fail(ask_error(error))
 
     def count_dropped(self, message: str, reason: str, *, late: bool = False) -> None:
-        """Count, log and publish a lost message that is described by a text."""
+        """Count, log and publish the loss of a message. ``message`` describes it for the log."""
         self.dropped += 1
         if late:  # harmless, and must not use up the log lines for losses
             log.debug("%s was dropped: %s", message, reason)

@@ -1,7 +1,9 @@
 """Starts of workflows by a client with a store: while it reaches no node, it stores them as messages for the workflows.
 
-A start that was sent to a node may have taken effect. It is stored, too, only if a second start would change nothing. That
-is true as long as the workflow exists, but not with ``reuse_id=True``.
+A start goes to a node whenever there is one, because that is faster and its result is exact. Such a start may have taken
+effect although it has failed. A stored message lacks the id of the ask, so the workflow cannot recognize it as a repetition.
+So a sent start is stored, too, only if a second start would change nothing. That is true as long as the workflow exists, but
+not with ``reuse_id=True``.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ RETENTION_MARGIN: Final = 600.0
 
 
 class Start(NamedTuple):
-    """One call of ``start``.
+    """A request to start a workflow, in both of its forms: an ask to a node, and messages for the store.
 
     Attributes:
         ask: asks the workflow's entity to start.
@@ -54,7 +56,7 @@ class Start(NamedTuple):
 
 
 class StoredStarts:
-    """Chooses between a node and the store for each start of a client.
+    """Starts workflows for a client: through a node if there is one, and otherwise by a message in the store.
 
     Attributes:
         count: the starts that were stored.
@@ -69,11 +71,14 @@ class StoredStarts:
         runtime.events.add_listener(Disconnected, self._on_disconnected)
 
     def expect_late_nodes(self) -> None:
-        """The client has started without a node. The first one may accept clients before it serves its classes."""
+        """Record that the client has started without a node, so that it also stores starts that a node refuses as unknown.
+
+        A new node accepts clients before its program serves the workflow classes.
+        """
         self._had_no_node = True
 
     async def start(self, start: Start) -> bool:
-        """See `WorkflowHandle.start`."""
+        """Start a workflow through a node, or store the start if no node can take it. Returns False if it exists already."""
         self._runtime.check_usable()
         if self._contact.connected is None:
             await self._contact.wait_for_next_contact(RECONNECT_TIME)
@@ -109,6 +114,8 @@ class StoredStarts:
         name = f"{target.type.name}/{target.id}"
         try:
             with anyio.fail_after(target.timeout):
+                # The store is opened for each start, one at a time. So many web processes cannot use up the connections of
+                # the database, and a fork inherits none. This first connection only reads: a client must never migrate.
                 async with self._directory.open_for_cluster() as store:
                     stored = await store.read(target.type.name, target.id)
                     state = None if stored is None or stored.state is None else target.gateway.codec.decode(stored.state)

@@ -77,7 +77,7 @@ REDIAL: Final = Backoff(1.0, 600.0, jitter=0.5)
 
 
 def buffered_message(kind: int, body: bytes) -> BufferedMessage:
-    """A message of this client, with the number of its ask."""
+    """Wrap an encoded frame for the `MessageBuffer`, with the number of its ask read from the body."""
     return BufferedMessage(kind, body, 0, messages.unpack(messages.ASK_FRAMES[kind], body).ask)
 
 
@@ -147,7 +147,7 @@ class Stream(ABC):
                 self.link.write(FrameKind.CANCEL, messages.pack(messages.CancelFrame(ask)))
 
     def refuse_reply(self, body: bytes) -> None:
-        """Send a failure in place of a reply. It has room of its own on the connection."""
+        """Send the encoded failure of a node's ask whose reply could not be sent. It uses the connection's reserved room."""
         with suppress(LinkClosedError, LinkFullError):  # the ask ends at its timeout
             (self.link.write_reserved if self.link is not None else self.write)(FrameKind.ACTOR, body)
 
@@ -177,7 +177,7 @@ class Stream(ABC):
             self._runtime.drop_unsent(ask, error)
 
     def _update_num_shards(self, kind: int, body: bytes) -> bytes:
-        """A message that has waited, corrected if the cluster has started again with another number of shards."""
+        """Correct the number of shards in a buffered frame, in case the cluster has restarted with another number."""
         if kind == FrameKind.ENTITY:
             frame = messages.unpack_entity(body)
             num_shards = self._runtime.num_shards[frame.shard_type] or frame.num_shards
@@ -296,7 +296,7 @@ class ContactStream(Stream):
         self.write(kind, body)
 
     async def wait_for_next_contact(self, seconds: float) -> None:
-        """Wait for a contact, until so many seconds after the loss of the previous one. Without one, do not wait."""
+        """Wait for a new contact until ``seconds`` after the previous one was lost. Do not wait if there never was one."""
         while self._active_link is None and self.connections and not self._closing:
             is_leaving = self.link is not None and self._node_leaves
             with anyio.CancelScope(
@@ -343,7 +343,7 @@ class ContactStream(Stream):
             self.ended.set()
 
     async def _use(self, contact: Contact, link: Link) -> None:
-        """Run one connection to its end."""
+        """Subscribe to the state of the cluster on a new connection, and handle its frames until it ends."""
         self._contact = contact
         self._node_leaves = False
         self.link: Link | None = link
@@ -513,7 +513,7 @@ class StreamPin(msgspec.Struct, eq=False):
     """The stream that the messages for one shard, or for the actors of one node, use.
 
     Another stream could be faster, and a new message would overtake older ones. So the stream changes only when the last
-    message was an ask that has been answered, or after `SETTLED` seconds without a message.
+    message was an ask that has got its reply, or after `SETTLED` seconds without a message.
     """
 
     stream: Stream
@@ -526,7 +526,7 @@ class StreamPin(msgspec.Struct, eq=False):
             self.sent_at = -math.inf
 
     def may_change(self, now: float) -> bool:
-        """Whether all messages have arrived."""
+        """Whether all earlier messages count as delivered, so that the next one can take another stream without overtaking."""
         stream = self.stream
         if now - self.sent_at < SETTLED or now - stream.flushed_at < SETTLED or stream.buffered:
             return False

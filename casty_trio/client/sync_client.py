@@ -443,7 +443,10 @@ class SyncSchedules:
 
 
 class _NamedSchedules(AsyncIterator[tuple[str, ScheduleInfo]]):
-    """An async generator would end with its first error, and the list would look complete."""
+    """Iterates over pairs of a name and its schedule.
+
+    This is a class, because an async generator would end with its first error, and the list would look complete.
+    """
 
     def __init__(self, schedules: AsyncIterator[ScheduleInfo]) -> None:
         self._schedules = schedules

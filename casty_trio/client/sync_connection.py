@@ -83,7 +83,7 @@ class SyncConnection:
 
 
 class _ClientThread:
-    """Keeps the block of one client open, at most until its ``owner`` is garbage."""
+    """Runs one `ClusterClient` in a thread, until it is stopped or its ``owner`` is garbage-collected."""
 
     def __init__(self, client: ClusterClient, owner: object) -> None:
         self._parts = client._parts  # pyright: ignore[reportPrivateUsage] # the two clients belong together
@@ -94,6 +94,8 @@ class _ClientThread:
         self._failure: Exception | None = None
         self._stop_with_owner = weakref.ref(owner, lambda _: self.thread.stop())
         stop_timeout = 2 * runtime.settings.link.close_timeout + STOP_MARGIN  # the contact is closed after the other nodes
+        # A fork pauses the thread instead of closing the client, because other threads may wait for calls. The pause waits
+        # until the store is closed: a child would believe that it has the SQLite locks of its parent.
         self.thread: LoopThread = LoopThread(
             self._keep_open, runtime.without_store_connection, stop_timeout, "casty_trio (SyncClient)"
         )

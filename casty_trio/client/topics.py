@@ -66,7 +66,7 @@ class Follower(BufferedEvents):
         self.error: Exception | None = None
 
     def fail(self, error: Exception) -> None:
-        """Refuse the block, unless it was entered."""
+        """Let the entry into the ``follow`` block raise an error. No effect if the block was entered already."""
         if not self.answered.is_set():
             self.error = error
             self.answered.set()
@@ -92,7 +92,7 @@ class SharedSubscription(msgspec.Struct, eq=False):
                 follower.lag(None)
 
     def confirm(self, missed: int | None) -> None:
-        """Handle a frame of the contact, which confirms the subscription if it is the first one."""
+        """Mark the subscription as confirmed by the contact, admit waiting followers, and report ``missed`` messages."""
         if self.state is not State.CONFIRMED:
             self.state = State.CONFIRMED
             self.lag(None)

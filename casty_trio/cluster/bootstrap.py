@@ -7,7 +7,8 @@ The node asks its seeds (`Survey`) and joins the largest cluster that they repor
 2. The able node with the lowest address claims the right to found one (`FoundingClaim`).
 3. Each seed grants one claim at a time. With the grants of a majority, the node founds the cluster.
 
-Two majorities share a node only if both count the same nodes. So a node that is in no list of seeds does not count itself.
+The survey alone is not enough: its replies describe the past, so two nodes can each count a majority. Two majorities of
+grants share a node, but only if both count the same nodes. So a node that is in no list of seeds does not count itself.
 A node without seeds founds a cluster at once.
 
 A discovery may return an incomplete list of seeds, or nodes that have ended. So the program can replace the majority of the
@@ -60,7 +61,7 @@ JOIN_TIMEOUT: Final = 3.0
 
 
 class SurveyProgress(msgspec.Struct, frozen=True):
-    """The progress of the survey.
+    """How many seeds have replied to a node that looks for a cluster.
 
     Attributes:
         count: the number of seeds, this node included if it counts; 0 while their addresses are unknown.
@@ -74,7 +75,7 @@ class SurveyProgress(msgspec.Struct, frozen=True):
 
 
 def rank(size: int, cluster: int) -> tuple[int, int]:
-    """The key for sorting clusters with the same name. The first one stays: the largest, or the one with the lowest id."""
+    """The sort key that decides which of two clusters with one name survives: the larger one, then the lower id."""
     return -size, cluster
 
 
@@ -161,7 +162,7 @@ class Bootstrap:
         return messages
 
     def receive(self, now: float, sender: Address, message: Message) -> list[SendToAddress]:
-        """Handle a message of another node; only those for nodes without a cluster have an effect."""
+        """Handle a survey, a founding claim, or a reply to either. Other messages are ignored."""
         match message:
             case Survey(0):
                 if self._required is not None and sender not in self._seeds:
@@ -206,7 +207,7 @@ class Bootstrap:
         return self._send_claim(now) if self._claiming and not self.may_found else []
 
     def _best_contact(self, now: float) -> Address | None:
-        """A node in the largest cluster of which there is a valid answer."""
+        """The address of a node in the largest cluster that was reported recently; None if none was reported."""
         found = [
             (rank(answer.size, answer.cluster), address)
             for address, (_, answer) in self._answers.items()
@@ -219,7 +220,7 @@ class Bootstrap:
         return self._claim_until > -math.inf
 
     def _send_claim(self, now: float) -> list[SendToAddress]:
-        """Send the claim once after each survey to all seeds in no cluster."""
+        """Send the founding claim to the seeds in no cluster that have not received it since the last survey."""
         new = [address for address, _ in self._seeds_in_no_cluster(now) if address not in self._claim_sent_to]
         self._claim_sent_to.update(new)
         return [_send(address, FoundingClaim(self._claim_number)) for address in new]
@@ -240,7 +241,7 @@ class Bootstrap:
         return sender < self._address or not (self._claiming or self._is_able(now))
 
     def _is_able(self, now: float) -> bool:
-        """Whether enough seeds have answered that they are in no cluster."""
+        """Whether this node is able to found a cluster: enough seeds have replied that they are in none."""
         if now < self._found_after:
             return False
         first = now < self._started + FIRST_SURVEYS_FOR
@@ -260,7 +261,7 @@ class Bootstrap:
         return self._required or (len(self._seeds) + self._counts_itself) // 2 + 1
 
     def _are_enough(self, others: int) -> bool:
-        """Whether this node and so many others can found a cluster."""
+        """Whether this node and a number of ``others`` are enough to found a cluster."""
         return self._seeds_known and others + self._counts_itself >= self._needed
 
     def _seeds_in_no_cluster(self, now: float) -> list[tuple[Address, SurveyAnswer]]:

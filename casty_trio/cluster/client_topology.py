@@ -22,7 +22,7 @@ RESEND_INTERVAL: Final = 60.0
 
 
 class ClientFeed:
-    """Keeps some data of the subscribed clients up to date: sends them all of it once, and then each change.
+    """Replicates the cluster's state or its services to subscribed clients: first a full snapshot, then each change.
 
     If a client cannot receive a change because its connection is full, a task sends it all data as soon as there is room.
 
@@ -46,9 +46,10 @@ class ClientFeed:
         self.version: int = 1
 
     def subscribed(self, connection: PeerConnection) -> None:
-        """Send all data to a new client. At most half of its queue is used at once, because other data needs room, too."""
+        """Send a snapshot to a new client. One that would fill over half of its queue is sent gradually by a task."""
         self._versions[connection] = 0
         frames = self.all_frames()
+        # Other data needs room in the queue, too.
         if sum(map(len, frames)) > self._cluster.node.link_settings.queue // 2:
             self._start_sending(connection)
         else:
@@ -67,7 +68,7 @@ class ClientFeed:
             self._write(connection, frames)
 
     def all_frames(self) -> list[bytes]:
-        """The frames with all data."""
+        """The frames of a full snapshot. They are cached until the next change."""
         if not self._packed:
             self._packed = self._pack()
         return self._packed
@@ -87,7 +88,7 @@ class ClientFeed:
         self._cluster.node.nursery.start_soon(partial(self._send_all, connection), f"{self._content} for a client")
 
     async def _send_all(self, connection: PeerConnection) -> None:
-        """Send all data, and repeat that until nothing has changed in the meantime."""
+        """Send a full snapshot to a client as its connection has room. Repeat this if the data has changed meanwhile."""
         while self._versions.get(connection, self.version) != self.version:
             try:
                 # Raises if a frame is too large, before the client gets the others and has to keep them.

@@ -28,7 +28,7 @@ from casty_trio.settings import ClusterSettings
 from casty_trio.validation import check_count, check_flag, check_given, check_instance, check_seconds, refuse
 
 STABLE_AFTER: Final = ((10, 3.0), (20, 5.0), (50, 8.0), (100, 12.0), (1000, 20.0), (math.inf, 30.0))
-"""The largest number of members, and the seconds for which the view of such a cluster has to be unchanged."""
+"""Pairs of a maximum cluster size, and the seconds for which the view has to be unchanged before members are downed."""
 
 PARTLY_CONNECTED: Final = "some members reach each other only in part"
 
@@ -63,7 +63,7 @@ def removal_margin(settings: ClusterSettings, members: int) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Situation:
-    """The view of the node that decides.
+    """The input of a downing strategy: the members and their reachability, as the deciding node sees them.
 
     Attributes:
         self_uid: the node.
@@ -102,7 +102,7 @@ class Decision:
 
 
 class Sides:
-    """The two sides of a situation.
+    """Divides the members into this side and the other side of a partition, and counts the votes of each.
 
     Parameters:
         situation: the view of this node.
@@ -344,7 +344,7 @@ class KeepLease(DowningStrategy):
 
 @dataclass(frozen=True, slots=True)
 class StoreDecides(DowningStrategy):
-    """Names the members that this side would declare down. `TableWatcher` decides which of them it may mark in the store."""
+    """The default strategy with a store. It only proposes members; `TableWatcher` decides which of them go down."""
 
     def decide(self, situation: Situation) -> Decision:
         sides = Sides(situation)
@@ -367,7 +367,7 @@ class Downing:
 
     Parameters:
         strategy: `None` never declares members down.
-        settings: say for how long the view has to be unchanged.
+        settings: determine for how long the view has to be unchanged.
 
     Examples:
         >>> members = tuple(Member(uid, "10.0.0.1", uid, f"node-{uid}", status=MemberStatus.UP) for uid in (1, 2, 3))
@@ -404,7 +404,7 @@ class Downing:
         return min(self._changed_at + stable, latest)
 
     def observe(self, now: float, situation: Situation) -> None:
-        """Take in the view of this node after a possible change."""
+        """Record the current view of this node. A relevant change restarts the wait for a stable view."""
         statuses = {member.uid: member.status for member in situation.members}
         exiting = statuses.get(situation.self_uid, MemberStatus.REMOVED) >= MemberStatus.EXITING
         sides = Sides(situation)
@@ -424,7 +424,7 @@ class Downing:
         self._situation, self._relevant = situation, relevant
 
     def tick(self, now: float) -> Decision | None:
-        """Decide if it is time; once for each situation."""
+        """Return the strategy's decision once the view is stable, and otherwise None. Each situation is decided once."""
         situation = self._situation
         if situation is None or self._strategy is None or now < self.next_wakeup:
             return None
@@ -432,7 +432,7 @@ class Downing:
         return _ask_strategy(self._strategy, situation)
 
     def restart_wait(self, now: float) -> None:
-        """Wait for the full time again, because this node was late.
+        """Restart the wait for a stable view, because this process was paused or blocked.
 
         The view of this node is old: the other members may have been reachable all the time, and may have removed this node.
         Until this is clear, a `MembershipCheck` suspends the entities and singletons of this node.
@@ -443,7 +443,7 @@ class Downing:
 
 
 def _ask_strategy(strategy: DowningStrategy, situation: Situation) -> Decision:
-    """The decision of a strategy. If a program's own strategy fails, this node is in doubt, and goes down."""
+    """Call a strategy, and validate its decision. If the strategy fails, return the decision that this node goes down."""
     try:
         decision = strategy.decide(situation)
         check_given("the result of decide()", decision, Decision)

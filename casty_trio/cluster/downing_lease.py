@@ -38,7 +38,7 @@ async def probe_lease(node: Node, lease: Lease) -> None:
 
 
 async def request_lease(node: Node, acquire: Callable[[], Awaitable[bool]], is_obsolete: Callable[[], bool]) -> str | None:
-    """Request the lease until it answers, the request is obsolete, or `LEASE_TIMEOUT` is over.
+    """Request the lease until there is a result, the request is obsolete, or `LEASE_TIMEOUT` is over.
 
     Returns:
         None if the lease is granted, and otherwise the reason why not.

@@ -17,7 +17,7 @@ REACHABLE -------------------------> PROBING -----------------------------------
 - **A refused connection** means that nothing listens at the address of a member any more, so its process has probably ended.
   Then this node asks the helpers at once. A process that is only paused or slow refuses no connection, because its operating
   system accepts them. A missing machine refuses none either.
-- **A late node judges nobody.** If this node itself was paused or blocked, all members get the full time to answer again.
+- **A late node suspects nobody.** A node is *late* if it was paused or blocked. Then all members get their full time again.
 - **Local health** (Lifeguard, Dadgar et al. 2018): this node is probably slow itself if helpers answer its pings but not its
   probes, or if others suspect it. Then it gives all members more time. While nobody answers at all, it gives them no more,
   because a node that is cut off has to notice that in time.
@@ -98,7 +98,7 @@ class PhiDetector:
         self._last = self._silent_since = now
 
     def restart_silence(self, now: float) -> None:
-        """Give the member its full time again, for example because this node was late."""
+        """Measure the member's silence from now on, and do not use the current interval as a sample."""
         self._last, self._silent_since = None, now
 
     def overdue_at(self, pause: float) -> float:
@@ -114,26 +114,26 @@ class PhiDetector:
 
 
 class SendHeartbeat(msgspec.Struct, frozen=True):
-    """Send a message to a node now, or drop it."""
+    """An effect: send a message of the failure detector to a node, or drop it if there is no connection."""
 
     uid: int
     message: DetectorMessage
 
 
 class SuspectMember(msgspec.Struct, frozen=True):
-    """Neither this node nor its helpers reach a member."""
+    """An effect: report a member as unreachable, because neither direct nor indirect pings reach it."""
 
     uid: int
 
 
 class TrustMember(msgspec.Struct, frozen=True):
-    """A suspected member answers again."""
+    """An effect: report a suspected member as reachable again."""
 
     uid: int
 
 
 class NodeLate(msgspec.Struct, frozen=True):
-    """This node itself was paused or blocked for some seconds."""
+    """An effect: report that this process was paused or blocked for some seconds."""
 
     seconds: float
 
@@ -144,7 +144,7 @@ DetectorEffect = SendHeartbeat | SuspectMember | TrustMember | NodeLate
 # --- State ------------------------------------------------------------------------------------------------------------
 
 MAX_OPEN_PINGS: Final = 16
-"""A member can answer its latest 16 pings. An answer to an earlier one says nothing about the present."""
+"""How many pings to a member wait for a reply. The reply to an older ping does not prove that the member still runs."""
 
 MAX_HELPER_PROBES: Final = 64
 """How many members a node pings for others at a time. It ignores further requests."""
@@ -153,7 +153,7 @@ _COUNTED: Final = ("pings", "pongs", "received", "suspicions", "recoveries", "re
 
 
 class IndirectProbe(msgspec.Struct):
-    """The helpers that ping a silent member for this node. ``pending`` are those that have not replied."""
+    """A request to other members (helpers) to ping a silent member. ``pending`` has the helpers that have not replied."""
 
     number: int
     started: float
@@ -169,8 +169,8 @@ class MonitoredMember(msgspec.Struct):
         detector: computes phi.
         reached_at: when the latest successful ping of this node, or probe by helpers, began; at first, when this node began
             to monitor it.
-        answered_ping_sent_at: when this node sent the latest ping that the member has answered.
-        open_pings: number and time of the pings after the latest answered one.
+        answered_ping_sent_at: when this node sent the latest ping to which the member has replied.
+        open_pings: number and time of the pings that still wait for a reply.
         probe: the running probe by helpers, if there is one.
         suspected: whether this node has reported it as unreachable.
     """
@@ -193,12 +193,13 @@ class MonitoredMember(msgspec.Struct):
         self.detector.restart_silence(now)
 
     def on_pong(self, now: float, seq: int) -> bool:
-        """Take in an answer. False if it does not count."""
+        """Record the member's reply to a ping. Returns False, and ignores the reply, if that ping is no longer open."""
         pings = self.open_pings
         if all(number != seq for number, _ in pings):
             return False
         while pings and pings[0][0] <= seq:
             self.answered_ping_sent_at = pings.popleft()[1]
+        # A reply is as old as its ping, because a slow connection delivers old replies.
         self.reached_at = max(self.reached_at, self.answered_ping_sent_at)
         self.detector.on_answer(now)
         self.probe = None
@@ -206,7 +207,7 @@ class MonitoredMember(msgspec.Struct):
 
 
 class HelperProbe(msgspec.Struct, frozen=True):
-    """A ping that this node has sent for another one."""
+    """A ping that this node has sent on behalf of another node, for an indirect probe."""
 
     requester: int
     target: int
@@ -320,7 +321,7 @@ class FailureDetector:
         return effects
 
     def _due(self, member: MonitoredMember) -> float:
-        """When the next decision about a member is due if no answer comes."""
+        """When a member is probed or suspected if it stays silent; infinity if it is suspected already."""
         if member.probe is not None:
             return member.probe.deadline
         return math.inf if member.suspected else member.detector.overdue_at(self._settings.pause * self._patience)
@@ -369,7 +370,7 @@ class FailureDetector:
         return [SendHeartbeat(target, Ping(self._last_ping))]
 
     def _on_probe_answer(self, now: float, sender: int, answer: ProbeAnswer) -> list[DetectorEffect]:
-        """A helper has finished. If it has reached the target, no probe of it starts for a while."""
+        """Handle a helper's result: restart the target's timeout if it is alive, or suspect it if all helpers failed."""
         member = self._monitored.get(answer.target)
         probe = member.probe if member is not None else None
         if member is None or probe is None or probe.number != answer.number or sender not in probe.pending:
@@ -383,7 +384,7 @@ class FailureDetector:
         return [] if probe.pending else self._suspect(now, member)
 
     def on_connection_refused(self, now: float, uid: int) -> list[DetectorEffect]:
-        """Nothing listens at the address of a member. Do not wait for its answer, but ask helpers at once."""
+        """Start an indirect probe of a member immediately, because nothing listens at its address."""
         member, is_new = self._monitored.get(uid), uid not in self.refusing
         self.refusing.add(uid)
         if not is_new or member is None or member.suspected or member.probe is not None or len(self._members) < 2:
@@ -393,7 +394,7 @@ class FailureDetector:
     # --- Refuted suspicions -------------------------------------------------------------------------------------------
 
     def on_refuted(self, now: float, uid: int) -> None:
-        """A member has refuted a suspicion, so it is alive. If the member is this node, this node may be slow."""
+        """Withdraw a suspicion that a member has refuted. If this node has refuted one, worsen its own health score."""
         if uid == self._uid:
             self._change_health_score(1)
         member = self._monitored.get(uid)
@@ -410,7 +411,7 @@ class FailureDetector:
             self._next_beat, self._is_extra_beat = now, True
 
     def answered_ping_sent_at(self, uid: int) -> float:
-        """When the latest ping was sent that a monitored member has answered."""
+        """When this node sent the latest ping to which a member has replied; minus infinity if there is none."""
         member = self._monitored.get(uid)
         return member.answered_ping_sent_at if member is not None else -math.inf
 
@@ -427,7 +428,10 @@ class FailureDetector:
     # --- Lateness and health of this node -----------------------------------------------------------------------------
 
     def check_lateness(self, now: float) -> list[DetectorEffect]:
-        """If this node is late for its next heartbeat, give all members their full time again. Called before a decision."""
+        """Detect that this process was paused: the heartbeat is overdue. Then restart all timeouts, and return `NodeLate`.
+
+        Call this before each decision, so that a pause of this node does not look like the silence of others.
+        """
         lateness = now - self._next_beat
         if lateness <= self._settings.late_after:
             return []
@@ -441,7 +445,7 @@ class FailureDetector:
 
     @property
     def _patience(self) -> int:
-        """The factor for all times that other members get."""
+        """The factor by which this node extends the timeouts of other members while it seems to be slow itself."""
         return 1 if self._isolated else self._health_score + 1
 
     def _change_health_score(self, change: int) -> None:

@@ -85,7 +85,7 @@ def send_to(node: Sender | Member, message: Message) -> SendToAddress:
 
 
 class ViewChanged(msgspec.Struct, frozen=True):
-    """This node has another view. None means that it is in no cluster."""
+    """An effect: publish the new membership view of this node. None means that the node is in no cluster."""
 
     view: MembershipView | None
 
@@ -97,7 +97,7 @@ class MemberRefuted(msgspec.Struct, frozen=True):
 
 
 class JoinRejected(msgspec.Struct, frozen=True):
-    """A member has refused to admit this node. It tries again."""
+    """An effect: log that a member has refused to admit this node. This node keeps trying to join."""
 
     address: Address
     reason: str
@@ -216,12 +216,12 @@ class Gossip:
 
     @property
     def _contacts(self) -> tuple[Address, ...]:
-        """The nodes that count when this node looks for a cluster."""
+        """The seeds, and the previous or stored members: the nodes that count when this node looks for a cluster."""
         return (*self._seeds, *(self._former_members if self.table is None else self._listed))
 
     @property
     def needs_table(self) -> bool:
-        """Whether a node wants to join that the last table does not contain."""
+        """Whether a join request waits for a new read of the store's member table, which lacked the joining node."""
         return bool(self._unlisted_joins)
 
     @property
@@ -229,7 +229,10 @@ class Gossip:
         return self.view is not None and len(self.view.members) == 1
 
     def set_seeds(self, now: float, seeds: Iterable[Address]) -> list[GossipEffect]:
-        """Take the result of a look-up. A member surveys these seeds only now: later, a stranger may have their address."""
+        """Replace the seeds with the result of a discovery. A member asks the seeds outside its view for their cluster.
+
+        It asks only now, because a node of another deployment may have such an address later.
+        """
         self._seeds = tuple(seeds)
         if self._seeds:  # an empty result does not mean that this node may found a cluster alone
             self._bootstrap.set_seeds(now, self._contacts)
@@ -254,7 +257,7 @@ class Gossip:
         return effects
 
     def set_table(self, now: float, table: MemberTable, began: float, known: Collection[int]) -> list[GossipEffect]:
-        """Take a table that contains this node, and for a member also its cluster.
+        """Apply the store's member table. The table has to contain this node and, if the node is a member, its cluster.
 
         Parameters:
             now: the time in seconds.
@@ -425,6 +428,7 @@ class Gossip:
         return self._update(now, view) if view is not self.view else []
 
     def _answer_unlisted_joins(self, now: float, began: float) -> list[GossipEffect]:
+        """Handle the join requests that have waited for the member table: admit nodes with a row, and refuse the others."""
         effects: list[GossipEffect] = []
         for uid, (at, sender, request) in list(self._unlisted_joins.items()):
             if self.table is not None and self.table.row(uid) is not None:
@@ -442,7 +446,7 @@ class Gossip:
     def _compare_clusters(
         self, now: float, sender: Sender, view: MembershipView, cluster: int, size: int
     ) -> list[GossipEffect]:
-        """If the sender is in another cluster of the same name, the smaller of the two has to end."""
+        """Compare this cluster with the sender's. If they differ and this one is smaller, it dissolves to join the other."""
         if cluster == view.cluster and view.member(sender.uid) is None:  # the sender may have removed this node
             return [send_to(sender, GossipStatus(view.cluster, membership_view.fingerprint(view)))]
         if cluster in (0, view.cluster) or self.table is not None:
@@ -499,6 +503,7 @@ class Gossip:
         return [send_to(target, GossipStatus(view.cluster, membership_view.fingerprint(view)))] if target is not None else []
 
     def _pick_target(self, view: MembershipView) -> Member | None:
+        """Choose the receiver of the next gossip. Members that have not seen the current view are preferred."""
         all_unreachable = membership_view.unreachable_uids(view)
         others = [m for m in view.members if m.uid != self.me.uid and m.status < MemberStatus.DOWN]
         unreachable = [member for member in others if member.uid in all_unreachable]
@@ -632,6 +637,6 @@ def _present(view: MembershipView) -> set[int]:
 
 
 def _strength(view: MembershipView) -> tuple[int, int]:
-    """Of two sides that have removed each other, the higher strength stays: more members, then the lowest uid."""
+    """The rank of a side after two sides have removed each other. More members win, and then the lowest uid."""
     present = _present(view)
     return len(present), -min(present, default=0)

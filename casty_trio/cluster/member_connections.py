@@ -100,7 +100,7 @@ class MemberConnections:
             self._write(connection.link.write, normal, body, content)
 
     def send(self, address: Address, uid: int, message: object) -> None:
-        """Send a message, or drop it if there is no connection: all messages are repeated or become superfluous."""
+        """Send a membership message, or drop it without a connection: each one is repeated or becomes superfluous."""
         connection = self._peers.connection_to(address, uid)
         if connection is None:
             return

@@ -16,7 +16,7 @@ from casty_trio.model.member import Member, MemberStatus, by_address
 
 
 def state_of(view: MembershipView | None, own_uid: int) -> ClusterState:
-    """The view as programs see it."""
+    """Convert the internal membership view into the public `ClusterState`."""
     if view is None:
         return ClusterState()
     unreachable = unreachable_uids(view)
@@ -76,7 +76,7 @@ def current_events(state: ClusterState) -> Iterator[EventArgs]:
 
 
 def _status_events(old: Member | None, new: Member) -> Iterator[EventArgs]:
-    """One event for each new status, also for those between the two views, because programs wait for them."""
+    """The events for a member's change of status. Skipped statuses get events, too, because programs wait for them."""
     reached = old.status if old is not None else 0
     statuses = [MemberStatus.JOINING] if not reached else []
     if reached < MemberStatus.UP <= new.status and new.up_number:
@@ -127,18 +127,18 @@ class MemberLog:
     # --- Before there is a cluster ------------------------------------------------------------------------------------
 
     def begin(self, now: float) -> None:
-        """The node begins to look for a cluster."""
+        """Start the timers after which the log reports that this node has found no cluster."""
         self._started, self._next_report, self._next_warning = now, now + FIRST_REPORT_AFTER, now + WARNING_INTERVAL
         self._reported = None
 
     def seeds_looked_up(self, error: str) -> None:
-        """The discovery was called; the text is empty if nothing was wrong. The next call follows soon."""
+        """Log the error of a seed discovery, unless it repeats the previous error. An empty string means success."""
         if error and error != self._lookup_error:
             self._log.info("%s; the next attempt follows", error)
         self._lookup_error = error
 
     def waiting(self, now: float, seeds: SurveyProgress) -> None:
-        """The node is in no cluster yet. Called often; logs seldom."""
+        """Log at intervals which seeds are missing. Called on each tick while this node is in no cluster."""
         warns = now >= self._next_warning
         enough = seeds.count and seeds.count - len(seeds.missing) >= seeds.needed  # then a cluster is about to be formed
         if not warns and (now < self._next_report or seeds == self._reported or enough):
@@ -162,13 +162,13 @@ class MemberLog:
     # --- Changes of the members ---------------------------------------------------------------------------------------
 
     def downing(self, own_uid: int, members: Sequence[Member], why: str) -> None:
-        """This node declares members down. If it is one of them, `MemberLifeCycle` logs why when the membership ends."""
+        """Log that this node declares other members down. If it goes down itself, `MemberLifeCycle` logs the reason."""
         self._downed.update(member.uid for member in members)
         if members and own_uid not in self._downed:
             self._log.warning("%s; downing %s", why, _names(members))
 
     def changed(self, own_uid: int, old: ClusterState, new: ClusterState) -> None:
-        """The view of this node has changed."""
+        """Log the changes of the members and of the leader between two states."""
         if all(member.uid != own_uid or member.status is MemberStatus.DOWN for member in new.members):
             return  # the membership of this node has ended, which is logged with the reason
         if not old.members:

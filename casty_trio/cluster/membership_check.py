@@ -34,7 +34,7 @@ members are down, or other nodes reach them. In neither case may this node stay 
 
 
 class MembershipCheck:
-    """One check of the membership of this node.
+    """Waits for heartbeat replies from a majority, which prove that the others have not removed this node.
 
     Parameters:
         now: the time in seconds.
@@ -57,7 +57,7 @@ class MembershipCheck:
         self.restart(now)
 
     def restart(self, now: float) -> None:
-        """Begin with the full time again, because this node was late or the decision has changed."""
+        """Give the check its full duration again, because this process was paused or the pending decision has changed."""
         self.until: float = now + self._max_duration
 
     def answers_count_since(self, now: float) -> float:

@@ -206,7 +206,7 @@ def _digests(view: MembershipView) -> tuple[int, int]:
     return _hash(agreed), _hash((agreed, view.seen))
 
 
-def _hash(value: Any) -> int:
+def _hash(value: object) -> int:
     return int.from_bytes(blake2b(encode_message(value), digest_size=7).digest(), "big")
 
 
@@ -371,8 +371,9 @@ class LeaderActions:
         return view.without(removed) if removed else view
 
     def _may_remove(self, now: float, view: MembershipView, member: Member) -> bool:
-        """Whether to remove a member. Its last status lasts for one step at least, because programs wait for its event."""
+        """Whether the leader may remove an exiting or down member now."""
         seconds = now - self._since.get((member.uid, member.status), now)
+        # The last status lasts for one step at least, because programs wait for its event.
         if seconds <= 0:
             return False
         if member.status == MemberStatus.EXITING:

@@ -59,7 +59,7 @@ DetectorMessage: TypeAlias = Ping | Pong | Probe | ProbeAnswer
 
 
 class Survey(msgspec.Struct, frozen=True, array_like=True, tag=11):
-    """Asks which cluster the receiver is in, and tells the same of the sender.
+    """Asks which cluster the receiver is in, and reports the cluster of the sender.
 
     Attributes:
         cluster: the id of the sender's cluster; 0 if it is in none.
@@ -132,7 +132,7 @@ class GossipView(msgspec.Struct, frozen=True, array_like=True, tag=18):
 
 
 class CounterStandsStill(msgspec.Struct, frozen=True, array_like=True, tag=19):
-    """Reports that the sender reaches the store, and that the counter of the receiver stands still there."""
+    """Reports that the sender reaches the store, and that the receiver's heartbeat counter there has stopped growing."""
 
 
 class Replaced(msgspec.Struct, frozen=True, array_like=True, tag=20):

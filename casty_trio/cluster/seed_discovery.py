@@ -31,14 +31,14 @@ LOOKUP_RETRY: Final = 2.0
 """The shortest delay after a look-up that has failed."""
 
 LOOKUP_TIMEOUT: Final = 30.0
-"""Seconds after which a call is cancelled."""
+"""Seconds after which a call of the discovery is cancelled."""
 
 WITHDRAW_TIMEOUT: Final = 4.0
 """Seconds after which a node that leaves gives up its removal from a `NodeDirectory`. Less than the limits of a shutdown."""
 
 
 class SeedDiscovery:
-    """Looks for seed nodes at regular intervals, and enters this node in the discovery if that is a `NodeDirectory`.
+    """Looks for seed nodes at regular intervals, and registers this node in the discovery if that is a `NodeDirectory`.
 
     Parameters:
         cluster: gets the seed nodes.
@@ -84,7 +84,7 @@ class SeedDiscovery:
                 await self._pause(LOOKUP_RETRY if errors else FIRST_LOOKUP_INTERVAL)
 
     async def _pause(self, shortest: float) -> None:
-        """Wait for the next look-up. It is early if this node is no longer a member, or has reached a seed that is none.
+        """Wait for the next look-up. It comes early if this node has lost its membership, or connects to an outside seed.
 
         A member asks a seed for its cluster only directly after a look-up; see `Gossip.set_seeds`.
         """
@@ -96,7 +96,7 @@ class SeedDiscovery:
             await self._is_due.wait()
 
     async def withdraw(self) -> None:
-        """The node has left the cluster: stop, and remove its entry."""
+        """Stop the look-ups, and deregister this node from its `NodeDirectory`. Called after the node has left."""
         self._scope.cancel()
         async with self._withdrawal:
             if isinstance(self._find, NodeDirectory) and not self._withdrawn:

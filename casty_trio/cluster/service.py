@@ -66,8 +66,11 @@ from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.link import Link
 
 JOIN_TIMEOUT: Final = 15.0
-"""Seconds after which a node with a store reports that it cannot join; it keeps trying. A start after a crash of all members
-takes 9 seconds."""
+"""Seconds after which a node with a store reports that it cannot join. A start after a crash of all members takes 9.
+
+From then on its asks fail, so that a load balancer can send requests elsewhere. The node keeps trying instead of exiting,
+because the next process would meet the same network.
+"""
 
 Effect: TypeAlias = GossipEffect | failure_detector.DetectorEffect
 
@@ -108,7 +111,7 @@ class ClusterService:
             whose last cluster has yielded, or the row of a member has outlasted its membership.
         on_ended: functions that are called when this node is no longer a member.
         hosts: the services for shards and singletons.
-        store: what this node knows about its table of members.
+        store: the state of this node's table of members.
     """
 
     def __init__(
@@ -174,7 +177,10 @@ class ClusterService:
             yield
 
     def _begin(self, *, moves: bool = False) -> None:
-        """Look for a cluster. ``moves`` means that the last cluster of this node has yielded to another one."""
+        """Create the state machines of a new membership, and look for a cluster.
+
+        ``moves`` means that the previous cluster of this node has dissolved to join another one.
+        """
         runtime, now = self.runtime, self._now()
         self._reported_removed_by.clear()
         rng, settings, has_store = runtime.env.rng, self._settings, self.store.has_store
@@ -222,7 +228,7 @@ class ClusterService:
         return MembershipStatistics(versions, connections.sent_messages, connections.sent_bytes, self._detector.statistics)
 
     def rejoin(self) -> None:
-        """Begin again as a new member."""
+        """Discard the ended membership, and look for a cluster as a new member."""
         former = self.gossip
         self._versions += former.version
         members = self.members or self.connections.previous_members
@@ -234,19 +240,19 @@ class ClusterService:
         self.store.request_table()
 
     def set_seeds(self, seeds: Iterable[Address]) -> None:
-        """Take the result of a look-up."""
+        """Replace the seeds with the result of a discovery, and connect to them."""
         self._perform_all(self.gossip.set_seeds(self._now(), seeds))
         self.connections.update(self.state, self.gossip.addresses)
 
     def connected(self, peer: Peer) -> None:
-        """There is a new connection to a node, so its process has not ended."""
+        """Handle a new connection: the node's process is alive. If it is a seed outside the cluster, request a look-up."""
         self._detector.refusing.discard(peer.uid)
         is_dialled = peer.connection is not None and peer.connection.link.session.dial.number
         if is_dialled and peer.wanted and self.members and peer.uid not in self.by_uid:
             self.on_seeds_needed()
 
     def connection_refused(self, uid: int) -> None:
-        """Nothing listens at the address of a member any more."""
+        """Report to the failure detector that nothing listens at the address of a member any more."""
         if not self.gossip.ended:
             self._perform_all(self._detector.on_connection_refused(self._now(), uid))
 
@@ -255,7 +261,7 @@ class ClusterService:
         return member.status == MemberStatus.DOWN and member.uid in self._detector.refusing
 
     def refused_as_gone(self, host: str, port: int) -> None:
-        """A member refuses this node as removed. If half of the members do so, this node declares itself down.
+        """Count a member that refuses this node as removed. If half of the members do so, this node declares itself down.
 
         Half is enough, because in a cluster of two, only one member is left to refuse this node.
         """
@@ -264,7 +270,7 @@ class ClusterService:
             self.down([self.runtime.uid], "half of the members or more report that it was removed")
 
     async def exchange_views(self, link: Link) -> None:
-        """Send the view to a process with which there can be no other connection, and handle its view.
+        """Exchange membership views over a short connection, after the usual connection to a node was refused.
 
         One of the two has declared the other one gone. If both have, they are in two parts of a split cluster.
         """
@@ -299,7 +305,7 @@ class ClusterService:
         return self._seeds is None or bool(self.gossip.seeds)
 
     def set_table(self, table: MemberTable, began: float, known: Collection[int]) -> None:
-        """Take a table in which this node is not down; see `Gossip.set_table`."""
+        """Apply a member table from the store that still contains this node; see `Gossip.set_table`."""
         self.store.table_read(began)
         self.gossip.reaches_store = True
         self._perform_all(self.gossip.set_table(self._now(), table, began, known))
@@ -320,7 +326,7 @@ class ClusterService:
         return due
 
     def _tick(self) -> None:
-        """Do everything that is due. The detector comes first, because a late node must not judge others."""
+        """Run the due work of all parts. The detector comes first, because a node that was paused must not down others."""
         now = self._now()
         self._perform_all(self._detector.tick(now))
         self.gossip.reaches_store = self.store.has_recent_table(now)
@@ -472,7 +478,7 @@ class ClusterService:
             callback()
 
     def report_merge(self) -> None:
-        """Call the functions of `on_merged`."""
+        """Notify the services that nodes outside this cluster may have changed the store; see `on_merged`."""
         for callback in self.on_merged:
             callback()
 

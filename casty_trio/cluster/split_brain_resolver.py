@@ -140,7 +140,7 @@ class SplitBrainResolver:
                 self._finish_check(self.check, math.inf)
 
     def _start_check(self, now: float) -> None:
-        """Start a check, or begin it again, unless nobody is ever declared down or no other member is up."""
+        """Start or restart a membership check. None starts if no other node could have removed this one."""
         may_be_removed = self._state().members if self._store_decides else self._strategy is not None and self._others_up()
         if self.check is None and may_be_removed and not self._gossip.ended:
             patience = math.inf if self._store_decides else self._stable_after
@@ -164,7 +164,10 @@ class SplitBrainResolver:
         return max(self._detector_settings.pause, SLOWEST_ANSWER) + self._detector_settings.heartbeat
 
     def _check_if_out_of_touch(self, now: float) -> None:
-        """Start a check if too many neighbours are silent. If it fails, start no other one before they have answered."""
+        """Start a membership check if too many monitored members are silent.
+
+        After a check has timed out, the next one starts only when they have replied in between.
+        """
         is_out_of_touch = self._detector.out_of_touch(now, self._answer_valid_for + self._detector_settings.heartbeat)
         if self._store_decides:
             if self.check is None and (is_out_of_touch or self._misses_members) and not self._store.has_recent_table(now):
@@ -201,7 +204,7 @@ class SplitBrainResolver:
             self._node.cluster_log.warning(text)
 
     def _finish_check(self, check: MembershipCheck, no_other_before: float) -> None:
-        """Resume what this node hosts, and apply the pending decision."""
+        """End a membership check: resume the shards and singletons, and apply the decision that has waited for the check."""
         if check.logged:
             self._node.cluster_log.info("the entities and singletons of this node continue")
         self._no_check_before = no_other_before
@@ -218,7 +221,7 @@ class SplitBrainResolver:
     # --- Downing ------------------------------------------------------------------------------------------------------
 
     def suspects(self) -> Suspects:
-        """See `StoreContact.suspects`."""
+        """The unreachable members whose rows this node would delete in the store, and the members on its own side."""
         return self._store.suspects(self._detector.answered_ping_sent_at, self._answer_valid_for)
 
     def _drop_outdated_suspects(self, now: float) -> None:

@@ -15,7 +15,7 @@ E = TypeVar("E")
 
 
 class EffectQueue(Generic[E]):
-    """The effects that are still to be performed.
+    """Performs the effects of a state machine in order, without recursion.
 
     An effect can cause an event, for which the state machine returns more effects. These come after those that are waiting.
 

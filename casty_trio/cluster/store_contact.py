@@ -16,7 +16,7 @@ from casty_trio.remote.node import Node
 
 
 class LastSurvey(NamedTuple):
-    """The time of the last survey, or answer to one, of another node, and the id of its cluster."""
+    """When another node last reported its cluster, in a survey or a reply to one, and the id of that cluster."""
 
     at: float
     cluster: int
@@ -46,7 +46,7 @@ class StoreContact:
         read_at: when the last read began that has found the row of this node.
         pending: the last decision against unreachable members, while it is valid.
         downed: the members that were declared down, until their rows are deleted.
-        surveys: the nodes that have recently asked this node for its cluster, or answered it.
+        surveys: the nodes that have recently asked this node for its cluster, or reported theirs.
     """
 
     def __init__(self, node: Node, send: Callable[[Address, int, object], None], *, has_store: bool) -> None:
@@ -65,7 +65,7 @@ class StoreContact:
         self._members_with_store: set[int] = set()  # they have reported that they reach it, while this node does not
 
     def begin(self) -> None:
-        """Forget the last membership."""
+        """Clear the state of the previous membership, because this node starts to look for a cluster."""
         self.read_at, self.pending, self.downed, self._members_with_store = -math.inf, None, set(), set()
 
     def members_changed(self, old: ClusterState, new: ClusterState) -> None:
@@ -86,7 +86,7 @@ class StoreContact:
 
     @property
     def recent_until(self) -> float:
-        """The time from which the last table is too old."""
+        """The time at which the last read of the member table becomes too old to confirm this node's membership."""
         return self.read_at + LATE_AFTER
 
     def has_recent_table(self, now: float) -> bool:
@@ -102,13 +102,16 @@ class StoreContact:
         return uid in self._members_with_store if self.has_lost_store("") else uid not in self._still_counters
 
     def report_still_counters(self, uids: Sequence[int]) -> None:
-        """Tell members that their counters stand still."""
+        """Notify the members whose heartbeat counters in the store have stopped growing: they seem to have lost the store."""
         self._still_counters = frozenset(uids)
         for uid in uids:
             self._send(self._members[uid].address, uid, CounterStandsStill())
 
     def note_still_counter(self, reporter: int) -> bool:
-        """Handle the report that the counter of this node stands still. Returns whether `has_lost_store` may change."""
+        """Record a member's report that this node's heartbeat counter in the store has stopped growing.
+
+        Returns whether `has_lost_store` may have changed.
+        """
         if reporter not in self._members or reporter in self._members_with_store or self.has_recent_table(self._now()):
             return False
         if not self._members_with_store:
@@ -117,7 +120,7 @@ class StoreContact:
         return True
 
     def forget_still_counter(self) -> bool:
-        """Drop these reports after a successful read. Returns whether there were any."""
+        """Forget the reports that this node has lost the store, after a successful read. Returns whether there were any."""
         if not self._members_with_store:
             return False
         self._members_with_store = set()
@@ -131,26 +134,29 @@ class StoreContact:
 
     @property
     def may_be_replaced(self) -> bool:
-        """Whether a `Replaced` counts. If this node reaches its store, the sender may use a copy of that store."""
+        """Whether this node believes a report that a new cluster has replaced its own: only while it has lost the store.
+
+        If this node reaches its store, the sender of the report may use a copy of that store.
+        """
         return self.has_store and bool(self._members) and not self.has_recent_table(self._now())
 
     # --- Unreachable members ------------------------------------------------------------------------------------------
 
     def propose(self, down: tuple[int, ...]) -> None:
-        """Let the store decide about unreachable members."""
+        """Record the members that this node wants to declare down, and request a read of the table, which decides."""
         self.pending = PendingDecision(self._now(), down)
         self.request_table()
 
     def heartbeat_received(self) -> None:
-        """Request the table again shortly after a decision, because one more member may be on the side of this node."""
+        """Handle a heartbeat: shortly after a downing decision, request the table again, since this side may have grown."""
         if self.pending is not None and self._now() < self.pending.at + INTERVAL:
             self.request_table()
 
     def suspects(self, answered_at: Callable[[int], float], valid_for: float) -> Suspects:
-        """The members that this node would mark in the store, and those on which it can count.
+        """The unreachable members whose rows this node would delete in the store, and the members on its own side.
 
         Parameters:
-            answered_at: returns when this node sent the last ping that a member has answered.
+            answered_at: returns when this node sent the last ping to which a member has replied.
             valid_for: seconds for which an answer counts.
         """
         if self.pending is None:
@@ -170,7 +176,7 @@ class StoreContact:
                 self.request_table()  # the sender may have added its row, or founded the cluster
 
     def is_running(self, seed: Address) -> bool:
-        """Whether a seed has answered recently, or has another secret."""
+        """Whether a process runs at a seed's address: it has sent a survey or reply recently, or refused the secret."""
         survey = self.surveys.get(seed)
         has_answered = survey is not None and survey.at > self._now() - LATE_AFTER
         return has_answered or self._node.peers.at(*seed).has_other_secret

@@ -33,20 +33,23 @@ INTERVAL: Final = 1.0
 """Seconds between two increments of a node's counter."""
 
 STILL_AFTER: Final = 6
-"""Increments of this node after which an unchanged counter of another node stands still."""
+"""The number of this node's heartbeats in the store after which another node with an unchanged counter seems dead."""
 
 MAJORITY_WAIT: Final = 8
-"""Increments for which a side without a majority waits at least. A majority may notice a partition 6 seconds later."""
+"""Heartbeats for which a minority waits at least before it downs others. A majority may notice a split 6 seconds later."""
 
 SIZE_WAIT: Final = 8
-"""Further increments for the smallest side. The number falls with the size of a side, to 0 for half of the members."""
+"""Additional heartbeats for which the smallest side waits. They fall with a side's size, to 0 for half of the members."""
 
 AGE_WAIT: Final = 2
-"""Further increments for a side without the oldest member."""
+"""Additional heartbeats for which a side without the oldest member waits."""
 
 LATE_AFTER: Final = 2.5
-"""Seconds after an increment after which the next one is late, and after a read after which its table confirms nothing. It
-is less than the shortest `removal_margin`."""
+"""Seconds after which a read of the table confirms no membership any more, and after which the next increment is late.
+
+It is less than the shortest `removal_margin`: the store does not protect entities without a stored state, so a node has to
+suspend them before the others remove it.
+"""
 
 
 class Suspects(msgspec.Struct, frozen=True):
@@ -98,7 +101,7 @@ class TableWatcher:
     # --- Reads --------------------------------------------------------------------------------------------------------
 
     def observe(self, now: float, table: MemberTable, *, increased: bool) -> None:
-        """Take in a table.
+        """Record a read of the member table, and count for how long the heartbeat counter of each row has been unchanged.
 
         Parameters:
             now: when the calls of the store have ended.
@@ -121,7 +124,10 @@ class TableWatcher:
             self._increased_at = now
 
     def restart_counts(self) -> None:
-        """A call of the store has failed or was late. Other nodes may have had the same problem."""
+        """Forget for how long other nodes have been silent in the table, after a call of the store has failed or was late.
+
+        The other nodes may have had the same problem.
+        """
         self._unchanged.clear()
         self._split = None
 
@@ -148,12 +154,15 @@ class TableWatcher:
         return self._change(self._row) if self.own_row is None else None
 
     def removal(self, uids: Collection[int]) -> MemberChange | None:
-        """The change that deletes some rows whatever their counters do; None if there are no such rows."""
+        """The change that deletes the rows of some nodes, even if they are alive; None if they have no rows."""
         found = [row.uid for row in self.table.rows if row.uid in uids]
         return self._change(removed=found) if found else None
 
     def change_as_member(self, view: MembershipView, suspects: Suspects) -> MemberChange | None:
-        """The next change of a member that is not down; None if there is none."""
+        """The next change that this member should make to the table: record its join, or delete rows of lost nodes.
+
+        Returns None if no change is due.
+        """
         if self._row.uid not in {row.uid for row in self.members}:
             return self._change(self._joined_row())
         others = [row.uid for row in self.table.rows if row.uid != self._row.uid]
@@ -170,7 +179,7 @@ class TableWatcher:
         return self._patience(suspects) == 0
 
     def _patience(self, suspects: Suspects) -> int:
-        """The increments for which the side of this node waits before it marks members whose counters move.
+        """For how many heartbeats this side waits before it deletes the rows of unreachable members that are still alive.
 
         The sides cannot communicate, and the first mark wins. So the side that should win waits least.
         """

@@ -73,7 +73,7 @@ class ClusterActors:
         return self._look_up(shard_type, self._sharding.spawned_region).state()
 
     def _look_up(self, shard_type: str, find: Callable[[str], T | None]) -> T:
-        """Look something up by the name of a sharded type."""
+        """Return ``find(shard_type)``. Raises `UnknownActorError` if this node has no such sharded type."""
         found = find(shard_type) if isinstance(shard_type, str) else None
         if found is None:
             raise UnknownActorError(

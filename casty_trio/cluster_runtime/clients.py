@@ -55,7 +55,7 @@ class ClientSubscriptions:
         return HandshakeError("receptionist", f"{node_id} takes no clients: connect to a node with the role {role!r}")
 
     def _on_subscribe(self, connection: PeerConnection, body: memoryview) -> None:
-        """A client requests the state of the cluster, and its changes."""
+        """Subscribe a client to the state and the services of the cluster, or disconnect it if this node is leaving."""
         if connection.subscribed:  # the reply is much larger than the request
             raise ProtocolError("a second SUBSCRIBE on one connection: changes are sent without one")
         if self._cluster.has_left or self._refuses_clients:
@@ -90,5 +90,5 @@ class ClientSubscriptions:
             await wait_until(lambda: not self._draining, self._node.link_settings.close_timeout)
 
     def _on_client_drained(self, connection: PeerConnection, body: memoryview) -> None:
-        """A client confirms that it sends no more messages for entities to this node."""
+        """Record a client's confirmation that it sends no more messages for entities to this node."""
         self._draining.discard(connection)

@@ -108,7 +108,7 @@ class MemberLifeCycle:
     # --- Waiting for the cluster --------------------------------------------------------------------------------------
 
     async def wait_for_start(self, required_quorum: int | None) -> None:
-        """Wait until the block may begin. Without seeds, a program expects that its node is a member at once."""
+        """Wait until the body of the system's block may run: for the quorum or, without seeds, for this node's membership."""
         if required_quorum:
             await self.wait_for(required_quorum)
         elif not self._cluster.has_seeds:
@@ -116,7 +116,7 @@ class MemberLifeCycle:
                 await self._cluster.changed.wait()
 
     async def wait_for(self, n: int, *, timeout: float = 60.0) -> None:
-        """Wait until ``n`` members are up and their shards stay; see `ClusteredActorSystem.wait_for`."""
+        """Wait until ``n`` members are up and no shards move; see `ClusteredActorSystem.wait_for`."""
         check_count("n", n, 1)
         check_seconds("timeout", timeout)
         self._runtime.check_running()
@@ -214,7 +214,7 @@ class MemberLifeCycle:
             await self._data.quorums.hand_over(max(until - current_time(), 1.0))
             with anyio.CancelScope(deadline=max(until, current_time() + self._node.link_settings.close_timeout)):
                 await self._clients.drain()
-            # Asks that moved with their shards are answered through this node, and other shards may be moving, too.
+            # Asks that moved with their shards get their replies through this node, and other shards may be moving, too.
             left = max(until - current_time(), RELAY_TIMEOUT)
             await wait_until(lambda: not (self._sharding.leaving.holds_messages or self._node.peers.has_relayed_asks), left)
             released = set(self._barriers.releases)  # parties that may never continue if this node ends before they do

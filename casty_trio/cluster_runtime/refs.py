@@ -17,7 +17,7 @@ from casty_trio.sharding.singleton_service import SingletonService
 
 
 class ClusterRefs:
-    """Passes each kind of ref to the service that knows it."""
+    """Encodes and decodes the refs of entities, singletons and broadcasts, each through its service."""
 
     def __init__(self, cluster: ClusterService, sharding: ShardingService, singletons: SingletonService) -> None:
         self._node = cluster.node

@@ -113,7 +113,7 @@ class ClusterRuntime:
 
     @asynccontextmanager
     async def open(self) -> AsyncGenerator[None]:
-        """The whole life of a node. Each service starts after those that it needs, and ends before them."""
+        """Run all services of the node. Each service starts after those that it needs, and ends before them."""
         runtime = self.node.runtime
         async with (
             self.node.listen() as listener,

@@ -69,7 +69,7 @@ def from_text(text: str) -> Lookup:
 
 
 def create_from_text(text: str, kinds: Mapping[str, Callable[..., T]], what: str) -> T:
-    """Create an object of one of several kinds; see `from_text`. Errors do not repeat the values: there may be a password.
+    """Create a discovery or lease from ``KIND:NAME?OPTION=VALUE``. Errors omit the values, which may contain a password.
 
     Raises:
         SettingsError: the text is malformed, or an option is unknown or wrong.
@@ -81,7 +81,7 @@ def create_from_text(text: str, kinds: Mapping[str, Callable[..., T]], what: str
         shown = HIDDEN if may_contain_password(text) else repr(kind if make is None else text)
         raise SettingsError(f"{shown:.50} is no {what}: write KIND:NAME?OPTION=VALUE, with a kind of {', '.join(kinds)}")
     hints = get_type_hints(getattr(make, "__init__") if isinstance(make, type) else make)  # noqa: B009 - mypy refuses `make.__init__`
-    options: dict[str, Any] = {}
+    options: dict[str, object] = {}
     for part in filter(None, query.split("&")):
         option, _, value = part.partition("=")
         if option not in hints:
@@ -96,7 +96,7 @@ def create_from_text(text: str, kinds: Mapping[str, Callable[..., T]], what: str
         raise SettingsError(f"{kind}:{name}: {error}") from error
 
 
-def _convert(text: str, hint: Any) -> Any:
+def _convert(text: str, hint: Any) -> object:
     """Convert the text of an option to the type of the parameter."""
     for alternative in get_args(hint) or (hint,):
         origin, arguments = get_origin(alternative), get_args(alternative)

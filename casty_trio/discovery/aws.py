@@ -37,7 +37,7 @@ ATTEMPTS: Final = 3
 INSTANCES_PER_PAGE: Final = 1_000
 
 DESCRIBED_TASKS: Final = 100
-"""The largest number of tasks that the ECS API describes at once."""
+"""The largest number of tasks that the ECS API describes in one request."""
 
 
 @dataclass(eq=False, repr=False, kw_only=True)

@@ -1,4 +1,4 @@
-"""Discovery by a table of Azure Storage, in which the nodes enter themselves.
+"""Discovery by a table of Azure Storage, in which the nodes register themselves.
 
 The table has a row for each node. A node renews its row every minute, and deletes it when it has left the cluster. Rows that
 nobody renews are ignored, and the leader deletes them. Their age is measured by the clock of the table: it is the difference
@@ -25,7 +25,7 @@ T = TypeVar("T")
 CONNECTION_STRING: Final = "AZURE_STORAGE_CONNECTION_STRING"
 
 OLD_AFTER: Final = 5
-"""A row is old when the node has not renewed it so many times."""
+"""The number of missed renewals after which the row of a node is ignored."""
 
 RETRIES: Final = 2
 """How often a failed request is repeated, with growing delays."""
@@ -33,13 +33,13 @@ RETRIES: Final = 2
 
 @dataclass(eq=False, repr=False)
 class AzureTableDiscovery(NodeDirectory):
-    """Finds the nodes in a table of Azure Storage, and enters this node there.
+    """Finds the nodes in a table of Azure Storage, and registers this node there.
 
     It needs azure-data-tables: ``pip install 'casty-trio[azure]'``. The identity of the process needs the role "Storage
     Table Data Contributor"; for ``read_only``, "Storage Table Data Reader".
 
     Parameters:
-        service: the name under which the nodes of one cluster are entered.
+        service: the name under which the nodes of one cluster are registered.
         endpoint: the address of the storage account, such as ``https://shop.table.core.windows.net``. The process signs in
             with its managed identity, or another one that ``DefaultAzureCredential`` finds.
         connection_string: the alternative to ``endpoint``, with a key. By default, it is the environment variable
@@ -94,7 +94,7 @@ class AzureTableDiscovery(NodeDirectory):
         return tuple((row["host"], row["port"]) for row in rows if row["RowKey"] not in old)
 
     async def announce(self, host: str, port: int, *, leads: bool) -> None:
-        """Enter a node, or renew its row if it is time.
+        """Register a node, or renew its row if it is time.
 
         Raises:
             DiscoveryError: the table cannot be written.
@@ -118,7 +118,7 @@ class AzureTableDiscovery(NodeDirectory):
             await self._call(lambda client: client.delete_entity(self.service, _row_of(host, port)))
 
     async def _call(self, work: Callable[[Any], T]) -> T:
-        """Use the client of the table in a thread."""
+        """Call a function with the table's client in a thread. Raises `DiscoveryError` after a failure or the timeout."""
         try:
             with anyio.fail_after(self.timeout):
                 return await self._env.run_sync(lambda: work(self._open()))

@@ -32,7 +32,7 @@ OptionalEnv = Annotated[Env | None, partial(check_instance, kind=Env)]
 
 
 class NodeDirectory(ABC):
-    """A discovery in which nodes enter themselves, such as a table in the cloud.
+    """A discovery in which nodes register themselves, such as a table in the cloud.
 
     A node with such a discovery as ``seed_nodes`` calls `announce` every few seconds, and `withdraw` when it has left the
     cluster. Clients only look nodes up.
@@ -49,11 +49,11 @@ class NodeDirectory(ABC):
 
     @abstractmethod
     async def __call__(self) -> Iterable[tuple[str, int]]:
-        """Return host and port of the nodes that are entered now."""
+        """Return host and port of the nodes that are registered now."""
 
     @abstractmethod
     async def announce(self, host: str, port: int, *, leads: bool) -> None:
-        """Enter a node, or confirm that it still runs. The leader (``leads``) also removes old entries."""
+        """Register a node, or confirm that it still runs. The leader (``leads``) also removes old entries."""
 
     @abstractmethod
     async def withdraw(self, host: str, port: int) -> None:
@@ -134,7 +134,7 @@ class Environment:
 
 
 class FirstOf(NodeDirectory):
-    """Calls several discoveries in order, until one finds a node. Nodes enter themselves in each that is a `NodeDirectory`.
+    """Calls several discoveries in order, until one finds a node. Nodes register in each that is a `NodeDirectory`.
 
     Parameters:
         lookups: the discoveries.
@@ -302,14 +302,14 @@ class DnsService(NodeDirectory):
         return tuple([place for name, port in names for place in await self._places(name, port)])
 
     async def _places(self, name: str, port: int) -> tuple[tuple[str, int], ...]:
-        """The addresses behind a name, if this node wants them and the name is known."""
+        """Resolve the host of an SRV record if this node announces an IP address. Otherwise, or on failure, keep the name."""
         if self._wants_addresses:
             with suppress(DiscoveryError):
                 return await Dns(name, port)()
         return ((name, port),)
 
     async def announce(self, host: str, port: int, *, leads: bool) -> None:
-        """Look at the address of the node. The records come from somewhere else."""
+        """Note whether this node announces an IP address, so that look-ups return IP addresses. This writes no record."""
         await checkpoint()
         with suppress(ValueError):
             self._wants_addresses = bool(ip_address(host))

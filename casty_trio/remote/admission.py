@@ -33,17 +33,17 @@ UNLOGGED_CODES: Final = frozenset({"closed", "crossing", "gone"})
 """Common ends of a handshake: a health check only connects, and nodes dial each other at the same time or while leaving."""
 
 KEY_LENGTH: Final = 40
-"""Texts that agree in this many characters, numbers excluded, count as the same warning."""
+"""Error messages that agree in this many characters, numbers excluded, count as the same warning."""
 
 DIGITS: Final = re.compile(r"\d+")
 
 
 class RateLimiter:
-    """Limits the receive rate of one client. It may send the amount of one second at once.
+    """Limits the receive rate of one client. A burst may have the bytes of one second.
 
     Parameters:
         rate: bytes per second.
-        on_limited: called whenever the client has to wait.
+        on_limited: called whenever the client has to wait. Its bytes stay in its socket meanwhile, so none are lost.
     """
 
     def __init__(self, rate: int, on_limited: Callable[[], None]) -> None:
@@ -79,7 +79,7 @@ class PendingConnection:
         # A connection within one machine has the same host at both ends, or a loopback address.
         own_address = address_of(stream, SocketAttribute.local_address)
         self.from_outside: bool = self.address != own_address and not is_loopback(self.address)
-        self.peer: Any = None
+        self.peer: Any = None  # a `Peer`; its module imports this one
         self.scope: anyio.CancelScope = anyio.CancelScope()
 
 
@@ -108,6 +108,7 @@ class AdmissionControl:
         """Count a new connection while it lasts."""
         connection = PendingConnection(stream)
         if len(self._handshaking) >= self.settings.max_unauthenticated:
+            # If new connections were refused instead, silent ones could keep everybody out.
             replaced = self._rng.choice(list(self._handshaking))
             del self._handshaking[replaced]
             replaced.scope.cancel()
@@ -176,7 +177,7 @@ def is_loopback(host: str) -> bool:
 
 
 def check_open_node(host: str | None, bind_host: str | None) -> None:
-    """Check the addresses of a node that does not check its peers. None stands for the default, which is loopback.
+    """Check that a node without authentication uses only loopback addresses. None is the default, which is loopback.
 
     Raises:
         SettingsError: anybody in the network could connect.

@@ -26,7 +26,7 @@ from casty_trio.transport import messages as wire
 from casty_trio.transport.frames import FrameKind
 
 CIRCULAR_ASK_INTERVAL: Final = 0.2
-"""Seconds between two looks at the open asks. An ask is followed when it is seen for the second time."""
+"""Seconds between two scans of the open asks. The search for a deadlock starts when an ask is seen for the second time."""
 
 MAX_CIRCLE: Final = 16
 """The largest number of actors in a circle of asks that is found across nodes."""
@@ -49,7 +49,7 @@ class CircularAskDetector:
         self._hurried = 0  # the number of the last search of `hurry`
 
     async def run(self) -> None:
-        """Follow each ask that stays open."""
+        """Periodically search for a deadlock behind each ask of an actor that has stayed open for a while."""
         # The asks that could be followed at the last two looks, by identity, because refs compare by address.
         before: dict[int, AskSlot] = {}
         seen: dict[int, AskSlot] = {}
@@ -82,7 +82,10 @@ class CircularAskDetector:
             self._follow(slot, query)
 
     def _follow(self, slot: ReplySlot, query: wire.WaitQuery) -> None:
-        """Search all actors for which the asker waits, directly or not. Actors that are closer come first."""
+        """Follow the chain of actors for which an ask waits, breadth first. Fail the first ask if the chain is a circle.
+
+        An urgent query marks the asks on its way instead. Where the chain leaves this node, the query is sent on.
+        """
         first = self._runtime.find_ask(query.number) if query.uid == self._runtime.uid else None
         visited = self._visited.setdefault((query.uid, query.number), set())
         todo: deque[tuple[ReplySlot, tuple[str, ...]]] = deque([(slot, query.actors)])

@@ -92,7 +92,7 @@ class ClientActorRef(WatchableRef[Any]):
     def _tracer(self) -> object:
         return self._clients.runtime.tracer
 
-    def deliver(self, message: Any, slot: ReplySlot | None) -> None:
+    def deliver(self, message: object, slot: ReplySlot | None) -> None:
         self._clients.runtime.check_thread()
         try:
             connection = self._connection()
@@ -106,7 +106,7 @@ class ClientActorRef(WatchableRef[Any]):
         if slot is not None and slot.watched and not slot.closed:
             self.add_watcher(slot)
 
-    async def send(self, message: Any) -> None:
+    async def send(self, message: object) -> None:
         self._clients.runtime.check_thread()
         try:
             connection = self._connection()
@@ -126,7 +126,7 @@ class ClientActorRef(WatchableRef[Any]):
         peer = connection.link.peer
         return ActorAddress(peer.system, self.client_path, peer.host, peer.port, peer.uid, self._incarnation)
 
-    def _body(self, connection: PeerConnection, message: Any, ask: int = 0, budget: float | None = None) -> bytes:
+    def _body(self, connection: PeerConnection, message: object, ask: int = 0, budget: float | None = None) -> bytes:
         name, body = connection.codec.encode(message, connection.write_ref)
         return messages.pack_actor(ask, budget, (self.client_path, self._incarnation), name, body)
 
@@ -152,8 +152,8 @@ class ConnectedClient(RemoteWatches):
                 del watch.watchers[closed]
         return super().watch(target, ref, watcher)
 
-    def _send(self, kind: int, frame: Any) -> None:
-        """Ask the client to report the end of an actor. It treats an UNWATCH as a message to an unknown actor."""
+    def _send(self, kind: int, frame: messages.WatchFrame | messages.TerminatedFrame) -> None:
+        """Send a WATCH to the client as an ACTOR frame. An UNWATCH is not sent, because clients do not support it."""
         if kind == FrameKind.WATCH and self._link is not None:
             with suppress(LinkClosedError, MessageTooLargeError):  # then the watch ends with the client
                 body = messages.pack_actor(0, None, (f"{messages.WATCH_PATH}{frame.path}", frame.incarnation), "", NIL)

@@ -66,8 +66,10 @@ CLIENT_KINDS: Final = frozenset(
 """The frames that clients may send. All others are for nodes alone."""
 
 REPORT_EARLY: Final = 0.5
-"""Seconds before the deadline of an ask at which its asker is told the reason; at most half of its time. The report has to
-arrive before the timeout, and the deadline here is already late by the way of the message."""
+"""Seconds before an ask's deadline at which the asker is sent the reason for the delay; at most half of the timeout.
+
+The report has to arrive before the timeout, and the deadline on this node is already late by the message's travel time.
+"""
 
 
 TIMEOUT_MARGIN: Final = 0.05
@@ -120,7 +122,7 @@ class RemoteReplyRef(ReplySlot):
         receiver = 0 if connection.peer is None else connection.runtime.uid  # a node numbers its asks for each other node
         return self.given_id or (connection.link.peer.uid, receiver, self.number)
 
-    def _tell_now(self, message: Any) -> None:
+    def _tell_now(self, message: object) -> None:
         connection = self.connection
         if self.closed:
             connection.runtime.dead_letter(message, self, late_reply_reason(self), late=True)
@@ -136,7 +138,7 @@ class RemoteReplyRef(ReplySlot):
             raise
         self._close()
 
-    async def send(self, message: Any) -> None:
+    async def send(self, message: object) -> None:
         """As `tell`, but wait for room on the connection, at most until the ask is over."""
         connection = self.connection
         connection.runtime.check_thread()
@@ -157,8 +159,8 @@ class RemoteReplyRef(ReplySlot):
             raise
         self._close()
 
-    def _refuse(self, message: Any, error: Exception) -> None:
-        """Fail the ask, and not the actor that replies: it has done nothing wrong."""
+    def _refuse(self, message: object, error: Exception) -> None:
+        """Turn a reply that could not be sent into a dead letter, and fail the ask. The replying actor does not fail."""
         self.connection.runtime.dead_letter(message, self, f"the reply was not sent: {error}")
         self.fail(ReplyNotSentError(f"the reply was not sent: {error}"))
 
@@ -173,7 +175,7 @@ class RemoteReplyRef(ReplySlot):
         fail_unsent(self.connection.runtime, self.fail, error)
 
     def expire(self) -> None:
-        """Report the reason for the missing reply if the deadline is only near. End the ask when it has come."""
+        """Handle the ask's timer: shortly before the deadline, report the delay to the asker; at the deadline, end the ask."""
         runtime = self.connection.runtime
         if self.closed or runtime.clock() >= self.deadline:
             self.end()
@@ -184,7 +186,7 @@ class RemoteReplyRef(ReplySlot):
             self.connection.report_delay(self.number, delay)
 
     def on_delay(self, delay: Delay) -> None:
-        """Pass the report on to the asker, because this node has only forwarded the message."""
+        """Relay to the asker why the reply is late, as reported by the node to which this one has forwarded the ask."""
         self.reported: Delay = delay
         self.connection.report_delay(self.number, delay)
 
@@ -195,7 +197,7 @@ class RemoteReplyRef(ReplySlot):
         self.deadline: float = now  # handlers see that no caller waits
         self._close()  # the asker has its own timeout
 
-    def _encode(self, message: Any) -> bytes:
+    def _encode(self, message: object) -> bytes:
         connection = self.connection
         name, body = connection.codec.encode(message, connection.write_ref)
         self._outcome = connection.runtime.meters.reply_outcomes.get(name, "ok")
@@ -224,7 +226,7 @@ def unsent_ask_error(ref: ActorRef[Any], error: LinkClosedError | LinkFullError 
     return kind(f"{ref.address} cannot be asked now: {error}")
 
 
-def read_undelivered(runtime: ActorRuntime, codec: Codec, frame: Any) -> Any:
+def read_undelivered(runtime: ActorRuntime, codec: Codec, frame: Any) -> object:
     """The message in a frame that was not delivered, for a dead letter. If it cannot be decoded, only its name is left."""
 
     def read_ref(code: int, payload: memoryview) -> ActorRef[Any]:
@@ -378,6 +380,7 @@ class PeerConnection:
             raise ProtocolError(f"ask {number} of {self.link.peer_name} is open already, or no ask")
         count = len(self.queries) if is_query else len(self.incoming_asks) - len(self.queries)
         if count >= (self._max_queries if is_query else self._max_asks):
+            # The ask is refused, because letting it wait would hide the problem.
             text = f"{self.runtime.node_id} has {count} asks of this client open already: wait for replies"
             self.fail_ask(number, OverloadedError(text))
             self.runtime.meters.asks["overloaded"] += 1
@@ -393,8 +396,7 @@ class PeerConnection:
         return slot
 
     def fail_ask(self, number: int, error: Exception) -> None:
-        """Tell the asker that there will be no reply. If there is no room even for that, the connection ends, and with it
-        all asks.
+        """Send the error of an ask to its asker. If the queue has no room for it, end the connection and all its asks.
 
         The error is sent after the queued messages, because a reply of another actor may be among them.
         """
@@ -406,7 +408,7 @@ class PeerConnection:
             self.link.abandon(f"{self.link.peer_name} does not read what it is sent: {full}")
 
     def report_delay(self, number: int, delay: Delay) -> None:
-        """Tell the asker why it has no reply yet, unless messages may need the room on the connection."""
+        """Send the asker the reason why its reply is late, unless the connection's queue is more than half full."""
         access = self.runtime.all_settings.access
         if self.peer is None and not any(map(self.has_permission, (access.client_inspect, access.client_operate))):
             delay = replace(delay, details="")

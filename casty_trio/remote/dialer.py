@@ -75,7 +75,7 @@ class Dialer:
                     return
 
     async def _wait_and_dial(self) -> None:
-        """Dial once, when the pause is over."""
+        """Wait for the back-off, and dial the other node once. Give the node up instead if its deadline has passed."""
         peer = self._peer
         if current_time() > self._pause_until + RETRY.maximum:
             self._failures = 0
@@ -106,7 +106,7 @@ class Dialer:
             await self._exchange_views()
 
     async def _exchange_views(self) -> None:
-        """Dial a seed or member again after one of the two nodes has refused the other one as gone."""
+        """Open a connection only to exchange membership views, after one of the nodes has refused the other as gone."""
         peer = self._peer
         try:
             link = await self._dial(peer, None, Dial(views_only=True))
@@ -115,7 +115,7 @@ class Dialer:
         await self._peers.cluster.exchange_views(link)
 
     def _on_failure(self, error: Exception, uid: int) -> None:
-        """Try again later, or give up after a final refusal. ``uid`` is that of this node when it dialled."""
+        """Record a failed dial, and back off, or give up if it was refused for good. ``uid`` is this node's at the dial."""
         peer = self._peer
         code = error.code if isinstance(error, HandshakeError) else ""
         where = (peer.host, peer.port)

@@ -124,7 +124,7 @@ class IncomingFrames:
     ) -> None:
         """Handle a frame that no actor gets: pass it to an endpoint, refuse it, or end the ask that it names.
 
-        The last kind says that there will be no reply. It comes from a client whose actor was asked, or for a reply ref
+        The last kind means that there will be no reply. It comes from a client whose actor was asked, or for a reply ref
         that was passed on.
         """
         if slot is not None and frame.path in self.endpoints:
@@ -170,7 +170,7 @@ class IncomingFrames:
             return REFUSED
 
     def refuse_message(self, connection: PeerConnection, frame: Any, slot: RemoteReplyRef | None, error: Exception) -> None:
-        """As `reject_message`, for an error that the sender has caused. It is logged at a limited rate for each type."""
+        """Log a message that is invalid by its sender's fault, at a limited rate, and then call `reject_message`."""
         peer, text = connection.link.peer_name, "a message for %s from %s is refused: %s"
         target = escaped(", ".join(path for path, _ in wire.recipients_of(frame)))
         self._throttled_log.warning(("message", peer, frame.name[:KEY_LENGTH]), text, target, peer, error)
@@ -202,7 +202,7 @@ def on_reply(connection: PeerConnection, body: memoryview) -> None:
         return
     slot.carrier = None  # the other node need not be told when the ask ends
     try:
-        value: Any
+        value: object
         if isinstance(slot, AskSlot):
             value = connection.codec.decode(frame.name, frame.body, connection.read_ref)
         else:  # the asker is in a client or on another node, which decodes the reply

@@ -137,7 +137,7 @@ class Node:
 
     @asynccontextmanager
     async def listen(self) -> AsyncGenerator[Listener[ByteStream]]:
-        """Take the address of this node. Its id may contain the port, so this comes before everything else.
+        """Bind the listener, and set the node's address and id. The id may contain the port, so this comes first.
 
         Raises:
             OSError: the address is in use or not available, or its default cannot be found. A note has the details.
@@ -154,6 +154,7 @@ class Node:
             self.cluster_log.set_prefix(self.node_id)
             yield listener
         finally:
+            # The port has to be released even if the block is cancelled. The deadline keeps this from waiting.
             with anyio.CancelScope(shield=True, deadline=current_time()):
                 await listener.aclose()
 
@@ -188,6 +189,7 @@ class Node:
         self._accepting.cancel()
         for connection in self.connections:
             connection.link.close(f"{self.node_id} leaves")
+        # Shielded, so that the last replies and the goodbyes are also sent if the block is cancelled.
         with anyio.CancelScope(shield=True) as scope:
             scope.deadline = current_time() + self.link_settings.close_timeout + ACCEPT_PAUSE
             while self.connections:
@@ -235,7 +237,7 @@ class Node:
                     await self.serve(self.connect(link, pending.peer))
 
     def _admit(self, pending: PendingConnection, offer: Offer) -> HandshakeError | None:
-        """Decide about an authenticated peer. Returns the refusal, if there is one."""
+        """Decide whether an authenticated node or client may connect. Returns the refusal, or None to admit it."""
         if offer.role == "client":
             return self.cluster.refusal_of_clients() or self.admission.admit(pending, client=True)
         if offer.views_only:

@@ -115,7 +115,7 @@ class RemoteRef(WatchableRef[Any]):
     def _tracer(self) -> object:
         return None if refs.is_reply(self._address.path) else self._peers.runtime.tracer
 
-    def deliver(self, message: Any, slot: ReplySlot | None) -> None:
+    def deliver(self, message: object, slot: ReplySlot | None) -> None:
         peer, runtime = self._peer, self._peers.runtime
         if running_thread() != runtime.thread:
             runtime.check_thread()
@@ -140,7 +140,7 @@ class RemoteRef(WatchableRef[Any]):
         if refs.is_reply(self._address.path):
             self._peer.refuse_reply(messages.pack_failure(0, self._path, error, self._target_uid), self._uid)
 
-    async def send(self, message: Any) -> None:
+    async def send(self, message: object) -> None:
         self._peers.runtime.check_thread()
         peer = self._peer
         try:
@@ -232,7 +232,7 @@ class Peer:
         return bool(self.held or self.watches)
 
     def keep_connected(self, *, wanted: bool, member: bool) -> None:
-        """Set `wanted` and `member`."""
+        """Set whether to stay connected to this node and whether it is a member, and wake its dialer."""
         if (wanted, member) != (self.wanted, self.member):
             self.wanted, self.member = wanted, member
             self.notify()
@@ -245,11 +245,11 @@ class Peer:
 
     # --- Messages -----------------------------------------------------------------------------------------------------
 
-    def encode(self, message: Any) -> tuple[str, bytes]:
+    def encode(self, message: object) -> tuple[str, bytes]:
         """The wire name and the bytes of a message to this node.
 
         Raises:
-            LinkClosedError: nobody gets it, so it need not be encodable, as a message to an actor of this node.
+            LinkClosedError: the peer has no address. The message becomes a dead letter, so it need not be encodable.
             EncodeError: it cannot be encoded.
         """
         if not self.host:
@@ -303,7 +303,7 @@ class Peer:
             await changed.wait()
 
     def refuse_reply(self, body: bytes, uid: int) -> None:
-        """End an ask of that node whose reply has found no room."""
+        """Send the encoded failure of an ask whose reply could not be sent. It uses the connection's reserved room."""
         connection = self.connection
         with suppress(LinkClosedError, LinkFullError):  # then the ask ends at its timeout
             if connection is not None and uid == self.uid:
@@ -370,7 +370,7 @@ class Peer:
 
     # --- Asks ---------------------------------------------------------------------------------------------------------
 
-    def encode_with_ask(self, message: Any, slot: ReplySlot | None) -> tuple[int, float | None, str, bytes]:
+    def encode_with_ask(self, message: object, slot: ReplySlot | None) -> tuple[int, float | None, str, bytes]:
         """Encode a message, and add its ask to `asks` if it has a slot.
 
         Returns the number of the ask and its remaining seconds, and then the same as `encode`, which may also raise errors.
@@ -385,7 +385,7 @@ class Peer:
         return number, budget_of(slot, self._runtime.clock()), name, body
 
     def own_ask(self, number: int) -> ActorRef[Any]:
-        """A reply ref of this node that the other one sends back."""
+        """The reply ref of this node's ask with a number; a ref to dead letters if the ask has ended."""
         slot = self.asks.get(number)
         return slot if slot is not None else self._peers.ref_without_actor(f"/$asks/{number}")
 
@@ -424,13 +424,14 @@ class Peer:
     # --- Handshakes ---------------------------------------------------------------------------------------------------
 
     def next_dial(self) -> Dial:
-        """The data of the next own dial."""
+        """Count a new dial to this node, and return its numbers for the handshake; see `CrossingDials`."""
         self.dials += 1
         self._peers.last_dial += 1
         return self.crossing_dials.dial(self._peers.last_dial)
 
     def admit_dialled(self, offer: Offer) -> HandshakeError | None:
-        """Decide whether the own dial becomes the connection. Returns the refusal, if there is one."""
+        """Decide whether to keep a connection that this node has dialled. Returns the refusal, or None to keep it."""
+        # With two names for one node, there would be two connections that replace each other for ever, and no order.
         if (offer.host, offer.port) != (self.host, self.port):
             where = f"{offer.host}:{offer.port}"
             return HandshakeError("address", f"the node that answers at {self.host}:{self.port} is to be reached at {where}")
@@ -456,6 +457,7 @@ class Peer:
             return refusal.reason
         if not session.dial.number and not self.crossing_dials.is_latest(peer.uid, peer.dial):
             return "a later dial of yours was let in"
+        # The old connection ends first, and its unread frames are ignored, so that the order survives a reconnect.
         self.disconnect("replaced by a newer connection")
         if self.uid and self.uid != peer.uid:
             self._peers.quarantine(self, "it has started anew")
@@ -592,10 +594,10 @@ class ClusterHooks(Protocol):
         """Write the last frames, because this node shuts down and closes all its connections next."""
 
     def connection_refused(self, peer: Peer) -> None:
-        """Nothing listens at the address of another node."""
+        """Handle a dial that has failed because nothing listens at the address of another node."""
 
     def refused_as_gone(self, peer: Peer) -> None:
-        """Another node refuses connections, because this node was declared gone."""
+        """Handle the refusal of a dial by another node that has quarantined this one."""
 
     async def exchange_views(self, link: Link) -> None:
         """Run a connection that is only for the views of the cluster; see `Offer.views_only`."""
@@ -660,11 +662,11 @@ class Peers:
         return peer
 
     def known(self, host: str, port: int) -> Peer | None:
-        """As `at`, but None if the address was not used yet, or not for a long time."""
+        """The node with an address; None if the address was not used yet, or not for a long time."""
         return self._by_address.get((host, port))
 
     def use(self, peer: Peer) -> None:
-        """Keep a peer until it is unused, and run its dialer."""
+        """Register a peer and start its dialer, unless it is registered already."""
         address = peer.host, peer.port
         if address not in self._by_address:
             self._by_address[address] = peer
@@ -736,7 +738,7 @@ class Peers:
                 peer = None  # a client may have invented the address
         return peer or self._nowhere
 
-    def tell_all(self, addresses: Sequence[ActorAddress], message: Any) -> None:
+    def tell_all(self, addresses: Sequence[ActorAddress], message: object) -> None:
         """Send a message to several actors of one other node, in as few frames as possible."""
         if hold(self.tell_all, addresses, message):
             return
@@ -765,6 +767,7 @@ class Peers:
         if written is not None:
             return written
         if isinstance(ref, AdapterRef):
+            # No path leads to an adapter, so its actor has to keep it.
             ref.keep_reachable()
         return refs.pack_address(ref.address)
 
@@ -779,7 +782,7 @@ class Peers:
     # --- Admission and quarantine -------------------------------------------------------------------------------------
 
     def refusal_of(self, offer: Offer) -> HandshakeError | None:
-        """The refusal of a quarantined process."""
+        """The handshake error for a peer whose process is quarantined; None for all others."""
         why = self.quarantined.get(offer.uid)
         return None if why is None else HandshakeError("gone", f"uid {offer.uid} was declared gone here: {why}")
 
@@ -822,7 +825,7 @@ class Peers:
             self._declare_gone(member, reason)
 
     def _declare_gone(self, node: Peer | Member, reason: str) -> None:
-        """Never communicate with the present process of a node again."""
+        """Quarantine the current process of a node, publish `NodeGone`, and drop the messages and watches for it."""
         self.quarantined[node.uid] = reason
         if len(self.quarantined) > MAX_QUARANTINED:
             del self.quarantined[next(iter(self.quarantined))]

@@ -159,7 +159,7 @@ class RemoteWatches:
             self._send(FrameKind.WATCH, messages.WatchFrame(*target[:2], watch.number))
 
     def _targets(self, path: str, incarnation: int) -> tuple[Target, Target]:
-        """An actor of the connected process, as refs without and with the uid of the process name it."""
+        """The two keys under which an actor of the connected node may be watched: without and with the node's uid."""
         uid = self._link.peer.uid if self._link is not None else 0
         return (path, incarnation, 0), (path, incarnation, uid)
 
@@ -218,11 +218,11 @@ class RemoteWatches:
             self._request(target, outgoing)
 
     def detach(self) -> None:
-        """The connection has ended."""
+        """Stop using a connection that has ended. The watches remain for the next connection."""
         self._link = None
 
-    def _send(self, kind: int, frame: Any) -> None:
-        """Send a frame. While there is a connection, none of these frames may be lost."""
+    def _send(self, kind: int, frame: messages.WatchFrame | messages.TerminatedFrame) -> None:
+        """Send a frame about a watch, if there is a connection. It ignores the queue's limit, since it must not be lost."""
         if self._link is not None:
             # The connection may have just ended; and the other node has no actor whose path is too long.
             with suppress(LinkClosedError, MessageTooLargeError):

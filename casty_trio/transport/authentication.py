@@ -62,7 +62,7 @@ class SharedSecret(Authenticator):
     back, and the nonces in the transcript make earlier proofs invalid.
 
     Parameters:
-        secret: at least 32 random bytes, or 43 characters of text; or a list of two such secrets. White space around a text
+        secret: at least 32 random bytes, or 43 characters of text; or a list of two such secrets. White space around a string
             is removed.
 
     Raises:

@@ -112,7 +112,7 @@ class Connector:
             await self._secrets_read.wait()
 
     async def watch_certificate(self) -> None:
-        """Notice that the own certificate has changed or ends soon, also while there are no new connections."""
+        """Check periodically whether the own certificate was replaced or expires soon, even without new connections."""
         while self._tls is not None:
             await self._tls.check_files(self._env)
             await anyio.sleep(CERTIFICATE_CHECK_INTERVAL)

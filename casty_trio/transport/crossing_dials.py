@@ -33,11 +33,11 @@ class CrossingDials:
         self._accepting = 0  # accepted dials that are no connection yet
 
     def dial(self, number: int) -> Dial:
-        """The numbers for the HELLO of an own dial."""
+        """The `Dial` for this node's next HELLO: its number, and the latest dial of the other node that this one accepted."""
         return Dial(number, *self._last_accepted)
 
     def confirm(self, uid: int, *, connected: bool) -> HandshakeError | None:
-        """Decide about the own dial at WELCOME. Returns the refusal, if there is one. Later, `dial_ended` has to be called.
+        """Decide at WELCOME whether this node's dial is kept. Returns the refusal or None. Call `dial_ended` afterwards.
 
         Parameters:
             uid: the process that has answered.
@@ -49,7 +49,7 @@ class CrossingDials:
         return None
 
     def dial_ended(self) -> None:
-        """The own dial has become the connection, or has failed."""
+        """Record that this node's dial is over: it has become the connection, or has failed."""
         self._confirmed = 0
 
     def accept(self, offer: Offer, own_uid: int, own_dial: int) -> HandshakeError | None:
@@ -72,7 +72,7 @@ class CrossingDials:
         return None
 
     def accept_ended(self) -> None:
-        """An accepted dial has become the connection, or has failed."""
+        """Record that an accepted dial of the other node is over: it has become the connection, or has failed."""
         self._accepting -= 1
 
     def is_latest(self, uid: int, dial: int) -> bool:

@@ -217,7 +217,7 @@ class FrameReader:
         return self.fault is None
 
     def _accept(self, kind: int, body: memoryview, frames: list[Frame]) -> None:
-        """Add a frame whose header is valid."""
+        """Append a valid frame to ``frames``. The pieces of a split message are collected, and appended with the last one."""
         if kind & MORE:
             self._split = kind & ~MORE
             self._plain = CONTROL_KINDS - SESSION_KINDS

@@ -4,9 +4,9 @@
 `Link.run`, which reads and writes until the connection ends. All other methods are synchronous, or wait for room in the
 queue.
 
-Reading: all messages of one receive are handled before the next receive, in order, and without a task for each message.
-Errors of the peer or the network end `run` with a reason, and are not raised. `close` writes what is queued, a cancellation
-does not.
+Reading: all messages of one receive are handled before the next receive, in order. There is no task for each message,
+because Trio starts tasks in random order. Errors of the peer or the network end `run` with a reason, and are not raised.
+`close` writes what is queued, a cancellation does not.
 
 Writing: one task takes bytes from the `WriteQueue` of the link, and gives them to the stream.
 
@@ -72,7 +72,7 @@ class LinkStatistics(msgspec.Struct, frozen=True):
 
 
 RECEIVE: Final = 128 * 1024
-"""Bytes to receive at once: two frames of the usual size. A reader holds at most four of them in memory."""
+"""Bytes per call of ``receive``: two frames of the usual size. A reader holds at most four of them in memory."""
 
 PARTS: Final = 4
 """The number of parts in which the messages of one receive are handled. Other tasks run between two parts. So the first
@@ -271,7 +271,7 @@ class Link:
         return self._queue.take_unsent()
 
     def write_last_notice(self, kind: int, body: bytes) -> None:
-        """As `write_always`, for a small frame just before `close`. Like the goodbye, it does not count as `unconfirmed`."""
+        """Queue a small frame just before `close`, even if the queue is full. It does not count as `unconfirmed`."""
         self.write_always(kind, body)
         self._goodbye_size += HEADER_SIZE + len(body)
 
@@ -375,7 +375,7 @@ class Link:
         self._queue.refuse_writes(session.reason)
 
     def _handle(self, frames: list[Frame], on_frame: Callable[[int, memoryview], None]) -> bool:
-        """Handle some messages, and return False after a protocol error."""
+        """Pass received frames to their handler, and queue the session's replies. Returns False after a protocol error."""
         session, fine = self.session, True
         try:
             for kind, body in frames:
@@ -389,7 +389,7 @@ class Link:
         return fine
 
     def _read_confirmation(self, pong: bytes) -> None:
-        """Take in the latest PONG; see `PING_BODY_SIZE`."""
+        """Update how many bytes of messages the peer has read, from the body of its latest PONG."""
         if len(pong) == PING_BODY_SIZE:
             self._confirmed = max(self._confirmed, min(int.from_bytes(pong, "big"), self._queue.message_bytes_out))
 

@@ -63,7 +63,7 @@ class MessageBuffer:
 
     @property
     def overflowing(self) -> bool:
-        """Whether the buffer exceeds its capacity. A single message never has too many bytes."""
+        """Whether the buffer exceeds its capacity. A buffer with only one message never does."""
         return len(self) > 1 and self.size > self._room
 
     def check(self, body: bytes) -> None:

@@ -83,7 +83,10 @@ FOLLOW_TIME: Final = 30.0
 
 
 ACCEPTED: Final = 0
-"""The budget of an `EntityFrame` without an ask that marks it as accepted. So `send` and `tell` have the same size limit."""
+"""The ``budget`` that marks an `EntityFrame` without an ask as sent with credit, so that a full mailbox accepts it.
+
+It needs no further field, so `send` and `tell` have the same size limit.
+"""
 
 
 class Deliver(msgspec.Struct, frozen=True, array_like=True):
@@ -161,11 +164,11 @@ class RoomQuery(msgspec.Struct, frozen=True):
 
 
 QUERY_PREFIX: Final = "casty_trio.query."
-"""The beginning of the wire names of all queries, so that a node recognizes those that it only forwards."""
+"""The prefix of the wire names of all queries, so that a node recognizes those that it only forwards."""
 
 
 class ShardQuery(msgspec.Struct, frozen=True):
-    """The base of asks that the owner of a shard answers in place of an entity; see `sharding.queries`."""
+    """The base of asks to which the owner of a shard replies in place of an entity; see `sharding.queries`."""
 
 
 class ActorFrame(msgspec.Struct, array_like=True, frozen=True):
@@ -500,7 +503,7 @@ def nack(ask: int, error: Exception) -> bytes:
 
 
 def nack_of(ask: int, error: Exception) -> NackFrame:
-    """The opposite of `nack_error`."""
+    """Convert an error into the NACK that ends an ask with it."""
     text = str(error) if isinstance(error, CastyError) else describe_error(error)  # others may raise in `str()`
     reason = text.encode(errors="replace")[:_REASON].decode(errors="ignore")
     return NackFrame(ask, _CODES.get(type(error), "refused"), reason)
@@ -541,7 +544,7 @@ def pack_entity(
     return pack(frame)
 
 
-def with_fields(kind: int, body: bytes, **fields: Any) -> bytes:
+def with_fields(kind: int, body: bytes, **fields: object) -> bytes:
     """Change fields in an encoded message, such as ``budget`` or ``num_shards``."""
     return pack(replace(unpack(ASK_FRAMES[kind], body), **fields))
 

@@ -14,7 +14,7 @@ sent. With TLS, `open_link` encrypts the connection before HELLO.
 The proofs are computed over the *transcript*, a hash of both offers as they were sent. So nobody can change or replay the
 offer of an authenticated peer.
 
-All values in the handshake come from unauthenticated peers. Types, sizes and ranges are checked by decoding, and texts are
+All values in the handshake come from unauthenticated peers. Types, sizes and ranges are checked by decoding, and strings are
 escaped and cut before they reach a log. `open_link` limits the time of a handshake, and `AdmissionControl` the number of
 unfinished handshakes.
 
@@ -398,7 +398,7 @@ class Session:
     def _handle_session_frames(self, frames: list[Frame], reader: FrameReader) -> list[Frame]:
         """Handle PING, PONG, GOODBYE and malformed frames, and return the messages.
 
-        Only the last of several PINGs is answered, so a flood of them takes no memory.
+        Only the last of several PINGs gets a PONG, so a flood of them takes no memory.
         """
         messages: list[Frame] = []
         ping: memoryview | None = None

@@ -1,7 +1,7 @@
 """The bytes that wait until a connection writes them. Each `Link` has one `WriteQueue`.
 
 The queue has a lane for control frames, which go first, and a lane for messages, which keep their order. Everything that is
-queued is written at once, up to `SLICE` bytes of messages, so control frames never wait long. Bytes count as queued until
+queued is written together, up to `SLICE` bytes of messages, so control frames never wait long. Bytes count as queued until
 the stream has taken them. `write` raises an error if there is no room, and `send` waits; callers are served in order.
 """
 
@@ -171,7 +171,7 @@ class WriteQueue:
         self._write_slowly(kind, body, RESERVED)
 
     def write_always(self, kind: int, body: bytes) -> None:
-        """As `write`, for messages whose number is limited elsewhere, such as watches. They always have room."""
+        """Queue a message even if the queue is full. Only for messages whose number is limited elsewhere, such as watches."""
         self._write_slowly(kind, body, inf)
 
     async def send(self, kind: int, body: bytes) -> None:
@@ -202,7 +202,7 @@ class WriteQueue:
         self._has_turn = True
 
     def end_turn(self) -> None:
-        """Let the other callers that wait go first again; see `wait_for_room`."""
+        """End the right to write ahead of waiting senders, which `wait_for_room` has granted."""
         self._has_turn = False
 
     async def _wait(self, waiter: _Waiter) -> None:
@@ -307,7 +307,7 @@ class WriteQueue:
     # --- room ------------------------------------------------------------------------------------------------------
 
     def _seal(self) -> None:
-        """Join the open chunk, begin another one, and compute `_room`."""
+        """Join the messages queued since the last call into one chunk, and recompute the room for the next message."""
         if self._parts:
             data = b"".join(self._parts)
             self._sealed.append(data)
