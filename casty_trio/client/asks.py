@@ -50,7 +50,7 @@ class ClientAsk(msgspec.Struct, eq=False):
         slot: the reply ref.
         target: the `ClusterRef` that was asked.
         message: the message that contains the reply ref.
-        asked_at: when the ask began, in the time of the environment, which also counts while the machine is suspended.
+        asked_at: when the ask started, in the time of the environment, which also counts while the machine is suspended.
         stream: the connection that carries the message; None while the ask waits for its repetition.
         on_reply: called with the number of the ask when the reply arrives.
         repeated: how often the message was sent again. It may have been handled before.
@@ -85,7 +85,7 @@ class ClientAsk(msgspec.Struct, eq=False):
             self.slot.carrier = None
 
     def explain_delay(self, slot: ReplySlot) -> Delay:
-        """See `actors.timeout_explainer`."""
+        """The reason why the ask has no reply: there is no connection, or the node has reported a delay or is silent."""
         stream = self.stream
         if stream is None or stream.link is None or stream.is_waiting(self.number):
             again = " again" if self.repeated else ""
@@ -172,7 +172,7 @@ class ClientAsks:
         return True
 
     def is_old(self, ask: ClientAsk) -> bool:
-        """Whether the ask began more than `REPEAT_FOR` seconds ago, so that it must not be repeated."""
+        """Whether the ask started more than `REPEAT_FOR` seconds ago, so that it must not be repeated."""
         return self._actors.env.now() >= ask.asked_at + REPEAT_FOR
 
     def end_old(self, ask: ClientAsk) -> None:

@@ -77,7 +77,7 @@ class ClientStatistics(msgspec.Struct, frozen=True):
         connections: connections to a contact so far.
         dropped: lost messages, including dead letters of local actors, and replies that came too late.
             Unsent messages of asks that had ended do not count.
-        link: the traffic of the present connection to the contact; None while there is none.
+        link: the traffic of the current connection to the contact; None while there is none.
         held: messages that wait for a contact.
         streams: direct connections to other nodes.
         actors: living local actors.
@@ -170,7 +170,7 @@ class ClusterClient(ScheduleAccess, Asker):
         settings = merge_settings(settings, link=link)
         codec = Codec(check_types("messages", messages), converter=converter, max_decoded=settings.link.max_decoded)
         given = _check_contact_points(contact_points, has_store=store is not None)
-        reads_store = not given or (tls is None and secret is None)  # otherwise, it matters only while no node answers
+        reads_store = not given or (tls is None and secret is None)  # otherwise, it matters only while no node replies
 
         def new_parts() -> ClientParts:
             limits, stored = settings.link, StoredSecret() if store is not None and reads_store else None
@@ -201,11 +201,11 @@ class ClusterClient(ScheduleAccess, Asker):
     async def __aenter__(self) -> Self:
         """Connect, and wait for the state of the cluster.
 
-        If no node answers, but nodes of this cluster have used ``store`` before, the block starts without one. `members` is
+        If no node replies, but nodes of this cluster have used ``store`` before, the block starts without one. `members` is
         empty, and messages wait, until the client has connected in the background.
 
         Raises:
-            ConnectError: no contact point answered within ``connect_timeout``, and no ``store`` has a cluster of this name.
+            ConnectError: no contact point replied within ``connect_timeout``, and no ``store`` has a cluster of this name.
             HandshakeError: all contact points refuse this client permanently, for example because of another system name,
                 protocol version or secret. It is the error of the first one; the errors of the others are its notes.
             WrongStoreError: ``store`` belongs to a system with another name.
@@ -273,7 +273,7 @@ class ClusterClient(ScheduleAccess, Asker):
                 the cluster does not have yet.
             SettingsError: ``num_shards`` is not between 1 and 65 536, or a sharded type cannot have this name.
             UnknownActorError: ``num_shards`` is left out, and the cluster has no such type yet.
-            UsageError: the entity id is not a text, or is empty.
+            UsageError: the entity id is not a string, or is empty.
             SystemClosedError: the client is used outside its block.
 
         Examples:
@@ -436,7 +436,7 @@ class ClusterClient(ScheduleAccess, Asker):
         Raises:
             UnknownActorError: the contact has not registered the topic.
             OverloadedError: the client follows too many topics; see `AccessSettings.client_topics`.
-            AskTimeoutError: no contact has answered within five seconds.
+            AskTimeoutError: no contact has replied within five seconds.
             SystemClosedError: the client is used outside its block.
 
         Examples:
@@ -519,7 +519,7 @@ class ClusterClient(ScheduleAccess, Asker):
         return self._parts.system.spawn(behavior, name, mailbox=mailbox)
 
     async def stop(self, ref: ActorRef[Any], *, grace: float | None = None) -> None:
-        """Stop a local actor after its present message, and wait for its end.
+        """Stop a local actor after its current message, and wait for its end.
 
         Parameters:
             ref: the actor; it may have stopped already.
@@ -532,7 +532,7 @@ class ClusterClient(ScheduleAccess, Asker):
         await self._parts.system.stop(ref, grace=grace)
 
     async def wait_stopped(self, ref: ActorRef[Any]) -> None:
-        """Wait for the end of a local actor. Return at once if it has stopped already.
+        """Wait for the end of a local actor. Return immediately if it has stopped already.
 
         Raises:
             UsageError: the ref is no actor of this client, or it is the calling actor or one of its ancestors.
@@ -549,7 +549,7 @@ class ClusterClient(ScheduleAccess, Asker):
     def events(
         self, event_type: type[E] | tuple[type[E], ...], *, capacity: int = 1024
     ) -> AbstractAsyncContextManager[AsyncIterator[E | Lagged]]:
-        """Iterate over events of the client: `ClientEvent` and its subclasses. The present state comes first.
+        """Iterate over events of the client: `ClientEvent` and its subclasses. The current state comes first.
 
         The events of local actors, such as `DeadLetter` and `ActorFailed`, are also published here.
 
@@ -583,7 +583,7 @@ class ClusterClient(ScheduleAccess, Asker):
         return self._parts.runtime.actors.services.find(key)
 
     def subscribe(self, key: ServiceKey[M], *, capacity: int = 64) -> AbstractAsyncContextManager[AsyncIterator[Listing[M]]]:
-        """Iterate over the listings of a service: first the present one, then one after each change.
+        """Iterate over the listings of a service: first the current one, then one after each change.
 
         Parameters:
             key: the service.
@@ -620,7 +620,7 @@ class ClusterClient(ScheduleAccess, Asker):
         return self._parts.topology.members
 
     def statistics(self) -> ClientStatistics:
-        """Return the present counters and gauges."""
+        """Return the current counters and gauges."""
         parts, link = self._parts, self._parts.contact.link
         local = parts.runtime.actors
         return ClientStatistics(

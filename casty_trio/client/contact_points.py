@@ -4,7 +4,7 @@ Members that the cluster names come first, then the nodes that the program gave 
 depends on the client's uid, so many clients spread over all nodes, and a change of the membership moves few of them. Nodes
 that could not be dialled come last. `ContactFinder` dials the list round after round until a node accepts the client.
 
-The address of a former member may belong to a stranger by now: a node of another deployment with the same name and secret.
+The address of a previous member may belong to a stranger by now: a node of another deployment with the same name and secret.
 So the client changes to another cluster only at an address that the program gave, or at a seed after a new look-up.
 """
 
@@ -37,7 +37,7 @@ SERVING = (MemberStatus.UP, MemberStatus.WEAKLY_UP)
 """Statuses of members that accept clients. Leaving nodes move clients away, and the cluster may refuse a joining node."""
 
 NEXT_DIAL: Final = 1.0
-"""Seconds after which the next contact point is dialled, too, if one has not answered."""
+"""Seconds after which the next contact point is dialled, too, if one has not replied."""
 
 QUIET_REFUSALS: Final = frozenset({"", "closed", "timeout", "busy"})
 """Codes of refusals that are usual while a node stops or starts. An empty one means that the node cannot be reached."""
@@ -63,7 +63,7 @@ class ContactFinder:
 
     Attributes:
         seeds: the contact points that the program gave, or those that its discovery found last.
-        lost_at: when the last contact was lost, or the first search began. ``reconnect_timeout`` begins at this time.
+        lost_at: when the last contact was lost, or the first search started. ``reconnect_timeout`` starts at this time.
     """
 
     def __init__(self, runtime: ClientRuntime, contact_points: tuple[Contact, ...] | Lookup) -> None:
@@ -133,7 +133,7 @@ class ContactFinder:
     # --- Connecting -------------------------------------------------------------------------------------------------------
 
     async def connect(self, timeout: float, *, is_first: bool) -> tuple[Contact, Link] | None:
-        """Dial all contact points, round after round, until one accepts. The time of a reconnect begins at `lost_at`.
+        """Dial all contact points, round after round, until one accepts. The time of a reconnect starts at `lost_at`.
 
         Returns:
             None if it is the first connection, no contact point has accepted, and the client `can_do_without_node`.
@@ -154,14 +154,14 @@ class ContactFinder:
             while True:
                 self._rounds += 1
                 known = self.points
-                answer = await self._dial_all(errors, is_first=is_first)
-                if answer is not None:
-                    return answer
+                connection = await self._dial_all(errors, is_first=is_first)
+                if connection is not None:
+                    return connection
                 found = self._discovery is not None and await self._discover(self._discovery, errors, is_first=is_first)
                 self._seeds_are_current = True  # after a look-up that has found nothing, the old ones are the best guess
                 if is_first:
                     self._raise_lasting_refusal(errors)
-                if known or not found:  # otherwise, dial at once: all contact points are new
+                if known or not found:  # otherwise, dial immediately: all contact points are new
                     if is_first and await self._find_cluster_in_store():
                         return None
                     await self._back_off(0.0 if found or self._discovery is None else self._settings.discovery_interval)
@@ -186,7 +186,7 @@ class ContactFinder:
         errors = dict(self._errors)
         places = ", ".join(format_address(*contact) for contact in self.points)
         places = places or f"none is known: {errors.pop('discovery', 'the discovery was not called')}"
-        text = f"no contact point of {self._runtime.system_name} answered within {timeout:g} s: {places}"
+        text = f"no contact point of {self._runtime.system_name} replied within {timeout:g} s: {places}"
         return self._with_notes(ConnectError(text), errors)
 
     async def _find_cluster_in_store(self) -> bool:
@@ -212,21 +212,21 @@ class ContactFinder:
     async def _dial_all(self, errors: dict[str, Exception], *, is_first: bool) -> tuple[Contact, Link] | None:
         """Dial each contact point once, and return the first that accepts.
 
-        A node may answer late over a slow network, or never. So its dial goes on while the next contact points are dialled.
+        A node may reply late over a slow network, or never. So its dial goes on while the next contact points are dialled.
         """
-        answers: list[tuple[Contact, Link]] = []
+        links: list[tuple[Contact, Link]] = []
 
         async def dial(contact: Contact, failed: anyio.Event) -> None:
             place = format_address(*contact)
-            errors.setdefault(place, TimeoutError("it has not answered"))
+            errors.setdefault(place, TimeoutError("it has not replied"))
             self.mark_failed(contact)  # counts as failed until it has sent the state of the cluster
             try:
                 is_given = self._seeds_are_current and contact in self.seeds
-                answers.append((contact, await self._runtime.dial(contact, any_cluster=is_given)))
+                links.append((contact, await self._runtime.dial(contact, any_cluster=is_given)))
                 tasks.cancel_scope.cancel()
             except (OSError, HandshakeError) as error:
                 errors[place] = error
-                # If all refuse the first connection, it fails at once, and its error has the reasons, so the log need not.
+                # If all refuse the first connection, it fails immediately with the reasons, so they need not be logged.
                 logs_later = is_first or getattr(error, "code", "") in QUIET_REFUSALS
                 if not logs_later or anyio.current_time() >= self.lost_at + PATIENCE:
                     reason = describe_dial_error(error)
@@ -240,20 +240,20 @@ class ContactFinder:
                     tasks.start_soon(dial, contact, failed, name=f"casty_trio client (dials {format_address(*contact)})")
                     with anyio.move_on_after(NEXT_DIAL):
                         await failed.wait()
-            return answers.pop(0) if answers else None
+            return links.pop(0) if links else None
         except BaseExceptionGroup as group:  # Ctrl-C must leave the client's block as a KeyboardInterrupt
             raise unwrap_group(group, anyio.get_cancelled_exc_class()) from None
         finally:
-            for _, link in answers:  # two have answered at the same time, or this call is cancelled
-                link.abandon("another contact answered")
+            for _, link in links:  # two have replied at the same time, or this call is cancelled
+                link.abandon("another contact replied")
                 with anyio.move_on_after(ABORT_TIMEOUT, shield=True):  # else a cancellation would leave the next ones open
                     await link.run(lambda kind, body: None)
 
     async def _discover(self, discovery: Lookup, errors: dict[str, Exception], *, is_first: bool) -> bool:
         """Ask the discovery, and return whether it has found a node."""
         timeout = self._settings.discovery_timeout
-        errors.setdefault("discovery", DiscoveryError("it has not answered"))
-        error = DiscoveryError(f"it did not answer in {timeout:g} s")
+        errors.setdefault("discovery", DiscoveryError("it has not replied"))
+        error = DiscoveryError(f"it did not reply in {timeout:g} s")
         try:
             with anyio.move_on_after(timeout):
                 if found := await ask_once(discovery):
@@ -270,7 +270,7 @@ class ContactFinder:
             self._throttled_log.warning(("discovery", str(error)), "the discovery found no node: %s", error)
         return False
 
-    async def _back_off(self, least: float = 0.0) -> None:
+    async def _back_off(self, minimum: float = 0.0) -> None:
         """Wait longer in each round, but dial once more before the deadline of the caller."""
         left = anyio.current_effective_deadline() - anyio.current_time()
-        await anyio.sleep(max(min(least, left / 2), RETRY.delay(self._rounds, self._runtime.env.rng, left)))
+        await anyio.sleep(max(min(minimum, left / 2), RETRY.delay(self._rounds, self._runtime.env.rng, left)))

@@ -91,7 +91,7 @@ class IncomingMessages:
         self.watches: dict[ActorRef[Any], dict[tuple[Link, int], None]] = {}
 
     def on_frame(self, link: Link, frame: messages.ActorFrame) -> None:
-        """Deliver a message, or begin a watch."""
+        """Deliver a message, or start a watch."""
         runtime = self._runtime
         if frame.path.startswith(messages.WATCH_PATH):
             self._on_watch(link, frame.path.removeprefix(messages.WATCH_PATH), frame.incarnation)
@@ -121,7 +121,7 @@ class IncomingMessages:
             ask.fail(error)
 
     def _on_watch(self, link: Link, path: str, incarnation: int) -> None:
-        """Add a node to the watchers of an actor. If there is no such actor, report its end at once."""
+        """Add a node to the watchers of an actor. If there is no such actor, report its end immediately."""
         ref: WatchableRef[Any] | None = self._runtime.find_actor(path, incarnation)
         if ref is None:
             _report_end(link, path, incarnation, None)

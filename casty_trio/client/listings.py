@@ -20,7 +20,7 @@ class ClientListings(RemoteListings):
     """The services of the cluster, as the contact has reported them. The receptionist of the client's actors lists them.
 
     The contact sends the changes since a version. Large changes come in several frames, and are applied with the last one.
-    If a change is missing, the client ends the connection, and the next one begins with all services.
+    If a change is missing, the client ends the connection, and the next one starts with all services.
 
     Parameters:
         system_name: the name of the cluster.
@@ -75,7 +75,7 @@ class ClientListings(RemoteListings):
         self._apply(frame, parts)
 
     def on_disconnect(self) -> None:
-        """Discard an incomplete update when the connection ends, and expect a full list of services from the next contact."""
+        """Discard an incomplete update when the connection ends, and expect all services from the next contact."""
         self.version = 0
         self._parts.clear()
 

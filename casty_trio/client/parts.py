@@ -88,7 +88,7 @@ class ClientParts:
         self.runtime.actors.shutdown.add_step("connections", self._close_connections)
         if self.starts is not None and not self.ready.is_set():
             self.starts.expect_late_nodes()
-            log.warning("no node of %s answers: the client starts without one, and connects later", self.runtime.system_name)
+            log.warning("no node of %s replies: the client starts without one, and connects later", self.runtime.system_name)
 
     async def _wait_for_state(self, link: Link, deadline: float) -> None:
         with anyio.CancelScope(deadline=deadline):
@@ -176,7 +176,7 @@ class ClientParts:
         status = next((member.status for member in topology.members if member.uid == contact_uid), None)
         if self.contact.connected is None and status not in SERVING:
             return  # the node is not up yet: it sends the state again when it is, and another one may be a better contact
-        if status is None:  # it has left, or was down and looks for its cluster again, but may still answer
+        if status is None:  # it has left, or was down and looks for its cluster again, but may still reply
             self.contact.on_removed()
             return
         self.topology = topology

@@ -342,7 +342,7 @@ class ClientRef(ClusterRef[Any]):
         if ref_codec.is_reply(address.path):
             failed = ReplyNotSentError(f"the reply was not sent: {error}")
             failure = messages.pack_failure(0, (address.path, address.incarnation), failed, address.uid)
-            # Not at once, because the caller may catch the error and send another reply.
+            # Not immediately, because the caller may catch the error and send another reply.
             self.runtime.call_later(0.0, lambda: self.route(None, None).refuse_reply(failure))
 
 
@@ -423,9 +423,9 @@ class ClientData(DataAccess):
             try:
                 if copy.receive(await self._ask(request, remaining)):
                     return copy.view.value
-            except (AskTimeoutError, OutcomeUnknownError) as error:  # the contact has gone, and another one can answer
+            except (AskTimeoutError, OutcomeUnknownError) as error:  # the contact has gone, and another one can reply
                 if self._runtime.actors.clock() + PAUSE >= deadline:
-                    raise NotEnoughNodesError(f"no node has answered about {name.key!r} within {timeout:g} s") from error
+                    raise NotEnoughNodesError(f"no node has replied about {name.key!r} within {timeout:g} s") from error
                 await anyio.sleep(PAUSE)
 
     def changes(self, name: ValueName) -> ValueChanges[Any]:

@@ -57,7 +57,7 @@ class ClientRuntime:
     """Identity, actors, tasks, events and asks of one client. All other parts of the client use it.
 
     Attributes:
-        identity: the identity of the client in its present block.
+        identity: the identity of the client in its current block.
         actors: runs the actors of the client.
         failure: why the client has failed; empty if it has not.
         dropped: the number of lost messages, without the dead letters of the actors.
@@ -157,7 +157,7 @@ class ClientRuntime:
     async def dial(self, address: tuple[str, int], *, any_cluster: bool = False) -> Link:
         """Open a connection to a node; see `Connector.dial`.
 
-        A stranger may have got the address of a former member. So the node has to be in the cluster of the last contact,
+        A stranger may have got the address of a previous member. So the node has to be in the cluster of the last contact,
         unless ``any_cluster`` is set. If the node refuses the stored secret, that may have been replaced.
         """
         admit = None if any_cluster else self._refuse_stranger

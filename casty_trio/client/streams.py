@@ -58,10 +58,10 @@ from casty_trio.transport.message_buffer import BufferedMessage, MessageBuffer
 log: Log = library_logger("client")
 
 IDLE_CHECK: Final = 0.05
-"""Seconds between two checks whether a leaving contact has answered all asks."""
+"""Seconds between two checks whether a leaving contact has replied to all asks."""
 
-LAST_ANSWERS: Final = 5.0
-"""Seconds that a leaving contact has to answer all asks. Until then, new messages for the contact are buffered."""
+LAST_REPLIES_TIMEOUT: Final = 5.0
+"""Seconds that a leaving contact has to reply to all asks. Until then, new messages for the contact are buffered."""
 
 LAST_BYTES: Final = 12.0
 """Seconds that a leaving contact has to read all bytes that were written to it. Then it closes the connection."""
@@ -103,7 +103,7 @@ class Stream(ABC):
         self._active_link: Link | None = None  # `link`, while new messages may use it
         self._runtime = runtime
         self._asks = runtime.asks
-        self._buffer = MessageBuffer(limits.queue, largest=limits.max_message)
+        self._buffer = MessageBuffer(limits.queue, max_size=limits.max_message)
 
     @property
     def buffered(self) -> int:
@@ -219,7 +219,7 @@ OnFrame = Callable[[Stream, Link, int, memoryview], None]
 
 
 class ContactStream(Stream):
-    """The connection to the present contact: a node that has sent the state of the cluster.
+    """The connection to the current contact: a node that has sent the state of the cluster.
 
     Attributes:
         connections: the number of connections so far.
@@ -246,7 +246,7 @@ class ContactStream(Stream):
 
     @property
     def connected(self) -> Connected | None:
-        """The event that describes the present contact; None until a node has sent the state of the cluster."""
+        """The event that describes the current contact; None until a node has sent the state of the cluster."""
         return Connected(self._active_link.peer_name, *self._contact) if self._active_link is not None else None
 
     def _buffer_or_reroute(self, message: BufferedMessage) -> None:
@@ -388,14 +388,14 @@ class ContactStream(Stream):
     def on_removed(self) -> None:
         """Fail the asks of entities, and look for another contact, because this one is no member any more.
 
-        Actors of the old contact that are no entities may still answer.
+        Actors of the old contact that are no entities may still reply.
         """
         error = OutcomeUnknownError("the contact was removed from the cluster")
         self._asks.fail_all(error, lambda ask: hasattr(ask.target, "shard_type") and self._has_written(ask))
         self.on_leaving()
 
-    def _redirect_later(self, timeout: float = LAST_ANSWERS) -> None:
-        """Look for another contact when this one has answered all asks, or after some seconds."""
+    def _redirect_later(self, timeout: float = LAST_REPLIES_TIMEOUT) -> None:
+        """Look for another contact when this one has replied to all asks, or after some seconds."""
         self._node_leaves = True
         # A client that follows a shared value or an entity asks the next contact again.
         repeated = messages.FollowValue, messages.ShardQuery
@@ -478,14 +478,14 @@ class NodeStream(Stream):
         self._end_reason = reason
         if self.link is not None:
             (self.link.close if flush else self.link.abandon)(reason)
-        else:  # `run` still dials, and ends when it has an answer
+        else:  # `run` still dials, and ends when the dial is over
             self._redirect()
             self.ended.set()
 
     async def run(self) -> None:
         """Connect, write the buffered messages, and read until the connection ends."""
         timeout = self._runtime.settings.client.establishing
-        reason = f"it did not answer in {timeout:g} s"
+        reason = f"it did not reply in {timeout:g} s"
         try:
             try:
                 with anyio.move_on_after(timeout):
@@ -526,7 +526,7 @@ class StreamPin(msgspec.Struct, eq=False):
             self.sent_at = -math.inf
 
     def may_change(self, now: float) -> bool:
-        """Whether all earlier messages count as delivered, so that the next one can take another stream without overtaking."""
+        """Whether all earlier messages count as delivered, so that the next one may take another stream."""
         stream = self.stream
         if now - self.sent_at < SETTLED or now - stream.flushed_at < SETTLED or stream.buffered:
             return False
@@ -594,7 +594,7 @@ class StreamRouter:
         Parameters:
             members: those that can be dialled.
             uids: the uids of all members.
-            now: the present time.
+            now: the current time.
         """
         self._members = {member.uid: member for member in members}
         known = {*self.spread, *uids}

@@ -56,20 +56,20 @@ class Follower(BufferedEvents):
     """The iterator of one ``follow`` block.
 
     Attributes:
-        answered: set when the block can be entered, or has failed.
+        decided: set when the block can be entered, or has failed.
         error: why it has failed.
     """
 
     def __init__(self, capacity: int) -> None:
         super().__init__(capacity)
-        self.answered: anyio.Event = anyio.Event()
+        self.decided: anyio.Event = anyio.Event()
         self.error: Exception | None = None
 
     def fail(self, error: Exception) -> None:
         """Let the entry into the ``follow`` block raise an error. No effect if the block was entered already."""
-        if not self.answered.is_set():
+        if not self.decided.is_set():
             self.error = error
-            self.answered.set()
+            self.decided.set()
 
 
 class SharedSubscription(msgspec.Struct, eq=False):
@@ -86,8 +86,8 @@ class SharedSubscription(msgspec.Struct, eq=False):
 
     def admit(self, follower: Follower) -> None:
         """Let a follower enter its block, unless it has done so."""
-        if not follower.answered.is_set():
-            follower.answered.set()
+        if not follower.decided.is_set():
+            follower.decided.set()
             if self.in_gap:
                 follower.lag(None)
 
@@ -104,7 +104,7 @@ class SharedSubscription(msgspec.Struct, eq=False):
     def lag(self, count: int | None) -> None:
         """Report missed messages to the followers that have entered their block."""
         for follower in self.followers:
-            if follower.answered.is_set():
+            if follower.decided.is_set():
                 follower.lag(count)
 
 
@@ -141,7 +141,7 @@ class FollowedTopics:
             self._request(subscription)
             if subscription.state is State.CONFIRMED:
                 subscription.admit(follower)
-            await self._wait_answered(follower, topic)
+            await self._wait_decided(follower, topic)
             yield follower
         finally:
             follower.close()
@@ -149,11 +149,11 @@ class FollowedTopics:
             if not subscription.followers:
                 self._remove(subscription)
 
-    async def _wait_answered(self, follower: Follower, topic: str) -> None:
+    async def _wait_decided(self, follower: Follower, topic: str) -> None:
         with anyio.move_on_after(ASK_TIMEOUT):
-            await follower.answered.wait()
-        if not follower.answered.is_set():
-            text = f"{topic!r} cannot be followed: no contact has answered within {ASK_TIMEOUT:g} s"
+            await follower.decided.wait()
+        if not follower.decided.is_set():
+            text = f"{topic!r} cannot be followed: no contact has replied within {ASK_TIMEOUT:g} s"
             raise NotConnectedError(text) if self._link is None else AskTimeoutError(text)
         if follower.error is not None:
             raise follower.error
@@ -252,7 +252,7 @@ class FollowedTopics:
             subscription.lag(None)  # messages of other nodes may still have been on their way
             self._end(subscription)
             return
-        if any(follower.answered.is_set() and follower.error is None for follower in subscription.followers):
+        if any(follower.decided.is_set() and follower.error is None for follower in subscription.followers):
             self._log.warning("refused", "no messages of a followed topic arrive: %s", messages.nack_error(nack))
             self._runtime.call_later(RETRY_INTERVAL, partial(self._request, subscription))
         for follower in subscription.followers:

@@ -9,14 +9,14 @@ The node asks its seeds (`Survey`) and joins the largest cluster that they repor
 
 The survey alone is not enough: its replies describe the past, so two nodes can each count a majority. Two majorities of
 grants share a node, but only if both count the same nodes. So a node that is in no list of seeds does not count itself.
-A node without seeds founds a cluster at once.
+A node without seeds founds a cluster immediately.
 
 A discovery may return an incomplete list of seeds, or nodes that have ended. So the program can replace the majority of the
 seeds by a fixed number of nodes (``required``):
 
 - The number has to be more than half of all nodes. Then any two groups of this size share a node, whatever the lists are.
-- Every node that answers counts, also if the latest list does not contain it.
-- In the first seconds, a node waits for the answers of all seeds, because one of them may be in a cluster already.
+- Every node that replies counts, also if the latest list does not contain it.
+- In the first seconds, a node waits for the replies of all seeds, because one of them may be in a cluster already.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ import msgspec
 from casty_trio.cluster.messages import (
     Address,
     FoundingClaim,
-    FoundingClaimAnswer,
+    FoundingClaimReply,
     Join,
     Message,
     SendToAddress,
     Survey,
-    SurveyAnswer,
+    SurveyReply,
 )
 from casty_trio.model.member import Member
 
@@ -47,8 +47,8 @@ FIRST_SURVEY_INTERVAL: Final = 0.1
 
 FIRST_SURVEYS_FOR: Final = 3.0
 
-ANSWER_VALID_FOR: Final = 2.5
-"""Seconds for which the answer to a survey counts."""
+REPLY_VALID_FOR: Final = 2.5
+"""Seconds for which the reply to a survey counts."""
 
 CLAIM_TIMEOUT: Final = 1.0
 """Seconds after which a node gives up its claim. Shorter than `GRANT_VALID_FOR`."""
@@ -57,7 +57,7 @@ GRANT_VALID_FOR: Final = 1.5
 """Seconds for which a node that has granted a claim grants no other one."""
 
 JOIN_TIMEOUT: Final = 3.0
-"""Seconds without an answer to a `Join` after which the node selects a contact again."""
+"""Seconds without a reply to a `Join` after which the node selects a contact again."""
 
 
 class SurveyProgress(msgspec.Struct, frozen=True):
@@ -66,7 +66,7 @@ class SurveyProgress(msgspec.Struct, frozen=True):
     Attributes:
         count: the number of seeds, this node included if it counts; 0 while their addresses are unknown.
         needed: how many have to run before they can found a cluster.
-        missing: the seeds without a valid answer.
+        missing: the seeds without a valid reply.
     """
 
     count: int
@@ -119,7 +119,7 @@ class Bootstrap:
         self._started = now
         self._next_survey = now
         self._joining_until = -math.inf
-        self._answers: dict[Address, tuple[float, SurveyAnswer]] = {}
+        self._replies: dict[Address, tuple[float, SurveyReply]] = {}
         self._grant: tuple[Address, float] | None = None  # the other node whose claim was granted, and the end of the grant
         self._claim_number = 0
         self._claim_until = -math.inf
@@ -136,18 +136,18 @@ class Bootstrap:
     def set_seeds(self, now: float, seeds: Iterable[Address]) -> None:
         unique = dict.fromkeys(seeds)
         if not self._seeds_known:
-            self._started = now  # the wait for others begins with the first look-up
+            self._started = now  # the wait for others starts with the first look-up
         self._seeds_known = True
         self._is_seed = self._address in unique
-        if self._required is not None:  # a look-up may find only some nodes: keep the others that answer
+        if self._required is not None:  # a look-up may find only some nodes: keep the others that reply
             self._enough_listed = len(unique.keys() | {self._address}) >= 2 * self._required - 1
-            unique |= dict.fromkeys(address for address in self._answers if self._is_valid(now, address))
+            unique |= dict.fromkeys(address for address in self._replies if self._is_valid(now, address))
         self._seeds = tuple(seed for seed in unique if seed != self._address)
 
     def survey_progress(self, now: float) -> SurveyProgress:
         if not self._seeds_known:
             return SurveyProgress(0, 0, ())
-        missing = [seed for seed in self._seeds if seed not in self._answers or not self._is_valid(now, seed)]
+        missing = [seed for seed in self._seeds if seed not in self._replies or not self._is_valid(now, seed)]
         return SurveyProgress(len(self._seeds) + self._counts_itself, self._needed, tuple(missing))
 
     def tick(self, now: float) -> list[SendToAddress]:
@@ -157,7 +157,7 @@ class Bootstrap:
         if now >= self._next_survey and not messages and not self.may_found:
             first = now < self._started + FIRST_SURVEYS_FOR
             self._next_survey = now + (FIRST_SURVEY_INTERVAL if first else SURVEY_INTERVAL)
-            self._claim_sent_to.clear()  # send it again with the answers: grants of other claims may have ended
+            self._claim_sent_to.clear()  # send it again with the replies: grants of other claims may have ended
             messages = [_send(address, Survey(0, 0)) for address in self._seeds]
         return messages
 
@@ -167,20 +167,20 @@ class Bootstrap:
             case Survey(0):
                 if self._required is not None and sender not in self._seeds:
                     self._seeds = (*self._seeds, sender)  # its look-up has found this node
-                return [_send(sender, SurveyAnswer(0, 0, able=self._is_able(now), counts=sender in self._seeds))]
-            case Survey(cluster, size):  # the sender reports its cluster, as in an answer
-                return self.receive(now, sender, SurveyAnswer(cluster, size))
-            case SurveyAnswer(cluster):
+                return [_send(sender, SurveyReply(0, 0, able=self._is_able(now), counts=sender in self._seeds))]
+            case Survey(cluster, size):  # the sender reports its cluster, as in a reply
+                return self.receive(now, sender, SurveyReply(cluster, size))
+            case SurveyReply(cluster):
                 if sender in self._seeds or cluster:
-                    self._answers[sender] = (now, message)
+                    self._replies[sender] = (now, message)
                 return self._next_step(now)
             case FoundingClaim(number):
                 granted = self._may_grant(now, sender)
                 if granted:
                     self._drop_claim()
                     self._grant = (sender, now + GRANT_VALID_FOR)
-                return [_send(sender, FoundingClaimAnswer(number, granted))]
-            case FoundingClaimAnswer(number, granted=True):
+                return [_send(sender, FoundingClaimReply(number, granted))]
+            case FoundingClaimReply(number, granted=True):
                 if number == self._claim_number and now < self._claim_until and sender in self._seeds:
                     self._granted_by.add(sender)
                     self.may_found = self._are_enough(len(self._granted_by))
@@ -209,9 +209,9 @@ class Bootstrap:
     def _best_contact(self, now: float) -> Address | None:
         """The address of a node in the largest cluster that was reported recently; None if none was reported."""
         found = [
-            (rank(answer.size, answer.cluster), address)
-            for address, (_, answer) in self._answers.items()
-            if answer.cluster and self._is_valid(now, address)
+            (rank(reply.size, reply.cluster), address)
+            for address, (_, reply) in self._replies.items()
+            if reply.cluster and self._is_valid(now, address)
         ]
         return min(found)[1] if found else None
 
@@ -230,7 +230,7 @@ class Bootstrap:
 
     def _may_claim(self, now: float) -> bool:
         free = self._grant is None or now >= self._grant[1]
-        lower = any(answer.able and address < self._address for address, answer in self._seeds_in_no_cluster(now))
+        lower = any(reply.able and address < self._address for address, reply in self._seeds_in_no_cluster(now))
         return free and self._is_able(now) and not lower
 
     def _may_grant(self, now: float, sender: Address) -> bool:
@@ -254,7 +254,7 @@ class Bootstrap:
         """Whether this node belongs to the nodes of which a majority is needed."""
         if self._required is not None or not self._seeds or self._is_seed:
             return True
-        return any(answer.counts for _, answer in self._answers.values())
+        return any(reply.counts for _, reply in self._replies.values())
 
     @property
     def _needed(self) -> int:
@@ -264,15 +264,15 @@ class Bootstrap:
         """Whether this node and a number of ``others`` are enough to found a cluster."""
         return self._seeds_known and others + self._counts_itself >= self._needed
 
-    def _seeds_in_no_cluster(self, now: float) -> list[tuple[Address, SurveyAnswer]]:
+    def _seeds_in_no_cluster(self, now: float) -> list[tuple[Address, SurveyReply]]:
         return [
-            (address, answer)
-            for address, (_, answer) in self._answers.items()
-            if not answer.cluster and self._is_valid(now, address) and address in self._seeds
+            (address, reply)
+            for address, (_, reply) in self._replies.items()
+            if not reply.cluster and self._is_valid(now, address) and address in self._seeds
         ]
 
     def _is_valid(self, now: float, address: Address) -> bool:
-        return now - self._answers[address][0] < ANSWER_VALID_FOR
+        return now - self._replies[address][0] < REPLY_VALID_FOR
 
 
 def _send(address: Address, message: Message) -> SendToAddress:

@@ -33,7 +33,7 @@ class ClientFeed:
         pack: returns the frames with all data.
 
     Attributes:
-        version: the number of the present version of the data.
+        version: the number of the current version of the data.
     """
 
     def __init__(self, cluster: ClusterService, kind: int, content: str, pack: Callable[[], list[bytes]]) -> None:

@@ -53,7 +53,7 @@ def stable_after(settings: ClusterSettings, members: int) -> float:
     """
     if settings.stable_after != "auto":
         return settings.stable_after
-    return next(seconds for largest, seconds in STABLE_AFTER if members <= largest)
+    return next(seconds for max_size, seconds in STABLE_AFTER if members <= max_size)
 
 
 def removal_margin(settings: ClusterSettings, members: int) -> float:
@@ -359,8 +359,8 @@ class Downing:
 
     Each change delays the decision. But the losing side of a partition has to stop before the other one takes over:
 
-    - If this node would go down by the present view, it decides earlier: `stable_after` seconds after the first member
-      became unreachable, but at least a third of that after the last change. One side may notice the partition at once, and
+    - If this node would go down by the current view, it decides earlier: `stable_after` seconds after the first member
+      became unreachable, but at least a third of that after the last change. One side may notice the split immediately, and
       the other bit by bit.
     - If this node would go down, or needs a lease, it waits for a stable view for at most 1.75 times `stable_after`, or for
       4 seconds longer than `stable_after` if that is more.
@@ -389,7 +389,7 @@ class Downing:
 
     @property
     def decided(self) -> bool:
-        """Whether `tick` has decided on the present situation."""
+        """Whether `tick` has decided on the current situation."""
         return self._situation is not None and self._decided
 
     @property

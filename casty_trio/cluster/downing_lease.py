@@ -34,7 +34,7 @@ async def probe_lease(node: Node, lease: Lease) -> None:
         with anyio.move_on_after(LEASE_TIMEOUT):
             await lease.release(str(node.runtime.uid))  # no effect: this uid has never had it
             return
-        raise TimeoutError(f"no answer within {LEASE_TIMEOUT:g} s")
+        raise TimeoutError(f"no reply within {LEASE_TIMEOUT:g} s")
 
 
 async def request_lease(node: Node, acquire: Callable[[], Awaitable[bool]], is_obsolete: Callable[[], bool]) -> str | None:
@@ -43,7 +43,7 @@ async def request_lease(node: Node, acquire: Callable[[], Awaitable[bool]], is_o
     Returns:
         None if the lease is granted, and otherwise the reason why not.
     """
-    refusal = f"no answer within {LEASE_TIMEOUT:g} s"
+    refusal = f"no reply within {LEASE_TIMEOUT:g} s"
 
     def on_failure(error: Exception) -> None:
         nonlocal refusal

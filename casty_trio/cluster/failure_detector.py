@@ -3,27 +3,27 @@
 Each node pings its next few neighbours on a ring that all nodes compute alike. For each monitored member:
 
 ```text
-            no answer for too long                every helper failed, or none was found
+            no reply for too long                 every helper failed, or none was found
 REACHABLE -------------------------> PROBING ----------------------------------------------> SUSPECTED
     ^                                   |                                                        |
-    +------ answer, or a helper reached it -------------- answer, or it has refuted -------------+
+    +------- reply, or a helper reached it --------------- reply, or it has refuted -------------+
 ```
 
 - **Too long** depends on phi, the suspicion level of the phi accrual failure detector (Hayashibara et al. 2004); see
   `PhiDetector`.
-- **Only answers to own pings count.** A round trip proves that the connection works in both directions. A ping from the
+- **Only replies to own pings count.** A round trip proves that the connection works in both directions. A ping from the
   other node does not prove that the pings of this node arrive there.
 - **Helpers** are other members that this node asks to ping a silent one (`Probe`).
 - **A refused connection** means that nothing listens at the address of a member any more, so its process has probably ended.
-  Then this node asks the helpers at once. A process that is only paused or slow refuses no connection, because its operating
+  Then this node asks the helpers immediately. A paused or slow process refuses no connection, because its operating
   system accepts them. A missing machine refuses none either.
 - **A late node suspects nobody.** A node is *late* if it was paused or blocked. Then all members get their full time again.
-- **Local health** (Lifeguard, Dadgar et al. 2018): this node is probably slow itself if helpers answer its pings but not its
-  probes, or if others suspect it. Then it gives all members more time. While nobody answers at all, it gives them no more,
+- **Local health** (Lifeguard, Dadgar et al. 2018): this node may be slow itself if helpers reply to its pings but not to its
+  probes, or if others suspect it. Then it gives all members more time. While nobody replies at all, it gives them no more,
   because a node that is cut off has to notice that in time.
 - **Silent neighbours do not count.** Further members are monitored in their place, so that soon all members beyond a
   network partition are suspected.
-- A suspected member is pinged until it answers or is removed, because this node has to withdraw its suspicion.
+- A suspected member is pinged until it replies or is removed, because this node has to withdraw its suspicion.
 """
 
 from __future__ import annotations
@@ -39,29 +39,29 @@ from typing import Final
 
 import msgspec
 
-from casty_trio.cluster.messages import DetectorMessage, Ping, Pong, Probe, ProbeAnswer
+from casty_trio.cluster.messages import DetectorMessage, Ping, Pong, Probe, ProbeReply
 from casty_trio.model.statistics import DetectorStatistics
 from casty_trio.settings import DetectorSettings
 
 # --- Phi --------------------------------------------------------------------------------------------------------------
 
 ASSUMED_SAMPLES: Final = 10
-"""The detector starts with this many samples of the expected interval, so that a few irregular answers change little."""
+"""The detector starts with this many samples of the expected interval, so that a few irregular replies change little."""
 
 MAX_SAMPLES: Final = 200
 """The number of intervals that are kept for each monitored member."""
 
-LEAST_SPREAD: Final = 0.1
-"""The smallest standard deviation of the intervals, in seconds. It prevents false suspicions after very regular answers."""
+MIN_SPREAD: Final = 0.1
+"""The smallest standard deviation of the intervals, in seconds. It prevents false suspicions after very regular replies."""
 
 WORST_HEALTH: Final = 7
 """The highest health score. A node with this score waits eight times ``pause`` and ``probe_timeout``."""
 
 
 class PhiDetector:
-    """Computes when a member has been silent for too long, from the times of its earlier answers.
+    """Computes when a member has been silent for too long, from the times of its earlier replies.
 
-    Phi says how suspicious a silence is: 8 means that one in 10**8 answers comes later than this. The times between answers
+    Phi says how suspicious a silence is: 8 means that one in 10**8 replies comes later than this. The times between replies
     are assumed to have a normal distribution.
 
     Parameters:
@@ -69,11 +69,11 @@ class PhiDetector:
 
     Attributes:
         mean: the mean interval in seconds.
-        spread: the standard deviation of the intervals in seconds, but at least `LEAST_SPREAD`.
+        spread: the standard deviation of the intervals in seconds, but at least `MIN_SPREAD`.
 
     Examples:
         >>> detector = PhiDetector(DetectorSettings())
-        >>> detector.on_answer(0.0)
+        >>> detector.on_reply(0.0)
         >>> round(detector.overdue_at(pause=3.0), 2)
         4.56
     """
@@ -84,17 +84,17 @@ class PhiDetector:
         self._tolerance = -NormalDist().inv_cdf(max(10.0**-settings.threshold, sys.float_info.min))
         self._samples = deque[float]([settings.heartbeat] * ASSUMED_SAMPLES, maxlen=MAX_SAMPLES)
         self._silent_since = math.inf
-        self._last: float | None = None  # the latest answer; None if the present interval is not typical
+        self._last: float | None = None  # the latest reply; None if the current interval is not typical
         self.mean: float = settings.heartbeat
-        self.spread: float = LEAST_SPREAD
+        self.spread: float = MIN_SPREAD
 
-    def on_answer(self, now: float) -> None:
+    def on_reply(self, now: float) -> None:
         # An interval that only `pause` has made acceptable is not remembered: it would slow down the detector for long.
         if self._last is not None and now < self._last + self.mean + self._tolerance * self.spread:
             self._samples.append(now - self._last)
             count = len(self._samples)
             self.mean = math.fsum(self._samples) / count
-            self.spread = max(LEAST_SPREAD, math.dist(self._samples, [self.mean] * count) / math.sqrt(count))
+            self.spread = max(MIN_SPREAD, math.dist(self._samples, [self.mean] * count) / math.sqrt(count))
         self._last = self._silent_since = now
 
     def restart_silence(self, now: float) -> None:
@@ -102,10 +102,10 @@ class PhiDetector:
         self._last, self._silent_since = None, now
 
     def overdue_at(self, pause: float) -> float:
-        """When phi reaches the threshold if no answer comes; infinity before the first answer or `restart_silence`.
+        """When phi reaches the threshold if no reply comes; infinity before the first reply or `restart_silence`.
 
         Parameters:
-            pause: seconds by which an answer may be later than usual.
+            pause: seconds by which a reply may be later than usual.
         """
         return self._silent_since + self.mean + pause + self._tolerance * self.spread
 
@@ -167,9 +167,9 @@ class MonitoredMember(msgspec.Struct):
     Attributes:
         uid: the member.
         detector: computes phi.
-        reached_at: when the latest successful ping of this node, or probe by helpers, began; at first, when this node began
+        reached_at: when the latest successful ping or indirect probe started; at first, when this node started
             to monitor it.
-        answered_ping_sent_at: when this node sent the latest ping to which the member has replied.
+        acked_ping_sent_at: when this node sent the latest ping to which the member has replied.
         open_pings: number and time of the pings that still wait for a reply.
         probe: the running probe by helpers, if there is one.
         suspected: whether this node has reported it as unreachable.
@@ -178,17 +178,17 @@ class MonitoredMember(msgspec.Struct):
     uid: int
     detector: PhiDetector
     reached_at: float
-    answered_ping_sent_at: float = -math.inf
+    acked_ping_sent_at: float = -math.inf
     open_pings: deque[tuple[int, float]] = msgspec.field(default_factory=lambda: deque(maxlen=MAX_OPEN_PINGS))
     probe: IndirectProbe | None = None
     suspected: bool = False
 
     @property
-    def has_answered(self) -> bool:
-        return self.answered_ping_sent_at > -math.inf
+    def has_replied(self) -> bool:
+        return self.acked_ping_sent_at > -math.inf
 
     def excuse(self, now: float) -> None:
-        """Stop the probe, and give the member the full time to answer again."""
+        """Stop the probe, and give the member the full time to reply again."""
         self.probe = None
         self.detector.restart_silence(now)
 
@@ -198,10 +198,10 @@ class MonitoredMember(msgspec.Struct):
         if all(number != seq for number, _ in pings):
             return False
         while pings and pings[0][0] <= seq:
-            self.answered_ping_sent_at = pings.popleft()[1]
+            self.acked_ping_sent_at = pings.popleft()[1]
         # A reply is as old as its ping, because a slow connection delivers old replies.
-        self.reached_at = max(self.reached_at, self.answered_ping_sent_at)
-        self.detector.on_answer(now)
+        self.reached_at = max(self.reached_at, self.acked_ping_sent_at)
+        self.detector.on_reply(now)
         self.probe = None
         return True
 
@@ -254,7 +254,7 @@ class FailureDetector:
         self._settings = settings
         self._rng = rng
         self._members: frozenset[int] = frozenset()
-        self._ring: tuple[int, ...] = ()  # the other members, beginning with the next one
+        self._ring: tuple[int, ...] = ()  # the other members, starting with the next one
         self._neighbour_count = settings.monitored
         self._monitors_all = False
         self._monitored: dict[int, MonitoredMember] = {}
@@ -263,8 +263,8 @@ class FailureDetector:
         self._last_ping = 0
         self._last_probe = 0
         self._health_score = 0  # the score of Lifeguard: 0 is healthy, `WORST_HEALTH` is the worst
-        self._isolated = False  # no monitored member answers
-        self._is_extra_beat = False  # whether the next pings come before the members had time to answer the last ones
+        self._isolated = False  # no monitored member replies
+        self._is_extra_beat = False  # whether the next pings come before the members had time to reply to the last ones
         self._counts = dict.fromkeys(_COUNTED, 0)
         self._max_lateness = 0.0
 
@@ -314,7 +314,7 @@ class FailureDetector:
         for seq, probe in [*self._helper_probes.items()]:
             if now >= probe.deadline:
                 del self._helper_probes[seq]
-                effects.append(SendHeartbeat(probe.requester, ProbeAnswer(probe.target, probe.number, False)))
+                effects.append(SendHeartbeat(probe.requester, ProbeReply(probe.target, probe.number, False)))
         for member in self._monitored.values():
             if now >= self._due(member):
                 effects += self._suspect(now, member) if member.probe else self._start_probe(now, member)
@@ -340,14 +340,14 @@ class FailureDetector:
             case Probe():
                 return [*effects, *self._on_probe(now, sender, message)]
             case _:
-                return [*effects, *self._on_probe_answer(now, sender, message)]
+                return [*effects, *self._on_probe_reply(now, sender, message)]
 
     def _on_pong(self, now: float, sender: int, seq: int) -> list[DetectorEffect]:
         effects: list[DetectorEffect] = []
         probe = self._helper_probes.get(seq)
         if probe is not None and probe.target == sender:
             del self._helper_probes[seq]
-            effects.append(SendHeartbeat(probe.requester, ProbeAnswer(probe.target, probe.number, True)))
+            effects.append(SendHeartbeat(probe.requester, ProbeReply(probe.target, probe.number, True)))
         member = self._monitored.get(sender)
         if member is None or not member.on_pong(now, seq):
             return effects
@@ -362,20 +362,20 @@ class FailureDetector:
         """Ping a member for another node. A node that is not a member cannot be reached."""
         target, number = probe.target, probe.number
         if target not in self._members or target in self.refusing:
-            return [SendHeartbeat(requester, ProbeAnswer(target, number, target == self._uid))]
+            return [SendHeartbeat(requester, ProbeReply(target, number, target == self._uid))]
         if len(self._helper_probes) >= MAX_HELPER_PROBES:
             return []
         self._last_ping += 1
         self._helper_probes[self._last_ping] = HelperProbe(requester, target, number, now + self._settings.probe_timeout)
         return [SendHeartbeat(target, Ping(self._last_ping))]
 
-    def _on_probe_answer(self, now: float, sender: int, answer: ProbeAnswer) -> list[DetectorEffect]:
+    def _on_probe_reply(self, now: float, sender: int, reply: ProbeReply) -> list[DetectorEffect]:
         """Handle a helper's result: restart the target's timeout if it is alive, or suspect it if all helpers failed."""
-        member = self._monitored.get(answer.target)
+        member = self._monitored.get(reply.target)
         probe = member.probe if member is not None else None
-        if member is None or probe is None or probe.number != answer.number or sender not in probe.pending:
+        if member is None or probe is None or probe.number != reply.number or sender not in probe.pending:
             return []
-        if answer.alive:
+        if reply.alive:
             self._counts["reached_by_others"] += 1
             member.reached_at = max(member.reached_at, probe.started)
             member.excuse(now)
@@ -404,25 +404,25 @@ class FailureDetector:
             member.excuse(now)
 
     def monitor_all(self, now: float, *, wanted: bool) -> None:
-        """Monitor all members instead of the neighbours, and ping them at once; or return to the neighbours."""
+        """Monitor all members instead of the neighbours, and ping them immediately; or return to the neighbours."""
         self._monitors_all = wanted
         self._select_monitored(now)
         if wanted and self._monitored:
             self._next_beat, self._is_extra_beat = now, True
 
-    def answered_ping_sent_at(self, uid: int) -> float:
+    def acked_ping_sent_at(self, uid: int) -> float:
         """When this node sent the latest ping to which a member has replied; minus infinity if there is none."""
         member = self._monitored.get(uid)
-        return member.answered_ping_sent_at if member is not None else -math.inf
+        return member.acked_ping_sent_at if member is not None else -math.inf
 
     def out_of_touch(self, now: float, within: float) -> bool:
-        """Whether half or more of the monitored members have answered no ping of the last ``within`` seconds.
+        """Whether half or more of the monitored members have replied to no ping of the last ``within`` seconds.
 
         Then this node may be cut off, and the others may be about to remove it. Members that helpers have reached count as
-        reachable. Those that never had the chance to answer do not count.
+        reachable. Those that never had the chance to reply do not count.
         """
         silent = sum(member.reached_at < now - within for member in self._monitored.values())
-        reached = sum(member.has_answered and member.reached_at >= now - within for member in self._monitored.values())
+        reached = sum(member.has_replied and member.reached_at >= now - within for member in self._monitored.values())
         return silent > 0 and silent >= reached
 
     # --- Lateness and health of this node -----------------------------------------------------------------------------
@@ -467,11 +467,11 @@ class FailureDetector:
         return effects
 
     def _evaluate_last_beat(self, now: float) -> None:
-        """Lower the health score if all members have answered. Monitor further members in the place of silent ones."""
+        """Lower the health score if all members have replied. Monitor further members in the place of silent ones."""
         trusted = [member for member in self._monitored.values() if not member.suspected]
         self._isolated = all(member.open_pings for member in self._monitored.values())
-        all_answered = trusted and all(member.has_answered and not member.open_pings for member in trusted)
-        self._change_health_score(-1 if all_answered else 0)
+        all_replied = trusted and all(member.has_replied and not member.open_pings for member in trusted)
+        self._change_health_score(-1 if all_replied else 0)
         silent = sum(bool(self._monitored[uid].open_pings) for uid in self.neighbours)
         self._neighbour_count = self._settings.monitored + 2 * silent
         self._select_monitored(now)
@@ -491,7 +491,9 @@ class FailureDetector:
 
     def _start_probe(self, now: float, member: MonitoredMember) -> list[DetectorEffect]:
         """Ask helpers to ping a silent member: any other members that are not known to be silent as well."""
-        others = [uid for uid in self._ring if uid not in self._monitored or (self._is_answering(uid) and uid != member.uid)]
+        others = [
+            uid for uid in self._ring if uid not in self._monitored or (self._is_responsive(uid) and uid != member.uid)
+        ]
         helpers = self._rng.sample(others, min(self._settings.probes, len(others)))
         self._last_probe += 1
         deadline = now + 2 * self._settings.probe_timeout * self._patience
@@ -500,15 +502,15 @@ class FailureDetector:
             return self._suspect(now, member)
         return [SendHeartbeat(uid, Probe(member.uid, self._last_probe)) for uid in helpers]
 
-    def _is_answering(self, uid: int) -> bool:
-        """Whether a member is monitored and has answered a ping of the last two beats."""
+    def _is_responsive(self, uid: int) -> bool:
+        """Whether a member is monitored and has replied to a ping of the last two beats."""
         member = self._monitored.get(uid)
-        return member is not None and member.has_answered and not member.suspected and len(member.open_pings) < 2
+        return member is not None and member.has_replied and not member.suspected and len(member.open_pings) < 2
 
     def _suspect(self, now: float, member: MonitoredMember) -> list[DetectorEffect]:
-        """Suspect a member that no helper has reached. Helpers that answer pings, but no probe, raise the health score."""
+        """Suspect a member that no helper has reached. Helpers that reply only to pings raise the health score."""
         pending = member.probe.pending if member.probe is not None else []
-        missing = sum(map(self._is_answering, pending))
+        missing = sum(map(self._is_responsive, pending))
         member.probe, member.suspected = None, True
         self._counts["missing"] += missing
         self._counts["suspicions"] += 1

@@ -44,7 +44,7 @@ from casty_trio.cluster.messages import (
     Message,
     SendToAddress,
     Survey,
-    SurveyAnswer,
+    SurveyReply,
 )
 from casty_trio.model.member import Member, MemberStatus
 from casty_trio.model.member_table import MemberTable
@@ -130,8 +130,8 @@ class Gossip:
 
     Parameters:
         me: this node, as it joins.
-        seeds: the addresses to ask for a cluster. If there is none, the node founds one at once. None: wait for `set_seeds`.
-        former_members: the addresses of the other members of an earlier membership. Their cluster may still exist, so they
+        seeds: the addresses to ask for a cluster. Without any, the node founds one immediately. None: wait for `set_seeds`.
+        previous_members: the addresses of the other members of an earlier membership. Their cluster may still exist, so they
             count like seeds when a cluster is founded. But they are not dialled.
         settings: intervals and margins.
         rng: selects the receivers of gossip, and the id of a new cluster.
@@ -156,7 +156,7 @@ class Gossip:
         self,
         me: Member,
         seeds: Iterable[Address] | None,
-        former_members: Iterable[Address],
+        previous_members: Iterable[Address],
         settings: ClusterSettings,
         rng: random.Random,
         now: float,
@@ -177,7 +177,7 @@ class Gossip:
         self._rng = rng
         self._seeds = tuple(seeds or ())
         self._seeds_are_fixed = seeds is not None
-        self._former_members = tuple(former_members)
+        self._previous_members = tuple(previous_members)
         self._required = required
         self._moves = moves
         self._leaving = False
@@ -217,7 +217,7 @@ class Gossip:
     @property
     def _contacts(self) -> tuple[Address, ...]:
         """The seeds, and the previous or stored members: the nodes that count when this node looks for a cluster."""
-        return (*self._seeds, *(self._former_members if self.table is None else self._listed))
+        return (*self._seeds, *(self._previous_members if self.table is None else self._listed))
 
     @property
     def needs_table(self) -> bool:
@@ -256,21 +256,21 @@ class Gossip:
             effects += self._gossip(now, self.view)
         return effects
 
-    def set_table(self, now: float, table: MemberTable, began: float, known: Collection[int]) -> list[GossipEffect]:
+    def set_table(self, now: float, table: MemberTable, started: float, known: Collection[int]) -> list[GossipEffect]:
         """Apply the store's member table. The table has to contain this node and, if the node is a member, its cluster.
 
         Parameters:
             now: the time in seconds.
             table: the table.
-            began: when the read began. A node that asked to join later may be missing from the table.
-            known: the members when the read began. Only these are down if their rows are missing.
+            started: when the read started. A node that asked to join later may be missing from the table.
+            known: the members when the read started. Only these are down if their rows are missing.
         """
-        former, self.table, own = self.table, table, table.row(self.me.uid)
+        previous, self.table, own = self.table, table, table.row(self.me.uid)
         if self.view is not None:
-            return self._follow_table(now, self.view, table, known) + self._answer_unlisted_joins(now, began)
+            return self._follow_table(now, self.view, table, known) + self._handle_unlisted_joins(now, started)
         if own is not None and own.joined:
             return self._found(now, table.cluster)
-        if former is not None and former.cluster != table.cluster:
+        if previous is not None and previous.cluster != table.cluster:
             self._bootstrap = Bootstrap(self.me, None, now, found_after=math.inf, moves=self._moves)
         self._bootstrap.set_seeds(now, self._contacts)
         return []
@@ -306,7 +306,7 @@ class Gossip:
         return self._update(now, view, why)
 
     def leave(self, now: float, *, wait: bool = True) -> list[GossipEffect]:
-        """Leave the cluster. `MembershipEnded` follows when the other members have agreed, or at once without ``wait``."""
+        """Leave the cluster. `MembershipEnded` follows when the others have agreed, or immediately without ``wait``."""
         if self.ended:
             return []
         self._leaving = True
@@ -326,12 +326,12 @@ class Gossip:
             case Survey(cluster, size):
                 # With a store, all sizes are 0. A new node joins at the largest size, so members that can admit it add 1.
                 prefer_this_node = self.reaches_store and not cluster
-                answer = send_to(sender, SurveyAnswer(view.cluster, self._size() + prefer_this_node))
-                return [answer, *self._compare_clusters(now, sender, view, cluster, size)]
-            case SurveyAnswer(cluster, size):
+                reply = send_to(sender, SurveyReply(view.cluster, self._size() + prefer_this_node))
+                return [reply, *self._compare_clusters(now, sender, view, cluster, size)]
+            case SurveyReply(cluster, size):
                 return self._compare_clusters(now, sender, view, cluster, size)
             case FoundingClaim():
-                return [send_to(sender, SurveyAnswer(view.cluster, self._size()))]
+                return [send_to(sender, SurveyReply(view.cluster, self._size()))]
             case Join():
                 return self._on_join(now, sender, view, message)
             case GossipStatus(cluster) | GossipView(MembershipView(cluster)) if cluster != view.cluster:
@@ -347,7 +347,7 @@ class Gossip:
     def _receive_outside(self, now: float, sender: Sender, message: Message) -> list[GossipEffect]:
         """Handle a message while this node is in no cluster."""
         match message:
-            case Survey(cluster) | SurveyAnswer(cluster) | GossipView(MembershipView(cluster)) if self._is_unlisted(cluster):
+            case Survey(cluster) | SurveyReply(cluster) | GossipView(MembershipView(cluster)) if self._is_unlisted(cluster):
                 return []
             case GossipView(view) if view.was_removed(self.me.uid):
                 return self._end(left=False, why=f"{sender.address[0]}:{sender.address[1]} reports that it was removed")
@@ -394,7 +394,7 @@ class Gossip:
             roles = tuple(sorted(set(joining.roles)))
             member = replace(joining, roles=roles, status=MemberStatus.JOINING, up_number=0, counter=0)
             effects = self._update(now, replace(view.with_member(member), merges=view.merges + request.moves))
-        # The answer is first, because the effects cause messages that only a member handles.
+        # The reply is first, because the effects cause messages that only a member handles.
         return [send_to(sender, GossipView(self.view or view)), *effects]
 
     def _join_refusal(self, view: MembershipView, joining: Member) -> str | None:
@@ -427,14 +427,14 @@ class Gossip:
                 view = view.with_member(Member(row.uid, row.host, row.port, row.node_id, tuple(sorted(set(row.roles)))))
         return self._update(now, view) if view is not self.view else []
 
-    def _answer_unlisted_joins(self, now: float, began: float) -> list[GossipEffect]:
+    def _handle_unlisted_joins(self, now: float, started: float) -> list[GossipEffect]:
         """Handle the join requests that have waited for the member table: admit nodes with a row, and refuse the others."""
         effects: list[GossipEffect] = []
         for uid, (at, sender, request) in list(self._unlisted_joins.items()):
             if self.table is not None and self.table.row(uid) is not None:
                 del self._unlisted_joins[uid]
                 effects += self.receive(now, sender, request)
-            elif at <= began:
+            elif at <= started:
                 del self._unlisted_joins[uid]
                 effects.append(
                     send_to(sender, JoinRefused("it is not in the store of the cluster: give all nodes the same store"))
@@ -462,15 +462,15 @@ class Gossip:
         self.view = None
         self._leader_actions = LeaderActions(self.me.uid, self._settings)
         self._bootstrap = Bootstrap(self.me, self._seeds, now, self._required, found_after=now + JOIN_TIMEOUT)
-        return [ViewChanged(None), *self._bootstrap.receive(now, contact, SurveyAnswer(cluster, size))]
+        return [ViewChanged(None), *self._bootstrap.receive(now, contact, SurveyReply(cluster, size))]
 
     def _survey_absent(self, now: float, view: MembershipView) -> list[GossipEffect]:
         """Ask the seeds outside the view whether they are in another cluster."""
         self._plan_survey(now)
         unreachable = membership_view.unreachable_uids(view)  # another process may have the address of such a member
-        present = {member.address for member in view.members if member.uid not in unreachable}
+        reachable = {member.address for member in view.members if member.uid not in unreachable}
         survey = Survey(view.cluster, self._size())
-        return [SendToAddress(address, 0, survey) for address in dict.fromkeys(self._seeds) if address not in present]
+        return [SendToAddress(address, 0, survey) for address in dict.fromkeys(self._seeds) if address not in reachable]
 
     def _plan_survey(self, now: float) -> None:
         if self._seeds_are_fixed:
@@ -484,8 +484,8 @@ class Gossip:
         If only one view has removed members of the other one, that other view loses. Otherwise, the weaker one loses. A node
         that may have been out of touch is down then. Other nodes have continued after a partition, and yield.
         """
-        we_are_out = any(_is_removed_or_down(theirs, uid) for uid in _present(view))
-        they_are_out = any(_is_removed_or_down(view, uid) for uid in _present(theirs))
+        we_are_out = any(_is_removed_or_down(theirs, uid) for uid in _live_uids(view))
+        they_are_out = any(_is_removed_or_down(view, uid) for uid in _live_uids(theirs))
         is_behind = we_are_out and not they_are_out
         if is_behind and (self.outdated or membership_view.unreachable_uids(view)):
             return self.down(now, [self.me.uid], "the cluster continues without it")
@@ -515,7 +515,7 @@ class Gossip:
         return self._rng.choice(outdated or reachable) if reachable else None
 
     def _on_view(self, now: float, sender: Sender, view: MembershipView, theirs: MembershipView) -> list[GossipEffect]:
-        if _present(theirs) and _present(theirs).isdisjoint(_present(view)):
+        if _live_uids(theirs) and _live_uids(theirs).isdisjoint(_live_uids(view)):
             return self._meet_other_part(now, sender, view, theirs)
         if _is_removed_or_down(view, sender.uid):
             return self._reply_to_removed(now, sender, view, theirs)
@@ -545,8 +545,8 @@ class Gossip:
             return effects
         self._note_changes(now, old, view)
         self.view = view
-        present = [] if old is None else [each for each in old.members if each.status < MemberStatus.DOWN]
-        for member in present:
+        live = [] if old is None else [each for each in old.members if each.status < MemberStatus.DOWN]
+        for member in live:
             if member.uid != self.me.uid and _is_removed_or_down(view, member.uid):  # it gets no further gossip
                 effects.append(send_to(member, GossipView(view)))
         return [*effects, ViewChanged(view), *self._end_if_out(view, why)]
@@ -631,12 +631,12 @@ def _is_removed_or_down(view: MembershipView, uid: int) -> bool:
     return view.was_removed(uid) or (member is not None and member.status == MemberStatus.DOWN)
 
 
-def _present(view: MembershipView) -> set[int]:
+def _live_uids(view: MembershipView) -> set[int]:
     """The uids of the members that are not down."""
     return {member.uid for member in view.members if member.status < MemberStatus.DOWN}
 
 
 def _strength(view: MembershipView) -> tuple[int, int]:
     """The rank of a side after two sides have removed each other. More members win, and then the lowest uid."""
-    present = _present(view)
-    return len(present), -min(present, default=0)
+    uids = _live_uids(view)
+    return len(uids), -min(uids, default=0)

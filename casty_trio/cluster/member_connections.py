@@ -125,7 +125,7 @@ class MemberConnections:
     def update(self, state: ClusterState, addresses: Iterable[Address]) -> None:
         """Keep a connection to each of the ``addresses``, which are those of the members and seeds."""
         wanted = dict.fromkeys(addresses)
-        # A node in no cluster cannot decide that another one is gone, so it treats seeds and former members as members.
+        # A node in no cluster cannot decide that another one is gone, so it treats seeds and previous members as members.
         members = dict.fromkeys(member.address for member in state.members or self.previous_members)
         if not state.members:
             members |= wanted
@@ -136,8 +136,8 @@ class MemberConnections:
 
     def forget_previous_members(self, view: MembershipView) -> None:
         """Drop the messages and watches for members of the last cluster that are not in the new one."""
-        former, self.previous_members = self.previous_members, ()
-        for member in former:
+        previous, self.previous_members = self.previous_members, ()
+        for member in previous:
             if view.member(member.uid) is None:
                 self._peers.at(*member.address).process_removed(member.uid, "it is no longer a member")
 

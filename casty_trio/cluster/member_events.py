@@ -99,7 +99,7 @@ FIRST_REPORT_AFTER: Final = 1.0
 """Seconds without a cluster after which the node logs the missing seeds."""
 
 REPORT_INTERVAL: Final = 5.0
-"""Seconds before it logs them again, if the seeds or their answers have changed by then."""
+"""Seconds before it logs them again, if the seeds or their replies have changed by then."""
 
 WARNING_INTERVAL: Final = 60.0
 """Seconds without a cluster after which it logs a warning, and repeats it."""
@@ -111,7 +111,7 @@ class MemberLog:
     Parameters:
         log: the log of the node.
         cluster: the name of the cluster.
-        dial_error: returns why the latest dial to an address failed; an empty text if it did not.
+        dial_error: returns why the latest dial to an address failed; an empty string if it did not.
     """
 
     def __init__(self, log: Log, cluster: str, dial_error: Callable[[Address], str]) -> None:
@@ -126,7 +126,7 @@ class MemberLog:
 
     # --- Before there is a cluster ------------------------------------------------------------------------------------
 
-    def begin(self, now: float) -> None:
+    def start(self, now: float) -> None:
         """Start the timers after which the log reports that this node has found no cluster."""
         self._started, self._next_report, self._next_warning = now, now + FIRST_REPORT_AFTER, now + WARNING_INTERVAL
         self._reported = None
@@ -156,7 +156,7 @@ class MemberLog:
             return f"their addresses are not known yet{lookup}"
         running = seeds.count - len(seeds.missing)
         text = f"{running} of {seeds.count} are running, and {seeds.needed} are needed to form a cluster"
-        missing = [f"{host}:{port} ({self._dial_error((host, port)) or 'no answer'})" for host, port in seeds.missing]
+        missing = [f"{host}:{port} ({self._dial_error((host, port)) or 'no reply'})" for host, port in seeds.missing]
         return f"{text}; missing: {', '.join(missing)}" if missing else text
 
     # --- Changes of the members ---------------------------------------------------------------------------------------
@@ -200,17 +200,17 @@ class MemberLog:
             case events.MemberLeft:
                 self._log.info("%s is leaving the cluster", name)
             case events.UnreachableMember if not is_down:
-                reason = self._dial_error(member.address) or "no answer to heartbeats"
+                reason = self._dial_error(member.address) or "no reply to heartbeats"
                 self._log.warning("%s is unreachable: %s", member, reason)
             case events.ReachableMember:
                 self._log.info("%s is reachable again", name)
             case events.MemberDowned if started_again:
-                self._log.warning("%s was started again; its former process did not leave the cluster", name)
+                self._log.warning("%s was started again; its previous process did not leave the cluster", name)
             case events.MemberDowned if member.uid not in self._downed:
                 self._log.warning("%s was declared down by another member", name)
             case events.MemberRemoved:
                 self._downed.discard(member.uid)
-                who = f"the former process of {name}" if is_down and started_again else name
+                who = f"the previous process of {name}" if is_down and started_again else name
                 self._log.info("%s %s the cluster; %s", who, "was removed from" if is_down else "left", count)
             case _:
                 pass

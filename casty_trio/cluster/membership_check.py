@@ -5,15 +5,15 @@ start its entities and singletons. To run none of them twice, their actors (`Hos
 running. `SplitBrainResolver` starts a check when
 
 - this node was late, so it may have been removed in the meantime,
-- half or more of the members that it monitors have not answered for a while, so it may be cut off, or
+- half or more of the members that it monitors have not replied for a while, so it may be cut off, or
 - it is about to declare others down, because the members that it counts on may be on the other side by now.
 
 Meanwhile, the failure detector monitors all members. The check succeeds when most members that are up, this one included,
-have answered a ping since it began. Members that have removed this node do not answer. If most members are to be declared
-down, most of the remaining ones have to answer. If too few answer in time, the check ends, and the decision applies anyway.
+have replied to a ping since it started. Members that have removed this node do not reply. If most members are to be declared
+down, most of the remaining ones have to reply. If too few reply in time, the check ends, and the decision applies anyway.
 
 If the store decides who is down, a check starts when this node was late, or when it reaches neither the store nor all
-members. It has no time limit. It succeeds when the store has the row of this node, or when all members have answered.
+members. It has no time limit. It succeeds when the store has the row of this node, or when all members have replied.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from casty_trio.cluster.downing import (
     Decision,
 )
 
-SLOWEST_ANSWER: Final = 3.0
-"""An answer counts for at least this many seconds after its ping, also if the failure detector is less patient."""
+MIN_REPLY_VALIDITY: Final = 3.0
+"""A reply counts for at least this many seconds after its ping, also if the failure detector is less patient."""
 
 MAX_DURATION_FACTOR: Final = 2.0
 """A check lasts at most this many times as long as it takes to suspect a member and to decide on it. By then, unreachable
@@ -39,39 +39,39 @@ class MembershipCheck:
     Parameters:
         now: the time in seconds.
         stable_after: seconds for which a view has to be unchanged before members are declared down.
-        answer_valid_for: answers to pings that are older than this many seconds do not count.
+        reply_valid_for: replies to pings that are older than this many seconds do not count.
 
     Attributes:
-        started: when the check began.
+        started: when the check started.
         until: when the check ends without success.
         pending: the decision to apply when the check is over.
         logged: whether the log says that entities and singletons pause.
     """
 
-    def __init__(self, now: float, stable_after: float, answer_valid_for: float) -> None:
+    def __init__(self, now: float, stable_after: float, reply_valid_for: float) -> None:
         self.pending: Decision | None = None
         self.logged: bool = False
         self.started: float = now
-        self._max_duration = MAX_DURATION_FACTOR * (answer_valid_for + stable_after)
-        self._answer_valid_for = answer_valid_for
+        self._max_duration = MAX_DURATION_FACTOR * (reply_valid_for + stable_after)
+        self._reply_valid_for = reply_valid_for
         self.restart(now)
 
     def restart(self, now: float) -> None:
         """Give the check its full duration again, because this process was paused or the pending decision has changed."""
         self.until: float = now + self._max_duration
 
-    def answers_count_since(self, now: float) -> float:
-        return max(self.started, now - self._answer_valid_for)
+    def replies_count_since(self, now: float) -> float:
+        return max(self.started, now - self._reply_valid_for)
 
     def confirmed(self, now: float, others: Mapping[int, float]) -> bool:
-        """Whether enough members have answered since the check began.
+        """Whether enough members have replied since the check started.
 
         Parameters:
             now: the time in seconds.
-            others: the uids of the other members that are up, and when the latest ping was sent that each has answered.
+            others: the uids of the other members that are up, and when the latest ping was sent to which each has replied.
         """
-        since = self.answers_count_since(now)
+        since = self.replies_count_since(now)
         kept = {uid: at for uid, at in others.items() if self.pending is None or uid not in self.pending.down}
-        answered = 1 + sum(at >= since for at in kept.values())  # with this node
+        replied = 1 + sum(at >= since for at in kept.values())  # with this node
         most_stay = 2 * (1 + len(kept)) > 1 + len(others)
-        return 2 * answered > 1 + len(others if most_stay else kept)
+        return 2 * replied > 1 + len(others if most_stay else kept)

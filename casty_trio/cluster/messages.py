@@ -44,15 +44,15 @@ class Probe(msgspec.Struct, frozen=True, array_like=True, tag=3):
     number: int
 
 
-class ProbeAnswer(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """The reply to a `Probe`: whether the target has answered in time."""
+class ProbeReply(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """The reply to a `Probe`: whether the target has replied in time."""
 
     target: int
     number: int
     alive: bool
 
 
-DetectorMessage: TypeAlias = Ping | Pong | Probe | ProbeAnswer
+DetectorMessage: TypeAlias = Ping | Pong | Probe | ProbeReply
 
 
 # --- Joining or founding a cluster ------------------------------------------------------------------------------------
@@ -70,7 +70,7 @@ class Survey(msgspec.Struct, frozen=True, array_like=True, tag=11):
     size: ClusterSize
 
 
-class SurveyAnswer(msgspec.Struct, frozen=True, array_like=True, tag=12):
+class SurveyReply(msgspec.Struct, frozen=True, array_like=True, tag=12):
     """The reply to `Survey`.
 
     Attributes:
@@ -92,7 +92,7 @@ class FoundingClaim(msgspec.Struct, frozen=True, array_like=True, tag=13):
     number: int
 
 
-class FoundingClaimAnswer(msgspec.Struct, frozen=True, array_like=True, tag=14):
+class FoundingClaimReply(msgspec.Struct, frozen=True, array_like=True, tag=14):
     """The reply to `FoundingClaim`. A node that grants a claim grants no other one for a while."""
 
     number: int
@@ -144,9 +144,9 @@ class Replaced(msgspec.Struct, frozen=True, array_like=True, tag=20):
 Message: TypeAlias = (
     DetectorMessage
     | Survey
-    | SurveyAnswer
+    | SurveyReply
     | FoundingClaim
-    | FoundingClaimAnswer
+    | FoundingClaimReply
     | Join
     | JoinRefused
     | GossipStatus

@@ -23,9 +23,9 @@ FIRST_LOOKUP_INTERVAL: Final = 1.0
 """Seconds between two look-ups while this node is in no cluster."""
 
 LOOKUP_INTERVAL: Final = 5.0
-"""A member waits so many seconds, times the number of members, between two look-ups; at most `LONGEST_LOOKUP_INTERVAL`."""
+"""A member waits so many seconds, times the number of members, between two look-ups; at most `MAX_LOOKUP_INTERVAL`."""
 
-LONGEST_LOOKUP_INTERVAL: Final = 30.0
+MAX_LOOKUP_INTERVAL: Final = 30.0
 
 LOOKUP_RETRY: Final = 2.0
 """The shortest delay after a look-up that has failed."""
@@ -83,15 +83,15 @@ class SeedDiscovery:
                     self._cluster.set_seeds(found)
                 await self._pause(LOOKUP_RETRY if errors else FIRST_LOOKUP_INTERVAL)
 
-    async def _pause(self, shortest: float) -> None:
+    async def _pause(self, minimum: float) -> None:
         """Wait for the next look-up. It comes early if this node has lost its membership, or connects to an outside seed.
 
         A member asks a seed for its cluster only directly after a look-up; see `Gossip.set_seeds`.
         """
         members = len(self._cluster.members)
-        interval = min(LOOKUP_INTERVAL * members, LONGEST_LOOKUP_INTERVAL)
+        interval = min(LOOKUP_INTERVAL * members, MAX_LOOKUP_INTERVAL)
         until = current_time() + interval
-        await anyio.sleep(shortest)
+        await anyio.sleep(minimum)
         with anyio.CancelScope(deadline=until):
             await self._is_due.wait()
 
@@ -114,7 +114,7 @@ class SeedDiscovery:
         with catch_failures(lambda error: errors.append(f"{problem}: {describe_error(error)}")):
             with anyio.move_on_after(timeout):
                 return await call()
-            errors.append(f"{problem}: no answer within {timeout:g} s")
+            errors.append(f"{problem}: no reply within {timeout:g} s")
         return None
 
     async def _announce(self) -> None:

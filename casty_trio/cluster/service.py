@@ -49,7 +49,7 @@ from casty_trio.cluster.messages import (
     Replaced,
     SendToAddress,
     Survey,
-    SurveyAnswer,
+    SurveyReply,
 )
 from casty_trio.cluster.split_brain_resolver import SplitBrainResolver
 from casty_trio.cluster.state_machines import EffectQueue, WakeupTimer
@@ -172,11 +172,11 @@ class ClusterService:
     async def open(self) -> AsyncGenerator[None]:
         """Look for a cluster, and call the parts whenever their next work is due."""
         async with self._nursery.open():
-            self._begin()
+            self._start()
             self._nursery.start_soon(self._timer.run, "membership")
             yield
 
-    def _begin(self, *, moves: bool = False) -> None:
+    def _start(self, *, moves: bool = False) -> None:
         """Create the state machines of a new membership, and look for a cluster.
 
         ``moves`` means that the previous cluster of this node has dissolved to join another one.
@@ -184,15 +184,15 @@ class ClusterService:
         runtime, now = self.runtime, self._now()
         self._reported_removed_by.clear()
         rng, settings, has_store = runtime.env.rng, self._settings, self.store.has_store
-        former = [member.address for member in self.connections.previous_members]
-        self.store.begin()
+        previous = [member.address for member in self.connections.previous_members]
+        self.store.start()
         self._join_by = now + JOIN_TIMEOUT if has_store else math.inf
         self.gossip = Gossip(
-            self.self_node, self._seeds, former, settings, rng, now, self._required, moves=moves, has_store=has_store
+            self.self_node, self._seeds, previous, settings, rng, now, self._required, moves=moves, has_store=has_store
         )
         self._detector = FailureDetector(runtime.uid, self._detector_settings, rng)
         self.resolver.start(self.gossip, self._detector)
-        self.log.begin(now)
+        self.log.start(now)
         self.connections.update(self.state, self.gossip.addresses)
         self._perform_all(self.gossip.tick(now))
         self.resolver.start_lease_probe()
@@ -229,13 +229,13 @@ class ClusterService:
 
     def rejoin(self) -> None:
         """Discard the ended membership, and look for a cluster as a new member."""
-        former = self.gossip
-        self._versions += former.version
+        previous = self.gossip
+        self._versions += previous.version
         members = self.members or self.connections.previous_members
-        self.connections.previous_members = tuple(m for m in members if m.uid != former.me.uid)
+        self.connections.previous_members = tuple(m for m in members if m.uid != previous.me.uid)
         self._publish(ClusterState())
         self.node.peers.quarantined.clear()  # the cluster that this node joins may consist of members that it has removed
-        self._begin(moves=former.ended is not None and former.ended.moves)
+        self._start(moves=previous.ended is not None and previous.ended.moves)
         self.on_seeds_needed()
         self.store.request_table()
 
@@ -289,7 +289,7 @@ class ClusterService:
         await link.run(on_frame)
 
     def leave(self, *, wait: bool = True) -> None:
-        """Leave the cluster; ``on_ended`` is called when the others have agreed, or at once without ``wait``."""
+        """Leave the cluster; ``on_ended`` is called when the others have agreed, or immediately without ``wait``."""
         self._perform_all(self.gossip.leave(self._now(), wait=wait))
 
     def down(self, uids: Sequence[int], why: str) -> None:
@@ -304,11 +304,11 @@ class ClusterService:
         """Whether the program has given this node other seeds than itself, or a discovery."""
         return self._seeds is None or bool(self.gossip.seeds)
 
-    def set_table(self, table: MemberTable, began: float, known: Collection[int]) -> None:
+    def set_table(self, table: MemberTable, started: float, known: Collection[int]) -> None:
         """Apply a member table from the store that still contains this node; see `Gossip.set_table`."""
-        self.store.table_read(began)
+        self.store.table_read(started)
         self.gossip.reaches_store = True
-        self._perform_all(self.gossip.set_table(self._now(), table, began, known))
+        self._perform_all(self.gossip.set_table(self._now(), table, started, known))
         if not self.members:
             self.connections.update(self.state, self.gossip.addresses)
         self.resolver.finish_check_if_confirmed()
@@ -391,7 +391,7 @@ class ClusterService:
     def _on_gossip(self, sender: Sender, message: messages.Message) -> None:
         if self.gossip.is_only_member:
             self.gossip.hosting = not self.hosts_nothing
-        if isinstance(message, Survey | SurveyAnswer):
+        if isinstance(message, Survey | SurveyReply):
             self.store.note_survey(sender.address, message.cluster)
         self._perform_all(self.gossip.receive(self._now(), sender, message))
         if self.gossip.needs_table and isinstance(message, messages.Join):

@@ -25,7 +25,7 @@ from casty_trio.cluster.downing import Downing, DowningStrategy, KeepLease, Situ
 from casty_trio.cluster.downing_lease import probe_lease, request_lease
 from casty_trio.cluster.failure_detector import FailureDetector
 from casty_trio.cluster.gossip import Gossip
-from casty_trio.cluster.membership_check import SLOWEST_ANSWER, MembershipCheck
+from casty_trio.cluster.membership_check import MIN_REPLY_VALIDITY, MembershipCheck
 from casty_trio.cluster.membership_view import MembershipView, unreachable_pairs, unreachable_uids
 from casty_trio.cluster.store_contact import StoreContact
 from casty_trio.cluster.table_watcher import Suspects
@@ -144,8 +144,8 @@ class SplitBrainResolver:
         may_be_removed = self._state().members if self._store_decides else self._strategy is not None and self._others_up()
         if self.check is None and may_be_removed and not self._gossip.ended:
             patience = math.inf if self._store_decides else self._stable_after
-            self.check = MembershipCheck(now, patience, self._answer_valid_for)
-        if self.check is not None:  # a check that was already running begins again
+            self.check = MembershipCheck(now, patience, self._reply_valid_for)
+        if self.check is not None:  # a check that was already running starts again
             self.check.restart(now)
             self._detector.monitor_all(now, wanted=True)
             self._wake()
@@ -160,15 +160,15 @@ class SplitBrainResolver:
         return downing.stable_after(self._settings, 1 + len(self._others_up()))
 
     @property
-    def _answer_valid_for(self) -> float:
-        return max(self._detector_settings.pause, SLOWEST_ANSWER) + self._detector_settings.heartbeat
+    def _reply_valid_for(self) -> float:
+        return max(self._detector_settings.pause, MIN_REPLY_VALIDITY) + self._detector_settings.heartbeat
 
     def _check_if_out_of_touch(self, now: float) -> None:
         """Start a membership check if too many monitored members are silent.
 
         After a check has timed out, the next one starts only when they have replied in between.
         """
-        is_out_of_touch = self._detector.out_of_touch(now, self._answer_valid_for + self._detector_settings.heartbeat)
+        is_out_of_touch = self._detector.out_of_touch(now, self._reply_valid_for + self._detector_settings.heartbeat)
         if self._store_decides:
             if self.check is None and (is_out_of_touch or self._misses_members) and not self._store.has_recent_table(now):
                 self._start_check(now)
@@ -180,17 +180,17 @@ class SplitBrainResolver:
 
     def finish_check_if_confirmed(self) -> None:
         if self.check is not None:
-            now, answers = self._now(), {uid: self._detector.answered_ping_sent_at(uid) for uid in self._others_up()}
-            if self._is_confirmed(now, self.check, answers):
-                self._finish_check(self.check, now + self._answer_valid_for)
+            now, replies = self._now(), {uid: self._detector.acked_ping_sent_at(uid) for uid in self._others_up()}
+            if self._is_confirmed(now, self.check, replies):
+                self._finish_check(self.check, now + self._reply_valid_for)
 
-    def _is_confirmed(self, now: float, check: MembershipCheck, answers: dict[int, float]) -> bool:
+    def _is_confirmed(self, now: float, check: MembershipCheck, replies: dict[int, float]) -> bool:
         if not self._store_decides:
-            return check.confirmed(now, answers)
+            return check.confirmed(now, replies)
         if self._store.read_at >= check.started and self._store.has_recent_table(now):
             return True
-        since = check.answers_count_since(now)
-        return not (self._gossip.outdated or self._misses_members) and all(at >= since for at in answers.values())
+        since = check.replies_count_since(now)
+        return not (self._gossip.outdated or self._misses_members) and all(at >= since for at in replies.values())
 
     @property
     def _misses_members(self) -> bool:
@@ -200,7 +200,7 @@ class SplitBrainResolver:
         """Log that entities and singletons pause. Most checks end within milliseconds, and are not logged."""
         if not check.logged and now >= check.started + SHORT_CHECK:
             check.logged = True
-            text = "too few members answer, so this node may have been removed: its entities and singletons pause"
+            text = "too few members reply, so this node may have been removed: its entities and singletons pause"
             self._node.cluster_log.warning(text)
 
     def _finish_check(self, check: MembershipCheck, no_other_before: float) -> None:
@@ -222,7 +222,7 @@ class SplitBrainResolver:
 
     def suspects(self) -> Suspects:
         """The unreachable members whose rows this node would delete in the store, and the members on its own side."""
-        return self._store.suspects(self._detector.answered_ping_sent_at, self._answer_valid_for)
+        return self._store.suspects(self._detector.acked_ping_sent_at, self._reply_valid_for)
 
     def _drop_outdated_suspects(self, now: float) -> None:
         if self._store.pending is not None and not self._downing.decided:
@@ -233,7 +233,7 @@ class SplitBrainResolver:
         """Carry out a decision of the downing strategy."""
         if self._store_decides:
             self._store.propose(decision.down)
-            self._detector.monitor_all(self._now(), wanted=True)  # the members of this side have to answer first
+            self._detector.monitor_all(self._now(), wanted=True)  # the members of this side have to reply first
             return
         if decision.ask_lease is not None:
             acquire = partial(self._acquire_lease, decision.ask_lease, decision, self._state().unreachable)

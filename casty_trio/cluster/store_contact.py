@@ -43,7 +43,7 @@ class StoreContact:
         has_store: as above.
         request_table: called when the table should be read soon. `StoreMembership` sets it.
         explain_wait: returns why this node has not joined a cluster. `StoreMembership` sets it.
-        read_at: when the last read began that has found the row of this node.
+        read_at: when the last read started that has found the row of this node.
         pending: the last decision against unreachable members, while it is valid.
         downed: the members that were declared down, until their rows are deleted.
         surveys: the nodes that have recently asked this node for its cluster, or reported theirs.
@@ -64,7 +64,7 @@ class StoreContact:
         self._still_counters: frozenset[int] = frozenset()  # of other members, in the last table
         self._members_with_store: set[int] = set()  # they have reported that they reach it, while this node does not
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Clear the state of the previous membership, because this node starts to look for a cluster."""
         self.read_at, self.pending, self.downed, self._members_with_store = -math.inf, None, set(), set()
 
@@ -79,10 +79,10 @@ class StoreContact:
 
     # --- Reaching the store -------------------------------------------------------------------------------------------
 
-    def table_read(self, began: float) -> None:
+    def table_read(self, started: float) -> None:
         """Record a read that has found the row of this node."""
-        self.read_at = began
-        self.surveys = {address: each for address, each in self.surveys.items() if each.at > began - LATE_AFTER}
+        self.read_at = started
+        self.surveys = {address: each for address, each in self.surveys.items() if each.at > started - LATE_AFTER}
 
     @property
     def recent_until(self) -> float:
@@ -102,7 +102,7 @@ class StoreContact:
         return uid in self._members_with_store if self.has_lost_store("") else uid not in self._still_counters
 
     def report_still_counters(self, uids: Sequence[int]) -> None:
-        """Notify the members whose heartbeat counters in the store have stopped growing: they seem to have lost the store."""
+        """Notify the members whose heartbeat counters in the store have stopped growing: they may have lost the store."""
         self._still_counters = frozenset(uids)
         for uid in uids:
             self._send(self._members[uid].address, uid, CounterStandsStill())
@@ -128,7 +128,7 @@ class StoreContact:
         return True
 
     def report_replaced(self, rows: Iterable[MemberRow]) -> None:
-        """Tell the members of the former cluster that they are down. If they still run, they cannot read it in the store."""
+        """Tell the members of the previous cluster that they are down. They may still run, and have lost the store."""
         for row in rows:
             self._send(row.address, row.uid, Replaced())
 
@@ -152,23 +152,23 @@ class StoreContact:
         if self.pending is not None and self._now() < self.pending.at + INTERVAL:
             self.request_table()
 
-    def suspects(self, answered_at: Callable[[int], float], valid_for: float) -> Suspects:
+    def suspects(self, replied_at: Callable[[int], float], valid_for: float) -> Suspects:
         """The unreachable members whose rows this node would delete in the store, and the members on its own side.
 
         Parameters:
-            answered_at: returns when this node sent the last ping to which a member has replied.
-            valid_for: seconds for which an answer counts.
+            replied_at: returns when this node sent the last ping to which a member has replied.
+            valid_for: seconds for which a reply counts.
         """
         if self.pending is None:
             return Suspects()
         since = max(self.pending.at, self._now() - valid_for)
-        side = [uid for uid in self._members if uid not in self.pending.down and answered_at(uid) >= since]
+        side = [uid for uid in self._members if uid not in self.pending.down and replied_at(uid) >= since]
         return Suspects(frozenset(self.pending.down), frozenset(side))
 
     # --- Nodes that look for a cluster --------------------------------------------------------------------------------
 
     def note_survey(self, sender: Address, cluster: int) -> None:
-        """Record a survey, or an answer to one, with the id of the sender's cluster."""
+        """Record a survey, or a reply to one, with the id of the sender's cluster."""
         if self.has_store and len(self.surveys) < MAX_MEMBERS:
             last = self.surveys.get(sender)
             self.surveys[sender] = LastSurvey(self._now(), cluster)
@@ -178,5 +178,5 @@ class StoreContact:
     def is_running(self, seed: Address) -> bool:
         """Whether a process runs at a seed's address: it has sent a survey or reply recently, or refused the secret."""
         survey = self.surveys.get(seed)
-        has_answered = survey is not None and survey.at > self._now() - LATE_AFTER
-        return has_answered or self._node.peers.at(*seed).has_other_secret
+        has_replied = survey is not None and survey.at > self._now() - LATE_AFTER
+        return has_replied or self._node.peers.at(*seed).has_other_secret

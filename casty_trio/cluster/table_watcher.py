@@ -57,7 +57,7 @@ class Suspects(msgspec.Struct, frozen=True):
 
     Attributes:
         uids: the unreachable members.
-        side: the other members that have answered since.
+        side: the other members that have replied since.
     """
 
     uids: frozenset[int] = frozenset()
@@ -108,11 +108,11 @@ class TableWatcher:
             table: the table.
             increased: whether the first call has increased the counter of this node.
         """
-        before, former_version = {row.uid: row.counter for row in self.table.rows}, self.table.version
+        before, previous_version = {row.uid: row.counter for row in self.table.rows}, self.table.version
         self.table = table
         own = self.own_row
         has_fallen = own is not None and own.counter < before.get(own.uid, -1) + increased
-        self.was_restored = has_fallen or table.version < former_version
+        self.was_restored = has_fallen or table.version < previous_version
         if own is None or self.was_restored or now - self._increased_at > LATE_AFTER:
             self.restart_counts()
         self._unchanged = {

@@ -41,7 +41,7 @@ from casty_trio.validation import check_count, check_seconds
 Health: TypeAlias = Literal["joining", "ready", "leaving", "left", "ended"]
 
 REJOIN_TIMEOUT: Final = 5.0
-"""Seconds that a node which joins again waits for its former shards and singletons to stop."""
+"""Seconds that a node which joins again waits for its previous shards and singletons to stop."""
 
 RELAY_TIMEOUT: Final = 5.0
 """Seconds that a leaving node waits for messages and replies that pass through it to others; and again for the parties of
@@ -108,7 +108,7 @@ class MemberLifeCycle:
     # --- Waiting for the cluster --------------------------------------------------------------------------------------
 
     async def wait_for_start(self, required_quorum: int | None) -> None:
-        """Wait until the body of the system's block may run: for the quorum or, without seeds, for this node's membership."""
+        """Wait until the system's block may be entered: for the quorum or, without seeds, for this node's membership."""
         if required_quorum:
             await self.wait_for(required_quorum)
         elif not self._cluster.has_seeds:
@@ -168,14 +168,14 @@ class MemberLifeCycle:
         await checkpoint()
 
     def start_leaving(self) -> None:
-        """Leave the cluster in a task of its own. If this node is downed meanwhile and joins again, it leaves at once."""
+        """Leave the cluster in the background. If this node is downed meanwhile and joins again, it leaves immediately."""
         if self.ended is None and not self._leave_requested:
             self._leave_requested = True
             self._nursery.start_soon(self._leave, "leaving")
 
     @property
     def is_leaving(self) -> bool:
-        """Whether this node has begun to leave, or has left."""
+        """Whether this node has started to leave, or has left."""
         return self._leave_requested or self._handed_over or self._handing_over.locked()
 
     async def _leave(self) -> None:
@@ -191,7 +191,7 @@ class MemberLifeCycle:
             await self._cluster.changed.wait()
 
     async def _leave_at_end(self) -> None:
-        """Leave in agreement with the others; at once if the block is cancelled or the time of the phase is over."""
+        """Leave in agreement with the others; immediately if the block is cancelled or the time of the phase is over."""
         try:
             await self._leave()
         finally:
@@ -256,7 +256,7 @@ class MemberLifeCycle:
             return
         self._disconnect()
         if self._cluster.hosts_nothing:
-            self._join_again()  # at once, so that calls after this one concern the new membership
+            self._join_again()  # immediately, so that calls after this one concern the new membership
         else:
             self._nursery.start_soon(self._join_when_stopped, "rejoin")
 
@@ -273,12 +273,12 @@ class MemberLifeCycle:
         raise error
 
     async def _join_when_stopped(self) -> None:
-        """Join again when the former shards and singletons have stopped: others start them when they see the new member."""
+        """Join again when the old shards and singletons have stopped: others start them when they see the new member."""
         await wait_until(lambda: self._cluster.hosts_nothing, REJOIN_TIMEOUT)
         self._join_again()
 
     def _join_again(self) -> None:
-        self._disconnect()  # also connections that were made meanwhile with the former uid
+        self._disconnect()  # also connections that were made meanwhile with the previous uid
         self._runtime.uid = self._runtime.env.uid()
         self._cluster.rejoin()
         if self._leave_requested:

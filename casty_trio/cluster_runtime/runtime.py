@@ -156,7 +156,7 @@ class ClusterRuntime:
             self.schedules.cluster_changed,
         ]
         cluster.on_merged.append(self.sharding.reload_remembered)
-        if runtime.persistence is not None:  # or actors would answer from old states
+        if runtime.persistence is not None:  # or actors would reply from old states
             cluster.on_merged.append(runtime.persistence.check_claims)
         services = self.receptionist, self.topics, self.data, self.sharding, self._singletons, self.clients
         self.node.attach(ConnectionHooks(cluster, *services, self._refs))
@@ -166,7 +166,7 @@ class ClusterRuntime:
         runtime.shutdown.add_step("actors", self._singletons.release_leases)  # after the last changes are stored
 
     def _initial_events(self, event_types: EventTypes) -> Iterable[Event]:
-        """The events that a new subscriber receives first: they describe the present state."""
+        """The events that a new subscriber receives first: they describe the current state."""
         if event_types == (Event,):
             return ()
         state = self.cluster.state

@@ -50,7 +50,7 @@ DISCOVERIES: Final[Mapping[str, Callable[..., Lookup]]] = {
 
 
 def from_text(text: str) -> Lookup:
-    """Create a discovery from a text, such as the value of an environment variable.
+    """Create a discovery from a string, such as the value of an environment variable.
 
     Parameters:
         text: ``KIND:NAME?OPTION=VALUE&OPTION=VALUE``. The kinds are ``static``, ``environment``, ``dns``, ``srv``,

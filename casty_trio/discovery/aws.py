@@ -72,13 +72,13 @@ class _AwsDiscovery(ABC):
         """Return the nodes.
 
         Raises:
-            DiscoveryError: the API refuses the request or does not answer, or there are no credentials.
+            DiscoveryError: the API refuses the request or does not reply, or there are no credentials.
         """
         try:
             with anyio.fail_after(self.timeout):
                 return await (self.env or RealEnv()).run_sync(self._look_up)
         except TimeoutError:
-            raise DiscoveryError(f"the {self.api} API has not answered within {self.timeout:g} s") from None
+            raise DiscoveryError(f"the {self.api} API has not replied within {self.timeout:g} s") from None
         except self._errors.ClientError as error:
             is_denied = error.response["Error"]["Code"] in DENIED
             remedy = f"; the role of this process needs {self.rights}" if is_denied else ""

@@ -123,7 +123,7 @@ class AzureTableDiscovery(NodeDirectory):
             with anyio.fail_after(self.timeout):
                 return await self._env.run_sync(lambda: work(self._open()))
         except TimeoutError:
-            raise DiscoveryError(f"the table {self.table!r} has not answered within {self.timeout:g} s") from None
+            raise DiscoveryError(f"the table {self.table!r} has not replied within {self.timeout:g} s") from None
         except (self._errors.AzureError, ValueError) as error:  # ValueError: a malformed connection string
             reason = str(error).partition("\n")[0]
             raise DiscoveryError(f"the table {self.table!r} cannot be used: {reason}") from error

@@ -149,7 +149,7 @@ class KubernetesApi:
         """Send a request.
 
         Raises:
-            OSError: this process runs in no pod, its account cannot be used, or the API does not answer.
+            OSError: this process runs in no pod, its account cannot be used, or the API does not respond.
         """
         host, port = self._env.variable(HOST), self._env.variable(PORT) or "443"
         if not host:
@@ -165,7 +165,7 @@ class KubernetesApi:
         return ApiResponse(response.status_code, response.content, time)
 
     async def _open(self) -> Any:
-        """Create a connection to the API with the present token."""
+        """Create a connection to the API with the current token."""
         token = (await self._read("token")).strip()
         authority = await self._read("ca.crt")
         try:
@@ -230,7 +230,7 @@ class Kubernetes:
         """Return the nodes.
 
         Raises:
-            DiscoveryError: the process does not run in a pod, or the API does not answer as expected.
+            DiscoveryError: the process does not run in a pod, or the API does not respond as expected.
         """
         is_new = self.resource == "endpointslices"
         try:
@@ -240,12 +240,12 @@ class Kubernetes:
         except (OSError, UnicodeDecodeError) as error:
             raise DiscoveryError(f"the pods of {self.service} cannot be looked up: {error_text(error)}") from error
         if response.status != 200:
-            raise DiscoveryError(f"the API answers {response.status} for the pods of {self.service}: {response.message}")
+            raise DiscoveryError(f"the API returns {response.status} for the pods of {self.service}: {response.message}")
         try:
-            answer: _SliceList | _Endpoints = msgspec.json.decode(response.body, type=_SliceList if is_new else _Endpoints)
+            listing: _SliceList | _Endpoints = msgspec.json.decode(response.body, type=_SliceList if is_new else _Endpoints)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise DiscoveryError(f"the answer of the API is malformed: {error}") from error
-        return self._nodes_in(answer.groups or ())
+            raise DiscoveryError(f"the response of the API is malformed: {error}") from error
+        return self._nodes_in(listing.groups or ())
 
     def _nodes_in(self, groups: Sequence[_Slice | _Subset]) -> tuple[tuple[str, int], ...]:
         """The nodes in some groups of pods. A pod may be in several groups, each with some of its ports."""

@@ -237,7 +237,7 @@ class Dns:
         """Return the nodes.
 
         Raises:
-            DiscoveryError: the name is unknown, or no name server answers.
+            DiscoveryError: the name is unknown, or no name server replies.
         """
         try:
             addresses = await (self.env or RealEnv()).resolve(self.host)
@@ -286,7 +286,7 @@ class DnsService(NodeDirectory):
         """Return the nodes.
 
         Raises:
-            DiscoveryError: there are no such records, or no name server answers.
+            DiscoveryError: there are no such records, or no name server replies.
         """
         try:
             # The default backend belongs to the event loop of the first call.
@@ -294,15 +294,15 @@ class DnsService(NodeDirectory):
         except ImportError as error:
             raise DiscoveryError(f"dnspython cannot be used here: {error}") from error
         try:
-            answer = await self._resolver().resolve(self.name, "SRV", lifetime=self.timeout, backend=backend)
+            found = await self._resolver().resolve(self.name, "SRV", lifetime=self.timeout, backend=backend)
         except (self._dns.DNSException, OSError) as error:
             raise DiscoveryError(f"{self.name} has no SRV records that can be read: {error}") from error
-        records = sorted(answer, key=lambda record: (record.priority, -record.weight, str(record.target)))
+        records = sorted(found, key=lambda record: (record.priority, -record.weight, str(record.target)))
         names = [(record.target.to_text(omit_final_dot=True), record.port) for record in records]
         return tuple([place for name, port in names for place in await self._places(name, port)])
 
     async def _places(self, name: str, port: int) -> tuple[tuple[str, int], ...]:
-        """Resolve the host of an SRV record if this node announces an IP address. Otherwise, or on failure, keep the name."""
+        """Resolve the host of an SRV record if this node announces an IP address. Otherwise, return the host's name."""
         if self._wants_addresses:
             with suppress(DiscoveryError):
                 return await Dns(name, port)()

@@ -2,7 +2,7 @@
 
 An unauthenticated connection costs a task and a socket for as long as the handshake may take. If there are more than
 `AccessSettings.max_unauthenticated` (by default 512), a new one replaces a random one. So silent connections cannot keep out
-other peers, and when many distant clients connect at once, some of them complete their handshakes. Refused connections are
+other peers, and when many distant clients connect concurrently, some complete their handshakes. Refused connections are
 counted by their error code, and logged at a limited rate.
 """
 

@@ -35,7 +35,7 @@ MAX_CIRCLE: Final = 16
 class CircularAskDetector:
     """Finds asks that wait for each other across nodes, and fails one of them with `CircularAskError`.
 
-    Within a node, the ask that closes a circle raises at once (`casty_trio.actors.ask`). Across nodes, no node sees the
+    Within a node, the ask that closes a circle raises immediately (`casty_trio.actors.ask`). Across nodes, no node sees the
     whole circle. Therefore, each node follows its asks that stay open for a while (edge chasing, as by Chandy, Misra and
     Haas 1983): from the actor that has the message to the ask in which the handler of that actor is suspended, and so on.
     If an ask was sent to another node, a `WaitQuery` continues the search there. A search that comes back to its first ask

@@ -175,7 +175,7 @@ class RemoteReplyRef(ReplySlot):
         fail_unsent(self.connection.runtime, self.fail, error)
 
     def expire(self) -> None:
-        """Handle the ask's timer: shortly before the deadline, report the delay to the asker; at the deadline, end the ask."""
+        """Handle the ask's timer: shortly before the deadline, report the delay to the asker; later, end the ask."""
         runtime = self.connection.runtime
         if self.closed or runtime.clock() >= self.deadline:
             self.end()
@@ -346,7 +346,7 @@ class PeerConnection:
         return any(certificate_uri(self.runtime.name, "client", name) in uris for name in granted)
 
     def abandon(self, reason: str) -> None:
-        """Close the connection at once, because a newer one replaces it. Frames that are still unread are ignored."""
+        """Close the connection immediately, because a newer one replaces it. Frames that are still unread are ignored."""
         self._handlers = IGNORED_FRAMES
         self.link.abandon(reason)
 
@@ -430,7 +430,7 @@ class PeerConnection:
         self.asks_to_client.pop(slot.wire_number, None)
 
     def explain_delay(self, slot: ReplySlot) -> Delay:
-        """See `actors.timeout_explainer`. Clients report no reasons."""
+        """The reason for the timeout of an ask to a client's actor. It only names the client, which reports no details."""
         return Delay(self.runtime.node_id, "reply", f"the message was sent on to the client {self.link.peer_name}")
 
     def end_asks(self) -> None:

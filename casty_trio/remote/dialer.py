@@ -100,7 +100,7 @@ class Dialer:
             peer.crossing_dials.dial_ended()
         if link is not None:
             self._failures = 0
-            self._pause()  # a short one, because the other node may end each connection at once
+            self._pause()  # a short one, because the other node may end each connection immediately
             self._on_connected(link, peer)
         elif is_gone and peer.wanted and uid == self._runtime.uid:
             await self._exchange_views()
@@ -131,7 +131,7 @@ class Dialer:
                 self._throttled_log.warning(("refused", *where), "no connection to %s:%d: %s", *where, error)
             self._give_up(f"it refuses us: {error}")
         elif code != "crossing":
-            peer.problem = "no answer" if isinstance(error, TimeoutError) else describe_dial_error(error)
+            peer.problem = "no reply" if isinstance(error, TimeoutError) else describe_dial_error(error)
             if isinstance(dial_error_cause(error), ConnectionRefusedError):
                 self._peers.cluster.connection_refused(peer)
             if peer.has_waiting and not peer.member:  # `MemberLog` reports missing seeds and members

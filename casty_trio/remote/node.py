@@ -3,7 +3,7 @@
 `Node` owns the listener and the connections, and `Dialer` opens those to one other node. `IncomingFrames` delivers the
 received messages, and `RefResolver` converts the refs in them.
 
-The task that reads a frame calls the handler of its kind at once. A frame that violates the protocol ends the connection. If
+The task that reads a frame calls the handler of its kind immediately. A protocol error ends the connection. If
 a message cannot be decoded, only this message is refused.
 """
 

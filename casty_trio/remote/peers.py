@@ -206,7 +206,7 @@ class Peer:
         self.node_id: str = f"{host}:{port}"
         self.connection: PeerConnection | None = None
         limits = peers.runtime.all_settings.link
-        self.held: MessageBuffer = MessageBuffer(limits.queue, largest=limits.max_message)
+        self.held: MessageBuffer = MessageBuffer(limits.queue, max_size=limits.max_message)
         self.asks: dict[int, ReplySlot] = {}
         self.watches: RemoteWatches = RemoteWatches(peers.find_watched)
         self.changed: anyio.Event = anyio.Event()
@@ -346,7 +346,7 @@ class Peer:
         if uid not in (0, self.uid) and self._peers.cluster.was_removed(uid):  # maybe before this node has joined
             return f"{self.node_id} was removed from the cluster"
         if uid in (0, self.uid) or self.connection is None or self._peers.cluster.member_address(uid) is not None:
-            return None  # a new member may start before the connection to its former process has ended
+            return None  # a new member may start before the connection to its previous process has ended
         return f"another start of {self.node_id} lives there"
 
     def _send_held(self, connection: PeerConnection) -> None:
@@ -390,7 +390,7 @@ class Peer:
         return slot if slot is not None else self._peers.ref_without_actor(f"/$asks/{number}")
 
     def explain_delay(self, slot: ReplySlot) -> Delay:
-        """See `actors.timeout_explainer`."""
+        """The reason why an ask has no reply: there is no connection, or the node has reported a delay or is silent."""
         if self.held.has_ask(slot.wire_number):
             return Delay(self.node_id, "connection", "the message waited for a connection to this node")
         return getattr(slot, "reported", None) or silent_node(self.node_id)
@@ -434,7 +434,7 @@ class Peer:
         # With two names for one node, there would be two connections that replace each other for ever, and no order.
         if (offer.host, offer.port) != (self.host, self.port):
             where = f"{offer.host}:{offer.port}"
-            return HandshakeError("address", f"the node that answers at {self.host}:{self.port} is to be reached at {where}")
+            return HandshakeError("address", f"the node that replies at {self.host}:{self.port} is to be reached at {where}")
         connected = self.connection is not None and self.uid == offer.uid
         return self._peers.refusal_of(offer) or self.crossing_dials.confirm(offer.uid, connected=connected)
 
@@ -491,7 +491,7 @@ class Peer:
         self.notify()
 
     def disconnect(self, reason: str) -> None:
-        """End the connection at once, if there is one."""
+        """End the connection immediately, if there is one."""
         connection = self.connection
         if connection is not None:
             connection.abandon(reason)
@@ -795,7 +795,7 @@ class Peers:
         return self.refusal_of(offer) or self.at(offer.host, offer.port).admit_accepted(offer)
 
     def quarantine(self, peer: Peer, reason: str) -> None:
-        """Declare the present process of a node gone, if there was one."""
+        """Declare the current process of a node gone, if there was one."""
         where = (peer.host, peer.port)
         if not peer.member:  # the cluster logs the end of members
             self._throttled_log.warning(("gone", peer.uid, *where), "%s at %s:%d is gone: %s", peer.node_id, *where, reason)

@@ -2,8 +2,8 @@
 
 A watch outlives a broken connection. It ends with `NodeGoneError` only if the other node is gone; see `remote.peers`.
 
-Each new connection begins with a WATCH frame for each watched actor of the other node. If the actor has ended, that node
-replies TERMINATED at once. The receiver of TERMINATED confirms it with UNWATCH. Until then, the node of the actor remembers
+Each new connection starts with a WATCH frame for each watched actor of the other node. If the actor has ended, that node
+replies TERMINATED immediately. The receiver confirms it with UNWATCH. Until then, the node of the actor remembers
 the end, and reports it again if the other node repeats the watch on the next connection.
 """
 
@@ -82,11 +82,11 @@ class RemoteWatches:
 
     def __init__(self, find_actor: Callable[[str, int], WatchableRef[Any] | None]) -> None:
         self._find_actor = find_actor
-        self._link: Link | None = None  # the present connection
+        self._link: Link | None = None  # the current connection
         self._last_number = 0
         self._outgoing: dict[Target, OutgoingWatch] = {}
         self._incoming: dict[Key, IncomingWatch] = {}
-        self._former: dict[Key, IncomingWatch] = {}  # of earlier connections, until the other node repeats them
+        self._previous: dict[Key, IncomingWatch] = {}  # of earlier connections, until the other node repeats them
 
     @property
     def watching(self) -> int:
@@ -96,7 +96,7 @@ class RemoteWatches:
     @property
     def watched(self) -> int:
         """The number of actors of this node that the other one watches."""
-        return sum(watch.ref is not None for watch in (*self._incoming.values(), *self._former.values()))
+        return sum(watch.ref is not None for watch in (*self._incoming.values(), *self._previous.values()))
 
     def __bool__(self) -> bool:
         return bool(self._outgoing)
@@ -134,7 +134,9 @@ class RemoteWatches:
 
     def on_terminated(self, key: Key, failure: Exception | None) -> None:
         """Handle a TERMINATED frame. It follows all messages that the actor has sent on this connection."""
-        self._send(FrameKind.UNWATCH, messages.WatchFrame(*key))  # first, because a watcher may watch the next actor at once
+        self._send(
+            FrameKind.UNWATCH, messages.WatchFrame(*key)
+        )  # first, because a watcher may watch the next actor immediately
         for target in self._targets(*key):
             self._notify(target, failure)
 
@@ -172,14 +174,14 @@ class RemoteWatches:
         """Handle a WATCH frame."""
         frame = messages.unpack(messages.WatchFrame, body)
         key = (frame.path, frame.incarnation)
-        former = self._former.pop(key, None)
-        if former is not None and former.number == frame.number:
-            self._incoming[key] = former
-            if former.ref is None:
-                self.report_end(former)
+        previous = self._previous.pop(key, None)
+        if previous is not None and previous.number == frame.number:
+            self._incoming[key] = previous
+            if previous.ref is None:
+                self.report_end(previous)
             return
-        if former is not None:  # the other node has ended the former watch while there was no connection
-            former.cancel()
+        if previous is not None:  # the other node has ended the previous watch while there was no connection
+            previous.cancel()
         if key not in self._incoming:  # otherwise, two refs name the same actor, with and without the uid of this node
             ref = self._find_actor(*key)
             watch = self._incoming[key] = IncomingWatch(self, key, frame.number, ref)
@@ -202,18 +204,18 @@ class RemoteWatches:
 
     def forget_incoming(self) -> None:
         """End all watches of the other node, because it is gone or was forgotten."""
-        for watch in (*self._incoming.values(), *self._former.values()):
+        for watch in (*self._incoming.values(), *self._previous.values()):
             watch.cancel()
-        self._incoming, self._former = {}, {}
+        self._incoming, self._previous = {}, {}
 
     # --- Connections --------------------------------------------------------------------------------------------------
 
     def attach(self, link: Link) -> None:
-        """Repeat all watches on a new connection. Those of the other node wait in `_former` until it repeats them."""
+        """Repeat all watches on a new connection. Those of the other node wait in `_previous` until it repeats them."""
         self._link = link
-        for watch in self._former.values():
+        for watch in self._previous.values():
             watch.cancel()
-        self._former, self._incoming = self._incoming, {}
+        self._previous, self._incoming = self._incoming, {}
         for target, outgoing in self._outgoing.items():
             self._request(target, outgoing)
 

@@ -14,10 +14,10 @@ Side = Literal["dialer", "acceptor"]
 
 MIN_BYTES: Final = 32
 
-LEAST_TEXT: Final = 43
+MIN_CHARACTERS: Final = 43
 """The length of 32 random bytes in base64, their shortest form as text."""
 
-LEAST_DISTINCT: Final = 8
+MIN_DISTINCT: Final = 8
 """The smallest number of different bytes in a secret. Random secrets have more, also in hexadecimal."""
 
 MAX_SECRETS: Final = 2
@@ -62,7 +62,7 @@ class SharedSecret(Authenticator):
     back, and the nonces in the transcript make earlier proofs invalid.
 
     Parameters:
-        secret: at least 32 random bytes, or 43 characters of text; or a list of two such secrets. White space around a string
+        secret: at least 32 random bytes, or 43 characters; or a list of two such secrets. White space around a string
             is removed.
 
     Raises:
@@ -70,10 +70,10 @@ class SharedSecret(Authenticator):
 
     Examples:
         >>> here, there = SharedSecret(bytes(range(32))), SharedSecret(bytes(range(32)))
-        >>> proof = here.prove(b"what both ends have said", "dialer")
-        >>> there.verify(b"what both ends have said", proof, "dialer")
+        >>> proof = here.prove(b"what both ends have sent", "dialer")
+        >>> there.verify(b"what both ends have sent", proof, "dialer")
         True
-        >>> there.verify(b"what both ends have said", proof, "acceptor")
+        >>> there.verify(b"what both ends have sent", proof, "acceptor")
         False
     """
 
@@ -148,9 +148,9 @@ def _split_proof(proof: bytes) -> list[bytes]:
 def _key(secret: str | bytes) -> bytes:
     if not isinstance(secret, str | bytes | bytearray):
         raise SettingsError(f"a secret is text or bytes, not {type(secret).__name__}: {_REMEDY}")
-    key, least = (secret.strip().encode(), LEAST_TEXT) if isinstance(secret, str) else (bytes(secret), MIN_BYTES)
-    if len(key) < least:
-        raise SettingsError(f"a secret of {len(key)} bytes is too short, {least} is the least: {_REMEDY}")
-    if len(set(key)) < LEAST_DISTINCT:
+    key, minimum = (secret.strip().encode(), MIN_CHARACTERS) if isinstance(secret, str) else (bytes(secret), MIN_BYTES)
+    if len(key) < minimum:
+        raise SettingsError(f"a secret of {len(key)} bytes is too short, {minimum} is the minimum: {_REMEDY}")
+    if len(set(key)) < MIN_DISTINCT:
         raise SettingsError(f"a secret of {len(set(key))} different bytes was not drawn at random: {_REMEDY}")
     return key

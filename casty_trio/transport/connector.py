@@ -140,7 +140,7 @@ class Connector:
             await self.wait_for_secrets()
             stream = await self._env.connect(host, port)
             return await open_link(stream, session, self._secure(dialer=True))
-        late = f"{host}:{port} did not answer within {timeout:g} s; {session.state.value}"
+        late = f"{host}:{port} did not reply within {timeout:g} s; {session.state.value}"
         raise session.error or HandshakeTimeoutError("timeout", late)
 
     async def accept(self, identity: Identity, stream: ByteStream, admit: Admit) -> Link:
@@ -174,7 +174,7 @@ def describe_dial_error(error: Exception) -> str:
 def dial_error_cause(error: Exception) -> BaseException:
     """Return the error of the operating system behind a failed dial. anyio hides it behind one of its own.
 
-    If the host has several addresses, each has its own error. Then a refusal counts only if no address may still answer.
+    If the host has several addresses, each has its own error. Then a refusal counts only if no address may still reply.
     """
     ranks = {errno.ECONNREFUSED: 1, errno.EADDRNOTAVAIL: 2}  # the latter: a host has ::1, but this machine has no IPv6
     return min(leaf_errors(error.__cause__ or error), key=lambda cause: ranks.get(getattr(cause, "errno", None) or 0, 0))

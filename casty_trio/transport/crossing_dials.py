@@ -33,14 +33,14 @@ class CrossingDials:
         self._accepting = 0  # accepted dials that are no connection yet
 
     def dial(self, number: int) -> Dial:
-        """The `Dial` for this node's next HELLO: its number, and the latest dial of the other node that this one accepted."""
+        """The `Dial` for this node's next HELLO: its number, and the latest accepted dial of the other node."""
         return Dial(number, *self._last_accepted)
 
     def confirm(self, uid: int, *, connected: bool) -> HandshakeError | None:
         """Decide at WELCOME whether this node's dial is kept. Returns the refusal or None. Call `dial_ended` afterwards.
 
         Parameters:
-            uid: the process that has answered.
+            uid: the process that has replied.
             connected: whether there is a connection to it.
         """
         if connected or self._accepting:

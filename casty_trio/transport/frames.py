@@ -129,7 +129,7 @@ class FrameReader:
     Parameters:
         max_frame: the largest length of a frame in bytes.
         max_message: the largest body of a split message in bytes.
-        kinds: the allowed kinds. After a frame of the handshake, `feed` returns at once, because other kinds may follow.
+        kinds: the allowed kinds. After a frame of the handshake, `feed` returns immediately, because other kinds may follow.
         rest: bytes that belong before those of the first call.
 
     Attributes:
@@ -217,7 +217,7 @@ class FrameReader:
         return self.fault is None
 
     def _accept(self, kind: int, body: memoryview, frames: list[Frame]) -> None:
-        """Append a valid frame to ``frames``. The pieces of a split message are collected, and appended with the last one."""
+        """Append a valid frame to ``frames``. The pieces of a split message are collected until the last one arrives."""
         if kind & MORE:
             self._split = kind & ~MORE
             self._plain = CONTROL_KINDS - SESSION_KINDS

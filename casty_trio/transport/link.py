@@ -78,12 +78,12 @@ PARTS: Final = 4
 """The number of parts in which the messages of one receive are handled. Other tasks run between two parts. So the first
 replies are sent while the last messages are handled, and both ends of the connection work at the same time."""
 
-PART_LEAST: Final = 16
-PART_MOST: Final = 512
+MIN_PART: Final = 16
+MAX_PART: Final = 512
 """The smallest and largest number of messages in a part: a task switch is expensive, and other tasks must not wait long."""
 
 PART_TIME: Final = 0.02
-"""Seconds after which a part ends early, because its messages take long. It is checked after each `PART_LEAST` messages."""
+"""Seconds after which a part ends early, because its messages take long. It is checked after each `MIN_PART` messages."""
 
 RECEIVE_HANDSHAKE: Final = 8 * 1024
 REFUSAL_TIMEOUT: Final = 0.5
@@ -193,7 +193,7 @@ class Link:
         peer: the offer of the other end, which contains its identity.
         peer_name: the name of the peer, escaped for errors and logs.
         error: the error that ended the link, if any.
-        reason: why the link has ended, as a text; empty before.
+        reason: why the link has ended, as a string; empty before.
 
     Examples:
         >>> async with anyio.create_task_group() as tasks:  # doctest: +SKIP
@@ -302,7 +302,7 @@ class Link:
         self._end_within(max(timeout, self.session.limits.close_timeout))
 
     async def run(self, on_frame: Callable[[int, memoryview], None], pace: Callable[[int], float] | None = None) -> str:
-        """Read and write until the link ends, and return the reason; see also `error`. Cancel this to end the link at once.
+        """Read and write until the link ends, and return the reason; see also `error`. A cancellation aborts the link.
 
         Parameters:
             on_frame: called with kind and body of each message and control frame, in order, except PING, PONG and GOODBYE.
@@ -351,13 +351,13 @@ class Link:
             frames = session.receive_data(data)
             del data  # the session may have copied it, to join it with the bytes before
             self._frames_in += len(frames)
-            part_size = min(max(len(frames) // PARTS, PART_LEAST), PART_MOST)
-            part_start, began = 0, loop.clock()
-            for start in range(0, len(frames) or 1, PART_LEAST):  # also without messages, there may be answers to send
-                if start - part_start >= part_size or (start and loop.clock() - began > PART_TIME):
+            part_size = min(max(len(frames) // PARTS, MIN_PART), MAX_PART)
+            part_start, started = 0, loop.clock()
+            for start in range(0, len(frames) or 1, MIN_PART):  # also without messages, there may be replies to send
+                if start - part_start >= part_size or (start and loop.clock() - started > PART_TIME):
                     await loop.checkpoint()
-                    part_start, began = start, loop.clock()
-                if not self._handle(frames[start : start + PART_LEAST], on_frame):
+                    part_start, started = start, loop.clock()
+                if not self._handle(frames[start : start + MIN_PART], on_frame):
                     break
             if pace is not None and (pause := pace(size)) > 0:
                 self._paused = True
@@ -385,7 +385,7 @@ class Link:
             fine = False
         if not session.quiet:
             self._read_confirmation(session.pong)
-            self._send_answers(session.data_to_send())
+            self._send_replies(session.data_to_send())
         return fine
 
     def _read_confirmation(self, pong: bytes) -> None:
@@ -393,15 +393,15 @@ class Link:
         if len(pong) == PING_BODY_SIZE:
             self._confirmed = max(self._confirmed, min(int.from_bytes(pong, "big"), self._queue.message_bytes_out))
 
-    def _send_answers(self, answers: bytes) -> None:
-        """Queue the answers of the session: PONGs, or the reason for the end after a protocol error."""
-        if not answers:
+    def _send_replies(self, replies: bytes) -> None:
+        """Queue the replies of the session: PONGs, or the reason for the end after a protocol error."""
+        if not replies:
             return
         if self.session.state is SessionState.ERROR:
-            self._queue.end_with_error(answers)
+            self._queue.end_with_error(replies)
             self._end_within(REFUSAL_TIMEOUT)
         elif not self._queue.is_ending:
-            self._queue.put_control(answers)  # dropped if the peer reads nothing
+            self._queue.put_control(replies)  # dropped if the peer reads nothing
 
     async def _write(self) -> None:
         clock = running_loop().clock
@@ -431,7 +431,7 @@ class Link:
         A PING contains the number of message bytes written so far, and the PONG returns it: the peer has read them. A peer
         that sends too fast also gets PINGs, because its own ones are not read in time.
 
-        If this check runs too late, because the process was paused or blocked, the lost time does not count: the answer may
+        If this check runs too late, because the process was paused or blocked, the lost time does not count: the reply may
         have arrived, and was not read yet.
         """
         settings = self.session.limits
@@ -460,13 +460,13 @@ class Link:
         self._next_check = inf
 
     def abandon(self, reason: str) -> None:
-        """End the link at once, without a GOODBYE. `take_unsent` can be called before `run` returns."""
+        """End the link immediately, without a GOODBYE. `take_unsent` can be called before `run` returns."""
         self._mark_lost(reason)
         self._end_within(0)
 
     def _mark_lost(self, why: str) -> None:
         late = max(self._lateness, anyio.current_time() - self._next_check)
-        if late > BLOCKED:  # then the peer may have given up, because it got no answer
+        if late > BLOCKED:  # then the peer may have given up, because it got no reply
             why = f"{why}, after this process was blocked or had no CPU time for at least {late:.0f} s"
         self._lost_reason = self._lost_reason or why
         self._queue.refuse_writes(why)

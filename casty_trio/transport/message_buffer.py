@@ -14,7 +14,7 @@ from casty_trio.errors import (
 )
 from casty_trio.transport.frames import HEADER_SIZE
 
-LEAST_FRAME: Final = 1024
+MIN_FRAME: Final = 1024
 """The smallest limit for frames that a peer can have, so a message is never split into smaller ones."""
 
 
@@ -36,7 +36,7 @@ class BufferedMessage(msgspec.Struct, frozen=True):
     @property
     def size(self) -> int:
         """The largest number of bytes that it can take in the queue of a link, including all headers."""
-        return len(self.body) + HEADER_SIZE * (1 + len(self.body) // (LEAST_FRAME - 1))
+        return len(self.body) + HEADER_SIZE * (1 + len(self.body) // (MIN_FRAME - 1))
 
 
 class MessageBuffer:
@@ -44,12 +44,12 @@ class MessageBuffer:
 
     Parameters:
         room: the capacity in bytes. With the limit of a link's queue, all messages fit into the queue of a new link.
-        largest: the largest size of one message in bytes.
+        max_size: the largest size of one message in bytes.
     """
 
-    def __init__(self, room: int, *, largest: float = inf) -> None:
+    def __init__(self, room: int, *, max_size: float = inf) -> None:
         self._room = room
-        self._largest = largest
+        self._max_size = max_size
         # By the number of the ask, or a negative number. In a plain dict, finding the first key would be slow.
         self._waiting: OrderedDict[int, BufferedMessage] = OrderedDict()
         self._last_key = 0
@@ -72,8 +72,8 @@ class MessageBuffer:
         Raises:
             MessageTooLargeError: the message exceeds the limit of every peer.
         """
-        if len(body) > self._largest:
-            text = f"a message of {len(body)} bytes exceeds the limit of {self._largest} bytes"
+        if len(body) > self._max_size:
+            text = f"a message of {len(body)} bytes exceeds the limit of {self._max_size} bytes"
             raise MessageTooLargeError(f"{text}: raise LinkSettings.max_message")
 
     def fits(self, held: BufferedMessage) -> bool:

@@ -79,7 +79,7 @@ MAX_FAILURE_TEXT: Final = 300
 """The number of characters after which the text of a failure is cut in a `TerminatedFrame`."""
 
 FOLLOW_TIME: Final = 30.0
-"""Seconds after which a client that follows a shared value gets an answer although nothing has changed."""
+"""Seconds after which a client that follows a shared value gets a reply although nothing has changed."""
 
 
 ACCEPTED: Final = 0
@@ -104,7 +104,7 @@ class Deliver(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Delivered(msgspec.Struct, frozen=True, array_like=True):
-    """The answer to `Deliver`: the number of actors that got the message."""
+    """The reply to `Deliver`: the number of actors that got the message."""
 
     number: int
     count: Annotated[int, Meta(ge=0, le=MAX_ENTRIES)]
@@ -136,7 +136,7 @@ class EntityFrame(msgspec.Struct, array_like=True, frozen=True):
         shard_type: the name of the sharded type.
         num_shards: the sender's number of shards, which must be the same as the receiver's.
         nested: whether an actor of a node has made the ask; see `ReplySlot.is_nested`.
-        ask_id: identifies the ask, if another node or client than the sender has begun it; see `ReplySlot.ask_id`.
+        ask_id: identifies the ask, if another node or client than the sender has started it; see `ReplySlot.ask_id`.
         repeated: whether the ask may have been handled before. Only a durable entity can tell.
     """
 
@@ -257,12 +257,12 @@ class DelayFrame(msgspec.Struct, array_like=True, frozen=True):
 
 
 class WaitQuery(msgspec.Struct, array_like=True, frozen=True):
-    """Searches for a circle of asks: does the actor with this ask wait for the actor that began the search?
+    """Searches for a circle of asks: does the actor with this ask wait for the actor that started the search?
 
     Attributes:
         follows: the number of an ask that the sender has sent to the receiver.
-        uid: the uid of the node that began the search.
-        number: the number of the ask with which that node began the search.
+        uid: the uid of the node that started the search.
+        number: the number of the ask with which that node started the search.
         actors: the paths of the actors so far, each of which waits for the next one; for the error text.
         urgent: whether the search marks all asks on its way as urgent, instead of looking for a circle.
     """
@@ -294,7 +294,7 @@ class Follow(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
 
 class Unfollow(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    """Ends a subscription. There is no answer."""
+    """Ends a subscription. There is no reply."""
 
     number: int
 
@@ -355,7 +355,7 @@ class CancelFrame(msgspec.Struct, array_like=True, frozen=True):
 class WatchFrame(msgspec.Struct, array_like=True, frozen=True):
     """The body of WATCH, which requests a `TerminatedFrame` at the end of an actor, and of UNWATCH, which ends the request.
 
-    Incarnation 0 matches the present actor at the path. A watch that is requested again on a new connection keeps its
+    Incarnation 0 matches the current actor at the path. A watch that is requested again on a new connection keeps its
     number. UNWATCH needs no number.
     """
 

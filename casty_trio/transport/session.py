@@ -159,7 +159,7 @@ class Dial(msgspec.Struct, frozen=True):
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True):
-    """The answer of the acceptor. The offer stays encoded, because the proof covers its bytes."""
+    """The reply of the acceptor. The offer stays encoded, because the proof covers its bytes."""
 
     offer: msgspec.Raw
     proof: _Proof
@@ -215,7 +215,7 @@ TLS_RECORDS: Final = (b"\x15\3", b"\x16\3")
 class SessionState(enum.Enum):
     """The states of a session."""
 
-    AWAIT_WELCOME = "the peer has not answered HELLO"
+    AWAIT_WELCOME = "the peer has not replied to HELLO"
     AWAIT_READY = "CONFIRM is sent"
     AWAIT_HELLO = "an acceptor at its start"
     AWAIT_CONFIRM = "WELCOME is sent"
@@ -258,7 +258,7 @@ class Session:
         dial: numbers of the dialing node that resolve crossing dials; see `Offer`.
 
     Attributes:
-        state: the present state.
+        state: the current state.
         max_frame: the largest length of a frame to the peer.
         max_message: the largest message to the peer.
         dial: as above; its number is 0 if the other end has dialled.
@@ -266,7 +266,7 @@ class Session:
         peer_uris: the URIs of the peer's verified certificate, which its identity must match; None without TLS. Set this
             before the first `receive_data`.
         error: the error that ended the session.
-        reason: why the session has ended, as a text.
+        reason: why the session has ended, as a string.
         pong: the body of the last PONG.
         quiet: whether the last bytes had only messages, so that there is nothing to send, and the state is the same.
 
@@ -489,7 +489,7 @@ class Session:
             raise HandshakeError("role", f"no peer with role '{escaped(offer.role)}' is wanted here")
         if self.peer_uris is not None and not is_valid_for_peer(self.peer_uris, offer.system, offer.role, offer.node_id):
             who = f"{offer.role} '{escaped(offer.node_id)}' of '{escaped(offer.system)}'"
-            held = escaped(", ".join(self.peer_uris)) or "nothing that begins with casty://"
+            held = escaped(", ".join(self.peer_uris)) or "nothing that starts with casty://"
             raise HandshakeError("certificate", f"the peer says it is {who}, but its certificate is for {held}")
         return offer
 

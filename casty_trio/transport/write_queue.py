@@ -171,7 +171,7 @@ class WriteQueue:
         self._write_slowly(kind, body, RESERVED)
 
     def write_always(self, kind: int, body: bytes) -> None:
-        """Queue a message even if the queue is full. Only for messages whose number is limited elsewhere, such as watches."""
+        """Queue a message even if the queue is full. For messages whose number is limited elsewhere, such as watches."""
         self._write_slowly(kind, body, inf)
 
     async def send(self, kind: int, body: bytes) -> None:
@@ -191,7 +191,7 @@ class WriteQueue:
         await self._wait(_Waiter(chunks, sum(map(len, chunks))))
 
     async def wait_for_room(self, kind: int, body: bytes) -> None:
-        """Wait until there is room for a message. If the caller writes it at once, it goes ahead of those that still wait.
+        """Wait until there is room for a message. If the caller writes it immediately, it overtakes waiting senders.
 
         Raises:
             LinkClosedError: the link is closed, also while the caller waits.

@@ -32,7 +32,7 @@ class Follow:
 
 @dataclass(frozen=True)
 class Print:
-    """Sends a text to all followers."""
+    """Sends a string to all followers."""
 
     text: str
 

@@ -67,8 +67,8 @@ async def test_entity_reaches_the_child_of_a_local_actor() -> None:
     async def follow(ctx: Ctx) -> str:
         paper = ctx.system.entity_ref("paper", "daily")
         paper.tell(Follow(ctx.spawn(reader([]), "child")))
-        answer: str = await ctx.ask(paper, lambda r: AskThem("well?", r))
-        return answer
+        reply: str = await ctx.ask(paper, lambda r: AskThem("well?", r))
+        return reply
 
     async with connected() as (_, client):
         papers_of(client)  # the state of the cluster may come before its entities
@@ -89,7 +89,7 @@ async def test_entity_reaches_an_adapter_of_a_local_actor() -> None:
         assert await probe.expect(object) == "extra"
 
 
-async def test_entity_answers_an_ask_that_a_local_actor_passes_on() -> None:
+async def test_entity_replies_to_an_ask_that_a_local_actor_passes_on() -> None:
     async with connected() as (_, client):
         papers = papers_of(client)
         proxy: ActorRef[Followers] = client.spawn(Behaviors.receive(lambda ctx, m: papers.tell(ShardEnvelope("daily", m))))

@@ -144,7 +144,7 @@ async def test_local_actors_work_alike_on_trio_and_asyncio(loop_name: str) -> No
 
 
 def test_other_nodes_reach_a_local_actor_through_the_contact() -> None:
-    """K2: the other node has no connection to the client, only a ref that it was sent. Its asks are answered too."""
+    """K2: the other node has no connection to the client, only a ref that it was sent. Its asks get replies too."""
     received = list[str]()
 
     async def scenario(sim: Simulation) -> None:
@@ -297,7 +297,7 @@ def test_ref_to_a_local_actor_survives_a_reconnect() -> None:
     with_newspapers(program)
 
 
-async def answer_slowly(ctx: Ctx, message: Question) -> None:
+async def reply_slowly(ctx: Ctx, message: Question) -> None:
     """Handler that fails after five seconds if it is asked "fail"."""
     await anyio.sleep(5)
     if message.text == "fail":
@@ -307,7 +307,7 @@ async def answer_slowly(ctx: Ctx, message: Question) -> None:
 
 def spawn_slow_reader(node: ClusteredActorSystem, client: ClusterClient) -> ActorRef[Any]:
     """Spawn an actor of the client that restarts when it fails, and return the ref of the node to it."""
-    client.spawn(Behaviors.supervise(Behaviors.receive(answer_slowly), OneForOneStrategy()), "reader")
+    client.spawn(Behaviors.supervise(Behaviors.receive(reply_slowly), OneForOneStrategy()), "reader")
     path = f"/$guests/{client._parts.runtime.identity.uid}/reader"
     return node.resolve(ActorAddress(NAME, path, "node-1", PORT))
 
@@ -536,7 +536,7 @@ def test_restarted_local_actor_keeps_its_mailbox() -> None:
     with_client(program)
 
 
-def test_actor_that_is_stopped_during_its_restart_delay_ends_at_once_without_a_new_instance() -> None:
+def test_actor_that_is_stopped_during_its_restart_delay_ends_immediately_without_a_new_instance() -> None:
     hooks = list[str]()
 
     def fail(ctx: Ctx, message: str) -> None:

@@ -181,7 +181,7 @@ def test_spec_4_send_reaches_one_and_send_to_all_reaches_all() -> None:
         client.send("/greeter", Hi("one", None), local_affinity=True)
         client.send_to_all("/second", Hi("all"))
         await trio.sleep(1)
-        deliveries = sorted((node, text) for node, texts in received.items() for text in texts)
+        deliveries = sorted((node, text) for node, messages in received.items() for text in messages)
         assert deliveries == sorted([(contact_name(client), "one"), ("n2", "all"), ("n3", "all")])
 
     run_with_client(program)
@@ -393,17 +393,17 @@ def test_client_leaves_a_contact_that_is_no_member_any_more() -> None:
     run_with_client(program, ("n1", "n2", "n3"), contacts=("n3",), on_downed="rejoin")
 
 
-def test_contact_that_is_no_member_any_more_answers_open_asks() -> None:
+def test_contact_that_is_no_member_any_more_replies_to_open_asks() -> None:
     """K5: it is down, and an actor on it works on the ask for 2 s more."""
 
-    async def answer_later(ctx: ActorContext[Hi], message: Hi) -> None:
+    async def reply_later(ctx: ActorContext[Hi], message: Hi) -> None:
         await trio.sleep(3)
         assert message.reply_to is not None
         message.reply_to.tell("done")
 
     async def program(nodes: Cluster, client: ClusterClient, received: Received) -> None:
         system = nodes.systems["n3"]
-        system.client_receptionist().register_service(system.spawn(Behaviors.receive(answer_later), "slow"))
+        system.client_receptionist().register_service(system.spawn(Behaviors.receive(reply_later), "slow"))
         await trio.sleep(1)
 
         async def down_contact() -> None:
@@ -564,7 +564,7 @@ def test_leaving_node_sends_away_a_client_that_receives_a_stream() -> None:
 
         system.client_receptionist().register_service(system.spawn(Behaviors.receive(receive), "streamer"))
         reader: Behavior[str] = Behaviors.receive(lambda ctx, message: None)
-        client.send("/streamer", Hi("begin", client.spawn(reader)))
+        client.send("/streamer", Hi("start", client.spawn(reader)))
         await trio.sleep(1)
         nodes.sim.network.set_conditions(Conditions(rate=8_000_000), between=("c1", old_contact))
 

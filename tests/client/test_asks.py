@@ -65,7 +65,7 @@ class OnlyOnClient:
 
 
 def test_ask_raises_the_error_text_of_a_failed_entity() -> None:
-    """L5: at once. The next instance of the entity replies again."""
+    """L5: immediately. The next instance of the entity replies again."""
 
     async def scenario(sim: Simulation, node: Node, client: ClusterClient, carts: Carts) -> None:
         before = trio.current_time()
@@ -82,7 +82,7 @@ def picky(entity_id: str) -> Behavior[GetAll]:
     return Behaviors.receive(lambda ctx, message: Behaviors.unhandled())
 
 
-def test_ask_fails_at_once_if_the_entity_returns_unhandled() -> None:
+def test_ask_fails_immediately_if_the_entity_returns_unhandled() -> None:
     """L5."""
 
     async def scenario(sim: Simulation, node: Node, client: ClusterClient, carts: Carts) -> None:
@@ -126,7 +126,7 @@ def test_ask_fails_when_its_entity_is_stopped_while_handling_it() -> None:
 
 
 def test_queued_asks_fail_when_their_entity_stops() -> None:
-    """L5 and L4: each ask ends at once, and is counted as a dead letter."""
+    """L5 and L4: each ask ends immediately, and is counted as a dead letter."""
     ended = list[str]()
 
     async def scenario(sim: Simulation, node: Node, client: ClusterClient, carts: Carts) -> None:
@@ -149,7 +149,7 @@ def test_queued_asks_fail_when_their_entity_stops() -> None:
 
 
 def test_ask_of_an_unknown_entity_type_fails() -> None:
-    """L5: at once, not at the timeout."""
+    """L5: immediately, not at the timeout."""
 
     async def scenario(sim: Simulation, node: Node, client: ClusterClient, carts: Carts) -> None:
         other: Carts = client.entity_ref("basket", num_shards=5)
@@ -310,9 +310,9 @@ def test_concurrent_asks_end_at_their_own_timeouts() -> None:
     async def scenario(sim: Simulation, node: Node, client: ClusterClient, carts: Carts) -> None:
         async def ask(number: int) -> None:
             before = trio.current_time()
-            answered = number % 3 == 0
+            replied = number % 3 == 0
             try:
-                if answered:
+                if replied:
                     assert (
                         await client.ask(
                             carts, entity_request(f"{number}", Late, number, number / 20), timeout=number / 10 + 1
@@ -322,9 +322,9 @@ def test_concurrent_asks_end_at_their_own_timeouts() -> None:
                 else:
                     await client.ask(carts, entity_request(f"{number}", Ignore), timeout=number / 10)
             except AskTimeoutError:
-                assert not answered
+                assert not replied
                 assert trio.current_time() == before + number / 10
-            ended.append((number, answered))
+            ended.append((number, replied))
 
         numbers = list(range(500))
         sim.rng("order").shuffle(numbers)

@@ -133,7 +133,7 @@ def test_only_asks_written_to_a_killed_contact_fail() -> None:
         async def ask(number: int) -> None:
             try:
                 await client.ask(carts, entity_request(f"{number % 7}", GetAll), timeout=30)
-                outcomes.append("answered")
+                outcomes.append("replied")
             except OutcomeUnknownError:
                 outcomes.append("unknown")
 
@@ -147,7 +147,7 @@ def test_only_asks_written_to_a_killed_contact_fail() -> None:
     cluster(program)
     assert len(outcomes) == 1_000
     assert outcomes.count("unknown") < 20
-    assert set(outcomes[-400:]) == {"answered"}
+    assert set(outcomes[-400:]) == {"replied"}
 
 
 def test_client_leaves_a_silent_contact() -> None:
@@ -446,7 +446,7 @@ def test_followers_of_shared_values_take_no_room_in_the_buffer() -> None:
     cluster(program, size=1, buffer=10)
 
 
-def test_ask_without_buffer_and_contact_fails_at_once() -> None:
+def test_ask_without_buffer_and_contact_fails_immediately() -> None:
     """K4: ``buffer=0`` turns the buffer off."""
 
     async def program(sim: Simulation, hosts: list[Host], client: ClusterClient) -> None:

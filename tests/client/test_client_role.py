@@ -124,7 +124,7 @@ def test_last_node_with_the_role_does_not_drain_its_clients() -> None:
 
 
 def test_refused_client_gets_the_name_of_the_required_role() -> None:
-    """K1: the refusal comes at once, with the code `receptionist`."""
+    """K1: the refusal comes immediately, with the code `receptionist`."""
 
     async def scenario(sim: Simulation) -> None:
         async with make_node(sim, settings=EDGE):

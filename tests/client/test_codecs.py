@@ -85,7 +85,7 @@ def request(kind: str) -> Any:
 
 
 def test_undecodable_reply_fails_only_the_ask() -> None:
-    """L5: the ask fails at once, and the connection stays open."""
+    """L5: the ask fails immediately, and the connection stays open."""
 
     async def program(sim: Simulation, node: ClusteredActorSystem, client: ClusterClient, oracle: ActorRef[Any]) -> None:
         with pytest.raises(ReplyDecodeError, match="Unknown"):
@@ -99,7 +99,7 @@ def test_undecodable_reply_fails_only_the_ask() -> None:
 
 @pytest.mark.parametrize("kind", ["opaque", "large"])
 def test_unencodable_reply_fails_the_entity_and_the_ask(kind: str) -> None:
-    """W4 and L5: `tell` raises in the entity, so the entity fails on the message, and the ask fails at once."""
+    """W4 and L5: `tell` raises in the entity, so the entity fails on the message, and the ask fails immediately."""
 
     async def program(sim: Simulation, node: ClusteredActorSystem, client: ClusterClient, oracle: ActorRef[Any]) -> None:
         before = trio.current_time()

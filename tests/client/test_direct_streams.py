@@ -490,7 +490,7 @@ async def find_services(client: ClusterClient) -> dict[str, ActorRef[Where]]:
         return {str(each.ref.address.host): each.ref for each in (await anext(listings)).instances}
 
 
-def test_leaving_node_answers_the_asks_that_it_handles() -> None:
+def test_leaving_node_replies_to_the_asks_that_it_handles() -> None:
     """K5: it has left the cluster before its actor replies."""
 
     async def program(client: ClusterClient, leave: Callable[[], None]) -> None:

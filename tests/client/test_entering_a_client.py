@@ -31,7 +31,7 @@ CONTACT = [("node-1", PORT)]
 # --- Connecting -------------------------------------------------------------------------------------------------------
 
 
-def test_client_is_ready_when_its_block_begins() -> None:
+def test_client_is_ready_when_its_block_starts() -> None:
     """K1: the first message goes directly to the entity, without a delay."""
 
     async def scenario(sim: Simulation) -> None:
@@ -47,7 +47,7 @@ def test_client_is_ready_when_its_block_begins() -> None:
     assert simulate(scenario, 1).seconds < 0.1
 
 
-def test_wrong_system_name_is_refused_at_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_wrong_system_name_is_refused_immediately(caplog: pytest.LogCaptureFixture) -> None:
     """W3 and K1: the client raises `HandshakeError`, and the node logs the reason."""
 
     async def scenario(sim: Simulation) -> None:
@@ -69,7 +69,7 @@ def test_connecting_without_a_listener_fails_at_the_deadline() -> None:
 
     async def scenario(sim: Simulation) -> float:
         before = trio.current_time()
-        with pytest.raises(ConnectError, match=r"shop answered within 3 s: node-1:25520, node-2:25520") as caught:
+        with pytest.raises(ConnectError, match=r"shop replied within 3 s: node-1:25520, node-2:25520") as caught:
             async with make_client(sim, nodes=(1, 2), connect_timeout=3.0):
                 pytest.fail("the client connected")
         assert [note.split(": ")[0] for note in caught.value.__notes__] == ["node-1:25520", "node-2:25520"]
@@ -169,7 +169,7 @@ def test_client_does_not_wait_for_silent_contact_points() -> None:
             with pytest.raises(ConnectError) as caught:
                 async with make_client(sim, 2, nodes=(1, 2), connect_timeout=2.5):
                     pytest.fail("the client connected")
-            assert caught.value.__notes__ == [f"node-{number}:25520: it has not answered" for number in (1, 2)]
+            assert caught.value.__notes__ == [f"node-{number}:25520: it has not replied" for number in (1, 2)]
             nursery.cancel_scope.cancel()
 
     simulate(scenario, 1)
@@ -192,7 +192,7 @@ def test_client_connects_over_a_slow_network() -> None:
 
 
 def test_client_keeps_only_one_of_two_late_connections() -> None:
-    """K1: also if both nodes answer at the same moment."""
+    """K1: also if both nodes reply at the same moment."""
 
     async def scenario(sim: Simulation) -> None:
         async with make_node(sim, 1) as first, make_node(sim, 2, seed_nodes=CONTACT) as second:
@@ -268,7 +268,7 @@ def test_node_unknown_to_the_address_map_counts_as_unreachable() -> None:
 
 
 def test_only_one_of_two_tasks_can_enter_a_client() -> None:
-    """K1: the other gets an error at once. Two nurseries for one client would break Trio."""
+    """K1: the other gets an error immediately. Two nurseries for one client would break Trio."""
 
     async def scenario(sim: Simulation) -> None:
         async with make_node(sim) as node:

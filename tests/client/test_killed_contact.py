@@ -28,7 +28,7 @@ class Load:
     """Asks all entities repeatedly, and records errors."""
 
     def __init__(self, client: ClusterClient, carts: Carts) -> None:
-        self.answered: int = 0
+        self.replied: int = 0
         self.failed: dict[str, list[str]] = {}
         self._client, self._carts = client, carts
 
@@ -39,7 +39,7 @@ class Load:
         while not stop.is_set():
             try:
                 assert await self._client.ask(self._carts, entity_request(entity, Name), timeout=60) == entity
-                self.answered += 1
+                self.replied += 1
             except AskError as error:
                 self.failed.setdefault(entity, []).append(type(error).__name__)
             await trio.sleep(PERIOD)
@@ -51,7 +51,7 @@ def test_client_continues_after_its_contact_fails_under_load(how: str) -> None:
     """K3, K5: the client reconnects within 2 s after it has noticed the failure, and then finds a new service. Only asks of
     entities on the failed node fail, and only if they were already written.
 
-    If only the process is killed, the client notices at once. If the machine is silent, it notices after a time-out.
+    If only the process is killed, the client notices immediately. If the machine is silent, it notices after a time-out.
     """
     loads: list[Load] = []
 
@@ -67,7 +67,7 @@ def test_client_continues_after_its_contact_fails_under_load(how: str) -> None:
             nursery.cancel_scope.cancel()
 
     simulate(scenario, 1)
-    assert loads[0].answered > 1_000
+    assert loads[0].replied > 1_000
 
 
 async def under_load(hosts: list[Host], client: ClusterClient, load: Load, how: str) -> None:

@@ -197,7 +197,7 @@ async def test_client_works_until_its_cancelled_block_is_left(node: NodeInThread
 
 
 @pytest.mark.anyio
-async def test_failed_client_refuses_asks_and_actors_at_once(anyio_backend_name: str) -> None:
+async def test_failed_client_refuses_asks_and_actors_immediately(anyio_backend_name: str) -> None:
     """L12: the client has failed because it had no contact for too long."""
     assert sniffio.current_async_library() == anyio_backend_name
     node = NodeInThread()
@@ -457,7 +457,7 @@ async def test_cancellation_of_the_block_is_no_failure_of_an_actor(node: NodeInT
 
 @pytest.mark.anyio
 async def test_actor_cannot_wait_for_its_own_stop(node: NodeInThread, anyio_backend_name: str) -> None:
-    """The call raises at once, as on a node."""
+    """The call raises immediately, as on a node."""
     assert sniffio.current_async_library() == anyio_backend_name
     errors = list[str]()
     async with ClusterClient([("127.0.0.1", node.port)], NAME) as client:

@@ -158,7 +158,7 @@ def test_other_tasks_run_after_each_batch(batch: int) -> None:
             await count_turns()
 
     simulate(scenario, 1)
-    assert batch <= max(handled.values()) <= 2 * batch, "at most two batches, if one ends and the next begins within a turn"
+    assert batch <= max(handled.values()) <= 2 * batch, "at most two batches, if one ends and the next starts within a turn"
     assert 200 / batch / 2 <= len(handled) <= 200 / batch + 4, "the first batches are smaller"
 
 

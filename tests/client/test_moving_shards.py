@@ -76,7 +76,7 @@ def test_client_messages_survive_joining_and_leaving_nodes(seed: int, contact: s
 def handle_large_messages(rate: float) -> dict[str, list[int]]:
     """Send 80 KB to each entity at this rate, and stop the contact meanwhile. Return what the entities have handled.
 
-    The kernel of the client takes all bytes at once.
+    The kernel of the client takes all bytes immediately.
     """
     handled: dict[str, list[int]] = {entity: [] for entity in IDS}
 

@@ -32,8 +32,8 @@ def client_of(cluster: Processes, *names: str) -> ClusterClient:
 async def greet(client: ClusterClient) -> tuple[str, int]:
     """Ask a greeter, preferably that of the contact, for its node and its count."""
     service = client.service_ref(PATH, local_affinity=True)
-    answer: tuple[str, int] = await client.ask(service, Hi, timeout=20)
-    return answer
+    reply: tuple[str, int] = await client.ask(service, Hi, timeout=20)
+    return reply
 
 
 @pytest.mark.slow

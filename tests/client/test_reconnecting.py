@@ -72,7 +72,7 @@ def with_host(program: Any, *, seed: int = 1, **settings: Any) -> None:
 
 
 def test_log_tells_that_a_blocked_client_has_lost_its_connection(caplog: pytest.LogCaptureFixture) -> None:
-    """The node has closed the connection, because it got no answer."""
+    """The node has closed the connection, because it got no reply."""
 
     async def scenario(sim: Simulation) -> None:
         async def connect(env: SimulatedEnv, name: str) -> None:
@@ -224,7 +224,7 @@ def test_full_buffer_drops_the_oldest_messages() -> None:
     with_host(program)
 
 
-def test_ask_that_a_full_buffer_drops_fails_at_once() -> None:
+def test_ask_that_a_full_buffer_drops_fails_immediately() -> None:
     """K4: the oldest one, if only asks wait."""
     failures = list[tuple[int, float, str]]()
 

@@ -40,7 +40,7 @@ def other_cluster(
 
 @pytest.mark.parametrize("refusal", ["system", "authentication"])
 def test_connecting_client_skips_a_node_of_another_cluster(refusal: str) -> None:
-    """K1, K3: at once, and in any order of the contact points."""
+    """K1, K3: immediately, and in any order of the contact points."""
 
     async def scenario(sim: Simulation) -> None:
         secret = SECRET if refusal == "authentication" else None
@@ -55,7 +55,7 @@ def test_connecting_client_skips_a_node_of_another_cluster(refusal: str) -> None
 
 
 def test_client_refused_by_all_raises_the_first_refusal() -> None:
-    """K1: at once. The notes of the error contain the other refusals."""
+    """K1: immediately. The notes of the error contain the other refusals."""
 
     async def scenario(sim: Simulation) -> None:
         async with other_cluster(sim), other_cluster(sim, "node-2", NAME, SECRET):
@@ -107,7 +107,7 @@ def test_error_names_a_discovery_that_does_not_return() -> None:
         with pytest.raises(ConnectError) as caught:
             async with make_client(sim, contacts=trio.sleep_forever):
                 pytest.fail("the client connected")
-        assert str(caught.value).endswith("none is known: it has not answered")
+        assert str(caught.value).endswith("none is known: it has not replied")
 
     simulate(scenario, 1)
 

@@ -1,4 +1,4 @@
-"""Replies to clients: many clients at once, forwarded reply refs, and paths that clients cannot reach."""
+"""Replies to clients: many clients concurrently, forwarded reply refs, and paths that clients cannot reach."""
 
 import zlib
 from collections.abc import Awaitable, Callable
@@ -69,7 +69,7 @@ def expected(number: int) -> int:
 
 
 async def run_clients(clients: list[Callable[[], ClusterClient]]) -> list[int]:
-    """Run all clients at once, and return their checksums."""
+    """Run all clients concurrently, and return their checksums."""
     sums = [0] * len(clients)
     entered = 0
     all_entered = trio.Event()
@@ -139,23 +139,23 @@ class Collect:
 
 
 @dataclass(frozen=True)
-class Answer:
-    """Sends a text to all reply refs in the letterbox."""
+class ReplyToAll:
+    """Sends a string to all reply refs in the letterbox."""
 
     text: str
 
 
-def letterbox(entity_id: str) -> Behavior[Post | Collect | Answer]:
+def letterbox(entity_id: str) -> Behavior[Post | Collect | ReplyToAll]:
     """Entity that keeps reply refs instead of replying."""
 
-    def with_refs(refs: tuple[ActorRef[str], ...]) -> Behavior[Post | Collect | Answer]:
-        def receive(ctx: Ctx, message: Post | Collect | Answer) -> Behavior[Post | Collect | Answer]:
+    def with_refs(refs: tuple[ActorRef[str], ...]) -> Behavior[Post | Collect | ReplyToAll]:
+        def receive(ctx: Ctx, message: Post | Collect | ReplyToAll) -> Behavior[Post | Collect | ReplyToAll]:
             match message:
                 case Post(reply_to):
                     return with_refs((*refs, reply_to))
                 case Collect(reply_to):
                     reply_to.tell(refs)
-                case Answer(text):
+                case ReplyToAll(text):
                     for ref in refs:
                         ref.tell(text)
             return Behaviors.same()
@@ -247,7 +247,7 @@ def test_contact_forgets_an_ask_whose_reply_does_not_come_from_the_asked_node() 
 
 
 def test_reply_to_a_client_that_has_left_is_a_dead_letter() -> None:
-    """L4: it is counted on the node. An ask of the ref fails at once."""
+    """L4: it is counted on the node. An ask of the ref fails immediately."""
 
     async def scenario(sim: Simulation) -> None:
         async with make_node(sim) as node, make_client(sim, 2) as other:
@@ -260,7 +260,7 @@ def test_reply_to_a_client_that_has_left_is_a_dead_letter() -> None:
                 nursery.cancel_scope.cancel()
             await trio.sleep(1)
             ref.tell("anybody?")
-            box.tell(ShardEnvelope("a", Answer("anybody?")))
+            box.tell(ShardEnvelope("a", ReplyToAll("anybody?")))
             with pytest.raises(UnknownActorError, match="not exposed"):
                 await other.ask(ref, lambda reply_to: "anybody?")
             await trio.sleep(1)
@@ -389,7 +389,7 @@ def test_other_clients_cannot_guess_the_reply_refs_of_a_client() -> None:
                 address = ActorAddress(NAME, f"/$clients/{uid}/{number}", "node-1", 25_520, node_uid, number)
                 ClientRef(other[0]._parts.refs, address).tell("forged")
             await trio.sleep(1)
-            other[1].tell(ShardEnvelope("a", Answer("genuine")))
+            other[1].tell(ShardEnvelope("a", ReplyToAll("genuine")))
         assert replies == ["genuine"]
 
     with_letterboxes(program)

@@ -30,19 +30,19 @@ SIZES: Final = (5, 20, 50)
 LIMIT: Final = 300.0
 """A cluster that has not agreed after so many seconds is reported as a failure."""
 PAGE: Final = DOCS / "reference/reliability.md"
-BEGIN: Final = "<!-- convergence: written by python -m tests.cluster.convergence --update-docs, not by hand -->"
+START: Final = "<!-- convergence: written by python -m tests.cluster.convergence --update-docs, not by hand -->"
 END: Final = "<!-- end of convergence -->"
 
 
 def crash(cluster: MemberCluster, rng: random.Random) -> float:
-    """Crash one node, or up to a minority, at once."""
+    """Crash one node, or up to a minority, together."""
     for number in rng.sample(cluster.numbers, rng.randint(1, (cluster.size - 1) // 2)):
         cluster.crash(number)
     return cluster.until_agreed(LIMIT)
 
 
 def restart(cluster: MemberCluster, rng: random.Random) -> float:
-    """Crash a node, and start it again at once or after the others have removed it."""
+    """Crash a node, and start it again immediately or after the others have removed it."""
     number = rng.choice(cluster.numbers)
     cluster.crash(number)
     cluster.run(rng.choice([rng.uniform(0.2, 2), rng.uniform(2, 30)]))
@@ -196,7 +196,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     lines = table(results, options.sizes)
     print("\n".join(lines))
     if options.update_docs:
-        write_between(PAGE, BEGIN, END, "\n".join(["Virtual seconds, with default settings.", "", *lines]))
+        write_between(PAGE, START, END, "\n".join(["Virtual seconds, with default settings.", "", *lines]))
     return int(any(seconds >= LIMIT for seconds in results.values()))
 
 

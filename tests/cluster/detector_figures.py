@@ -17,7 +17,7 @@ from tests.cluster.detector_model import Cluster
 from tests.doc_tables import DOCS, write_between
 
 PAGE: Final = DOCS / "reference/reliability.md"
-BEGIN: Final = "<!-- detection: written by python -m tests.cluster.detector_figures --update-docs, not by hand -->"
+START: Final = "<!-- detection: written by python -m tests.cluster.detector_figures --update-docs, not by hand -->"
 END: Final = "<!-- end of detection -->"
 PAUSES = (0.5, 1.0, 1.5, 2.0, 2.5, 5.0, 10.0, 30.0)
 
@@ -107,7 +107,7 @@ def figures(seeds: int, hours: float, nodes: int) -> Iterator[str]:
     late, wrong = sum(late for _, late in pauses), sum(count for count, _ in pauses)
     yield f"paused node: {seeds} seeds, 3 pauses of 0.5 to 30 s each, late {late} times, {wrong} suspicions by it"
     result = run_without_faults(hours, nodes, 1)
-    counts = f"{result.suspicions} suspicions, {result.late} times late, {result.missing} missing answers"
+    counts = f"{result.suspicions} suspicions, {result.late} times late, {result.missing} missing replies"
     yield f"no fault: {result.hours:g} hours, {result.nodes} nodes, {result.messages} messages: {counts}"
 
 
@@ -123,7 +123,7 @@ def main() -> None:
         print(line, flush=True)
         lines.append(f"- {line}")
     if options.update_docs:
-        write_between(PAGE, BEGIN, END, "\n".join(lines))
+        write_between(PAGE, START, END, "\n".join(lines))
 
 
 if __name__ == "__main__":

@@ -97,7 +97,7 @@ class Cluster:
         self._paused[uid] = []
 
     def resume(self, uid: int) -> None:
-        """Continue a paused node. It handles queued messages and due timers at once, in random order."""
+        """Continue a paused node. It handles queued messages and due timers together, in random order."""
         queued_messages = self._paused.pop(uid)
         node = self.nodes[uid]
         steps: list[Callable[[], list[DetectorEffect]]] = [

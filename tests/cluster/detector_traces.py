@@ -5,9 +5,9 @@ Inputs:
 
     > node 10 monitored=2 ...             a new state machine with this uid and these settings
     > TIME members 20 30                  an input at a time; others are tick, ping FROM SEQ, pong FROM SEQ,
-                                          probe FROM TARGET NUMBER, answer FROM TARGET NUMBER yes|no,
+                                          probe FROM TARGET NUMBER, reply FROM TARGET NUMBER yes|no,
                                           refuted UID
-    > until TIME answering 20 30          runs due timers; these nodes answer every ping after 0.1 seconds
+    > until TIME replying 20 30          runs due timers; these nodes reply to every ping after 0.1 seconds
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from casty_trio.cluster.failure_detector import (
     SuspectMember,
     TrustMember,
 )
-from casty_trio.cluster.messages import Ping, Pong, Probe, ProbeAnswer
+from casty_trio.cluster.messages import Ping, Pong, Probe, ProbeReply
 from casty_trio.settings import DetectorSettings
 
 FOLDER = Path(__file__).parent / "golden"
@@ -42,8 +42,8 @@ def describe(effect: DetectorEffect) -> str:
             return f"pong {uid} ({seq})"
         case SendHeartbeat(uid, Probe(target, number)):
             return f"probe {uid}: can you reach {target}? ({number})"
-        case SendHeartbeat(uid, answer):
-            return f"answer {uid}: {answer}"
+        case SendHeartbeat(uid, reply):
+            return f"reply {uid}: {reply}"
         case SuspectMember(uid):
             return f"SUSPECT {uid}"
         case TrustMember(uid):
@@ -81,16 +81,16 @@ class Trace:
                 detector.on_refuted(now, *numbers)
                 return []
         sender, *fields = numbers
-        kinds: dict[str, Any] = {"ping": Ping, "pong": Pong, "probe": Probe, "answer": ProbeAnswer}
-        answer = [arguments[-1] == "yes"] if kind == "answer" else []
-        return detector.on_message(now, sender, kinds[kind](*fields, *answer))
+        kinds: dict[str, Any] = {"ping": Ping, "pong": Pong, "probe": Probe, "reply": ProbeReply}
+        reply = [arguments[-1] == "yes"] if kind == "reply" else []
+        return detector.on_message(now, sender, kinds[kind](*fields, *reply))
 
     def line(self, now: float, name: str, effects: list[DetectorEffect]) -> str:
         health = self.detector.statistics.health
-        text = "; ".join([*map(describe, effects), *([f"doubt {health}"] if health else [])]) or "-"
+        text = "; ".join([*map(describe, effects), *([f"health {health}"] if health else [])]) or "-"
         return f"    {now:7.3f}  {name:<14} {text}"
 
-    def until(self, end: float, answering: set[int]) -> Iterator[str]:
+    def until(self, end: float, replying: set[int]) -> Iterator[str]:
         """Let virtual time pass."""
         while True:
             time = min(self.detector.next_wakeup, self.pongs[0][0] if self.pongs else end)
@@ -103,7 +103,7 @@ class Trace:
                 name, effects = f"pong {uid} ({seq})", self.detector.on_message(time, uid, Pong(seq))
             yield self.line(time, name, effects)
             for effect in effects:
-                if isinstance(effect, SendHeartbeat) and isinstance(effect.message, Ping) and effect.uid in answering:
+                if isinstance(effect, SendHeartbeat) and isinstance(effect.message, Ping) and effect.uid in replying:
                     heapq.heappush(self.pongs, (time + 0.1, effect.message.seq, effect.uid))
 
     def play(self, line: str) -> Iterator[str]:
@@ -121,7 +121,7 @@ class Trace:
 
 
 def replay(text: str) -> str:
-    """Return the text of a file with the present effects."""
+    """Return the text of a file with the current effects."""
     trace, lines = Trace(), list[str]()
     for line in text.splitlines():
         if line.startswith(">"):

@@ -75,7 +75,7 @@ class GossipCluster:
         number: int,
         seeds: Iterable[int] = (),
         *,
-        former_members: Iterable[int] = (),
+        previous_members: Iterable[int] = (),
         settings: ClusterSettings | None = None,
         node_id: str = "",
         uid: int = 0,
@@ -85,7 +85,7 @@ class GossipCluster:
         gossip = Gossip(
             me,
             [address(each) for each in seeds],
-            [address(each) for each in former_members],
+            [address(each) for each in previous_members],
             settings or ClusterSettings(),
             random.Random(self.rng.random()),
             self.now,

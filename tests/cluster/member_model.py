@@ -87,14 +87,14 @@ class MemberCluster(GossipCluster):
 
     # --- Starts and faults --------------------------------------------------------------------------------------------
 
-    def start_member(self, number: int, former: Gossip | None = None) -> None:
-        """Start a node for the first time, after a crash, or as a new member after its former membership."""
+    def start_member(self, number: int, previous: Gossip | None = None) -> None:
+        """Start a node for the first time, after a crash, or as a new member after its previous membership."""
         seeds = tuple(address(each) for each in range(1, min(3, self.size) + 1))
-        members = former.view.members if former is not None and former.view is not None else ()
-        former_members = [member.address for member in members if member.address != address(number)]
+        members = previous.view.members if previous is not None and previous.view is not None else ()
+        previous_members = [member.address for member in members if member.address != address(number)]
         me = Member(next(self._uids) * 1_000 + number, *address(number), f"node-{number}")
         rng = random.Random(self.rng.random())
-        gossip = Gossip(me, seeds, former_members, ClusterSettings(), rng, self.now)
+        gossip = Gossip(me, seeds, previous_members, ClusterSettings(), rng, self.now)
         detector = FailureDetector(me.uid, DetectorSettings(), rng)
         downing = Downing(KeepMajority(), ClusterSettings())
         node = MemberNode(gossip, me.uid, me.address, detector=detector, downing=downing, seeds=seeds)
@@ -111,7 +111,7 @@ class MemberCluster(GossipCluster):
         self.node(number).queued_messages = []
 
     def resume(self, number: int) -> None:
-        """Continue a paused node. It handles queued messages and due timers at once, in random order."""
+        """Continue a paused node. It handles queued messages and due timers together, in random order."""
         node = self.node(number)
         queued_messages, node.queued_messages = node.queued_messages or [], None
         tick_first = self.rng.random() < 0.5

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from casty_trio.cluster.bootstrap import FIRST_SURVEY_INTERVAL, Bootstrap
-from casty_trio.cluster.messages import Address, FoundingClaim, FoundingClaimAnswer, SendToAddress, SurveyAnswer
+from casty_trio.cluster.messages import Address, FoundingClaim, FoundingClaimReply, SendToAddress, SurveyReply
 from casty_trio.model.member import Member
 
 SEEDS: tuple[Address, ...] = (("n1", 1), ("n2", 1), ("n3", 1))
-FREE = SurveyAnswer(0, 0, able=True, counts=True)
+FREE = SurveyReply(0, 0, able=True, counts=True)
 
 
 def claimed(messages: list[SendToAddress]) -> list[Address]:
@@ -15,24 +15,24 @@ def claimed(messages: list[SendToAddress]) -> list[Address]:
     return [each.address for each in messages if isinstance(each.message, FoundingClaim)]
 
 
-def begin() -> Bootstrap:
+def new_bootstrap() -> Bootstrap:
     """The first of three seeds, which has sent its surveys."""
     bootstrap = Bootstrap(Member(1, "n1", 1, "n1"), SEEDS, 0.0)
     bootstrap.tick(0.0)
     return bootstrap
 
 
-def test_seed_that_answers_after_the_claim_has_begun_gets_the_claim() -> None:
-    bootstrap = begin()
+def test_seed_that_replies_after_the_claim_has_started_gets_the_claim() -> None:
+    bootstrap = new_bootstrap()
     assert claimed(bootstrap.receive(0.01, SEEDS[1], FREE)) == [SEEDS[1]]
     assert claimed(bootstrap.receive(0.02, SEEDS[2], FREE)) == [SEEDS[2]]
 
 
 def test_seed_that_has_refused_the_claim_gets_it_again_after_the_next_survey() -> None:
     """Its grant for another claim may have ended."""
-    bootstrap = begin()
+    bootstrap = new_bootstrap()
     bootstrap.receive(0.01, SEEDS[1], FREE)
-    bootstrap.receive(0.02, SEEDS[1], FoundingClaimAnswer(1, granted=False))
+    bootstrap.receive(0.02, SEEDS[1], FoundingClaimReply(1, granted=False))
     assert claimed(bootstrap.receive(0.03, SEEDS[1], FREE)) == []
     bootstrap.tick(FIRST_SURVEY_INTERVAL)
     assert claimed(bootstrap.receive(0.11, SEEDS[1], FREE)) == [SEEDS[1]]

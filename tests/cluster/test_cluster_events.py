@@ -1,4 +1,4 @@
-"""Cluster events: new subscribers receive the present state first, then every change."""
+"""Cluster events: new subscribers receive the current state first, then every change."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def events_of(events: list[Any], node: str) -> list[str]:
     return [type(event).__name__ for event in events if isinstance(event, MemberEvent) and event.member.node_id == node]
 
 
-def test_subscriber_receives_present_members_first_and_then_every_change() -> None:
+def test_subscriber_receives_current_members_first_and_then_every_change() -> None:
     async def scenario(sim: Simulation) -> None:
         events: list[Any] = []
         async with cluster(sim) as nodes:
@@ -106,14 +106,14 @@ def test_node_that_starts_again_after_a_crash_is_down_before_it_is_removed(seed:
         async with cluster(sim, "n1", "n2", "n3") as nodes:
             await nodes.form("n1", "n2", "n3", "n4")
             system = nodes.systems["n1"]
-            former = nodes.systems["n4"].self_node.uid
+            previous = nodes.systems["n4"].self_node.uid
             system.event_stream.subscribe(system.spawn(sink(events), "subscriber"), MemberEvent)
             sim.host("n4").crash()
             await nodes.wait_ended("n4")
             nodes.start("n4")
             await nodes.wait_formed("n1", "n2", "n3", "n4")
             await trio.sleep(1)
-            types = [type(event) for event in events if event.member.uid == former]
+            types = [type(event) for event in events if event.member.uid == previous]
             assert types == [MemberUp, MemberDowned, MemberRemoved]
 
     run(scenario, seed)
@@ -170,8 +170,8 @@ def test_state_is_sent_only_after_changes_of_members() -> None:
     run(scenario)
 
 
-def test_subscriber_to_all_events_does_not_receive_the_present_state() -> None:
-    """Only subscriptions to cluster events begin with the present state."""
+def test_subscriber_to_all_events_does_not_receive_the_current_state() -> None:
+    """Only subscriptions to cluster events start with the current state."""
 
     async def scenario(sim: Simulation) -> None:
 
@@ -189,7 +189,7 @@ def test_subscriber_to_all_events_does_not_receive_the_present_state() -> None:
     run(scenario)
 
 
-def test_subscriber_to_several_classes_receives_the_present_state() -> None:
+def test_subscriber_to_several_classes_receives_the_current_state() -> None:
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim) as nodes:
             await nodes.form("n1")

@@ -201,7 +201,7 @@ def test_c8_node_leaves_the_cluster_when_its_block_ends() -> None:
     run(scenario)
 
 
-def test_c8_leaving_node_answers_the_asks_that_its_actors_handle() -> None:
+def test_c8_leaving_node_replies_to_the_asks_that_its_actors_handle() -> None:
     replies = list[int]()
 
     async def scenario(sim: Simulation) -> None:
@@ -352,7 +352,7 @@ def test_down_by_name_includes_every_start_of_a_node(seed: int) -> None:
 
 
 def test_wait_for_members_fails_after_the_node_has_left() -> None:
-    """Calls that are already waiting fail at once as well, even without a time-out."""
+    """Calls that are already waiting fail immediately as well, even without a time-out."""
 
     async def scenario(sim: Simulation) -> None:
         system = ClusteredActorSystem("shop", "n1", PORT, "n1", insecure=True, env=sim.env("n1"))
@@ -393,7 +393,7 @@ def test_wait_for_members_fails_after_the_node_was_downed() -> None:
 
 
 def test_member_list_too_large_to_send_does_not_end_the_sender(caplog: pytest.LogCaptureFixture) -> None:
-    """The cluster cannot grow any more, and logs the reason. Its present members continue."""
+    """The cluster cannot grow any more, and logs the reason. Its current members continue."""
 
     async def scenario(sim: Simulation) -> None:
         link = LinkSettings(max_frame=1_024, max_message=1_024, queue=8_192)

@@ -8,7 +8,7 @@ import pytest
 
 from casty_trio import MemberStatus
 from tests.cluster import convergence, detector_figures
-from tests.cluster.convergence import BEGIN, END, FAULTS, PAGE, measure
+from tests.cluster.convergence import END, FAULTS, PAGE, START, measure
 from tests.cluster.member_model import MemberCluster
 from tests.long_cases import long_after
 
@@ -71,10 +71,10 @@ def test_c1_idle_cluster_keeps_its_version_for_an_hour() -> None:
 def test_results_are_written_into_the_page(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert BEGIN in PAGE.read_text(encoding="utf-8")
-    assert detector_figures.BEGIN in PAGE.read_text(encoding="utf-8")
+    assert START in PAGE.read_text(encoding="utf-8")
+    assert detector_figures.START in PAGE.read_text(encoding="utf-8")
     page = tmp_path / "page.md"
-    page.write_text(f"before\n{BEGIN}\nold\n{END}\nafter\n", encoding="utf-8")
+    page.write_text(f"before\n{START}\nold\n{END}\nafter\n", encoding="utf-8")
     monkeypatch.setattr(convergence, "PAGE", page)
     monkeypatch.setattr(convergence, "FAULTS", {"a node starts again": FAULTS["a node starts again"]})
     results = tmp_path / "results.jsonl"

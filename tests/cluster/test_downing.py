@@ -308,7 +308,7 @@ async def _fail(name: str) -> bool:
     raise OSError("the store is unavailable")
 
 
-async def _answer_text(name: str) -> bool:
+async def _return_string(name: str) -> bool:
     return "no"  # type: ignore[return-value] # wrong on purpose
 
 
@@ -316,9 +316,9 @@ async def _answer_text(name: str) -> bool:
     ("acquire", "reason"),
     [
         (_refuse, "refused"),
-        (_hang, "no answer within 3 s"),
+        (_hang, "no reply within 3 s"),
         (_fail, "OSError: the store is unavailable"),
-        (_answer_text, "casty_trio.errors.SettingsError: the result of acquire() must be True or False, not 'no'"),
+        (_return_string, "casty_trio.errors.SettingsError: the result of acquire() must be True or False, not 'no'"),
     ],
 )
 def test_node_that_ends_without_the_lease_says_why_it_did_not_get_it(acquire: object, reason: str) -> None:
@@ -350,7 +350,7 @@ def test_partition_downs_no_member_without_a_strategy() -> None:
 
 
 def test_actors_of_a_downed_node_stop() -> None:
-    """C6: at once, even if the block of the system is still busy."""
+    """C6: immediately, even if the block of the system is still busy."""
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim) as nodes:
@@ -369,7 +369,7 @@ def test_actors_of_a_downed_node_stop() -> None:
 def test_node_is_suspended_before_the_others_remove_it(head_start: float) -> None:
     """C6: also if the others have not received its messages for some time before the partition, so that they decide earlier.
 
-    The node still received answers from the other side until the partition, so it checks its membership before it decides.
+    The node still received replies from the other side until the partition, so it checks its membership before it decides.
     """
     was_suspended: list[bool] = []
 

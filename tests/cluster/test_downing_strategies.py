@@ -196,7 +196,7 @@ def test_strategy_downs_the_expected_members(name: str) -> None:
 
 
 def test_node_that_crashes_again_and_again_counts_once() -> None:
-    """Otherwise, its former starts would outvote the others as soon as another node is lost."""
+    """Otherwise, its previous starts would outvote the others as soon as another node is lost."""
     starts = [Member(uid, "10.0.0.1", 4, "node-4", (), DOWN, uid) for uid in (4, 14, 24)]
     decision = KeepMajority().decide(split((*members(1, 2, 3, 5), *starts), {4, 5, 14, 24}))
     assert decision.down == (5,)
@@ -307,7 +307,7 @@ STRATEGIES: list[DowningStrategy] = [
 
 @st.composite
 def clusters(draw: st.DrawFn, least: int = 1) -> tuple[Member, ...]:
-    """Any members, with independent orders of addresses, ages and uids. Some may be former starts of others."""
+    """Any members, with independent orders of addresses, ages and uids. Some may be previous starts of others."""
     count = draw(st.integers(least, 9))
     addresses = draw(st.integers(max(1, count - 3), count))
     uids = draw(st.lists(st.integers(0, 2**63 - 1), min_size=count, max_size=count, unique=True))
@@ -324,9 +324,9 @@ def clusters(draw: st.DrawFn, least: int = 1) -> tuple[Member, ...]:
 def later_view(data: st.DataObject, view: tuple[Member, ...], side: Collection[int]) -> tuple[Member, ...]:
     """Return a view after changes that the other sides do not know yet: any that may happen before a partition is detected.
 
-    The leader admits joining members and removes leaving ones, if this side has a leader. Other members begin to leave, or
+    The leader admits joining members and removes leaving ones, if this side has a leader. Other members start to leave, or
     are down, because this side has just decided about an earlier partition. Members on this side are not downed here, as
-    they would be informed at once.
+    they would be informed immediately.
     """
     draw = data.draw
     number = max((each.up_number for each in view), default=0)

@@ -20,7 +20,7 @@ from casty_trio.cluster.failure_detector import (
     TrustMember,
     ring_position,
 )
-from casty_trio.cluster.messages import DetectorMessage, Ping, Pong, Probe, ProbeAnswer
+from casty_trio.cluster.messages import DetectorMessage, Ping, Pong, Probe, ProbeReply
 from casty_trio.errors import SettingsError
 from casty_trio.settings import DetectorSettings
 from tests.cluster.detector_figures import crash_detection_times, partition_detection_times, pause_a_node, run_without_faults
@@ -45,11 +45,11 @@ def ping_numbers(effects: list[DetectorEffect]) -> dict[int, int]:
     }
 
 
-def tick_and_answer(detector: FailureDetector, now: float, *answering: int) -> list[DetectorEffect]:
-    """Run the due timers, and let these nodes answer the pings at once."""
+def tick_and_reply(detector: FailureDetector, now: float, *replying: int) -> list[DetectorEffect]:
+    """Run the due timers, and let these nodes reply to the pings immediately."""
     effects = detector.tick(now)
     for uid, seq in ping_numbers(effects).items():
-        if uid in answering:
+        if uid in replying:
             effects += detector.on_message(now + 0.01, uid, Pong(seq))
     return effects
 
@@ -82,7 +82,7 @@ def test_each_node_watches_the_next_ones_on_the_ring(uids: list[int], rng: rando
 def test_one_decoder_reads_all_messages() -> None:
     """Each message is a small array with a tag of its own."""
     decoder = Decoder(DetectorMessage)
-    for message in (Ping(1), Pong(2), Probe(2**63 - 1, 3), ProbeAnswer(4, 5, True)):
+    for message in (Ping(1), Pong(2), Probe(2**63 - 1, 3), ProbeReply(4, 5, True)):
         assert decoder.decode(encode(message)) == message
         assert len(encode(message)) <= 13
 
@@ -93,12 +93,12 @@ def test_on_message_handles_every_kind_of_message() -> None:
     assert detector.on_message(0.1, 2, Pong(seqs[2])) == []
     assert detector.on_message(0.1, 2, Ping(9)) == [SendHeartbeat(2, Pong(9))]
     assert ping_numbers(detector.on_message(0.1, 2, Probe(3, 1))) == {3: 3}
-    assert detector.on_message(0.1, 2, ProbeAnswer(3, 1, True)) == []
+    assert detector.on_message(0.1, 2, ProbeReply(3, 1, True)) == []
     counts = detector.statistics
     assert (counts.watched, counts.helping, counts.pings, counts.pongs) == (2, 1, 2, 1)
 
 
-def test_node_that_sends_but_does_not_answer_is_suspected() -> None:
+def test_node_that_sends_but_does_not_reply_is_suspected() -> None:
     """A partition in one direction: the other node receives nothing."""
     detector = make_detector(2)
     effects = list[DetectorEffect]()
@@ -111,20 +111,18 @@ def test_node_that_sends_but_does_not_answer_is_suspected() -> None:
 
 
 def test_number_of_open_probes_for_others_is_limited() -> None:
-    """Further requests are not answered."""
+    """Further requests get no reply."""
     detector = make_detector(2, 3)
     detector.tick(0.0)
     sent = [detector.on_message(0.1, 2, Probe(3, number)) for number in range(MAX_HELPER_PROBES + 10)]
     assert sum(map(len, sent)) == detector.statistics.helping == MAX_HELPER_PROBES
-    nacks = [
-        each for each in detector.tick(0.6) if isinstance(each, SendHeartbeat) and isinstance(each.message, ProbeAnswer)
-    ]
+    nacks = [each for each in detector.tick(0.6) if isinstance(each, SendHeartbeat) and isinstance(each.message, ProbeReply)]
     assert len(nacks) == MAX_HELPER_PROBES
     assert detector.statistics.helping == 0
 
 
-def test_answer_to_an_old_ping_does_not_end_a_suspicion() -> None:
-    """Such an answer may have been delayed for long. Only the last pings can be answered, each of them once."""
+def test_reply_to_an_old_ping_does_not_end_a_suspicion() -> None:
+    """Such a reply may have been delayed for long. Only the last pings accept a reply, each of them once."""
     detector = make_detector(2)
     seqs = [ping_numbers(detector.tick(float(step)))[2] for step in range(MAX_OPEN_PINGS + 2)]
     now = MAX_OPEN_PINGS + 1.5
@@ -135,8 +133,8 @@ def test_answer_to_an_old_ping_does_not_end_a_suspicion() -> None:
     assert detector.statistics.pongs == 1
 
 
-def test_node_without_recent_answers_of_half_the_others_is_out_of_touch() -> None:
-    """C6: an answer is as old as its ping. Nodes that have never answered do not count."""
+def test_node_without_recent_replies_of_half_the_others_is_out_of_touch() -> None:
+    """C6: a reply is as old as its ping. Nodes that have never replied do not count."""
     detector = make_detector(2, 3, 4)
     seqs = dict[int, dict[int, int]]()
     for step in range(6):
@@ -159,7 +157,7 @@ def test_node_without_recent_answers_of_half_the_others_is_out_of_touch() -> Non
 def test_removed_node_is_no_longer_pinged_or_suspected() -> None:
     detector = make_detector(2, 3)
     for step in range(7):
-        tick_and_answer(detector, float(step), 3)
+        tick_and_reply(detector, float(step), 3)
     detector.tick(6.5)
     assert detector.statistics.suspected == 1
     detector.set_members(6.6, [3])
@@ -174,10 +172,10 @@ def test_late_node_reports_its_delay_once() -> None:
         lambda detector: detector.on_message(10.0, 2, Ping(1)),
         lambda detector: detector.on_message(10.0, 2, Pong(1)),
         lambda detector: detector.on_message(10.0, 2, Probe(3, 1)),
-        lambda detector: detector.on_message(10.0, 2, ProbeAnswer(3, 1, False)),
+        lambda detector: detector.on_message(10.0, 2, ProbeReply(3, 1, False)),
     ):
         detector = make_detector(2, 3)
-        tick_and_answer(detector, 0.0, 2, 3)
+        tick_and_reply(detector, 0.0, 2, 3)
         effects: list[DetectorEffect] = apply_input(detector)  # type: ignore[no-untyped-call]
         assert effects[0] == NodeLate(9.0)
         assert not any(isinstance(each, NodeLate) for each in detector.tick(10.2))
@@ -197,7 +195,7 @@ def test_detector_without_other_nodes_needs_no_wakeup() -> None:
 def test_infinite_late_after_disables_the_check_for_delays() -> None:
     """C5: the first tick after a pause then suspects others, which the check prevents."""
     detector = make_detector(2, 3, late_after=math.inf)
-    tick_and_answer(detector, 0.0, 2, 3)
+    tick_and_reply(detector, 0.0, 2, 3)
     assert any(isinstance(each, SendHeartbeat) and isinstance(each.message, Probe) for each in detector.tick(10.0))
     assert any(isinstance(each, SuspectMember) for each in detector.tick(11.0))
 
@@ -208,49 +206,47 @@ def test_health_score_is_limited() -> None:
         detector.on_refuted(0.0, 1)
     assert detector.statistics.health == 7
     for step in range(14):
-        tick_and_answer(detector, float(step), 2)
+        tick_and_reply(detector, float(step), 2)
     assert detector.statistics.health == 0
 
 
 def test_node_is_not_late_when_its_health_score_stops_counting() -> None:
-    """While no node answers, the score does not count. A suspicion that it has delayed is due now, not some seconds ago."""
+    """While no node replies, the score does not count. A suspicion that it has delayed is due now, not some seconds ago."""
     detector = make_detector(2, 3)
     for _ in range(2):
         detector.on_refuted(0.0, 1)
     for step in range(7):
-        tick_and_answer(detector, float(step), 3)
+        tick_and_reply(detector, float(step), 3)
     assert detector.statistics.health == 2
-    assert not any(isinstance(each, SuspectMember) for each in tick_and_answer(detector, 7.0))
-    assert [each for each in tick_and_answer(detector, 8.0) if not isinstance(each, SendHeartbeat)] == [SuspectMember(2)]
+    assert not any(isinstance(each, SuspectMember) for each in tick_and_reply(detector, 7.0))
+    assert [each for each in tick_and_reply(detector, 8.0) if not isinstance(each, SendHeartbeat)] == [SuspectMember(2)]
 
 
 def test_health_score_counts_after_an_additional_heartbeat() -> None:
-    """C5: the members had no time to answer the heartbeat before, so their missing answers mean nothing."""
+    """C5: the members had no time to reply to the heartbeat before, so their missing replies mean nothing."""
     detector = make_detector(2, 3, 4)
     for _ in range(3):
         detector.on_refuted(0.0, 1)
     for step in range(7):
-        tick_and_answer(detector, float(step), *((2, 3, 4) if step == 0 else (3, 4)))
+        tick_and_reply(detector, float(step), *((2, 3, 4) if step == 0 else (3, 4)))
     detector.tick(7.0)
     detector.monitor_all(7.0, wanted=True)
     assert all(isinstance(each, SendHeartbeat) and isinstance(each.message, Ping) for each in detector.tick(7.0))
 
 
-def test_health_score_does_not_count_while_no_node_answers() -> None:
+def test_health_score_does_not_count_while_no_node_replies() -> None:
     """C6: a node that may be cut off detects it as fast as with a score of 0."""
     detector = make_detector(2, 3)
-    tick_and_answer(detector, 0.0, 2, 3)
+    tick_and_reply(detector, 0.0, 2, 3)
     for _ in range(7):
         detector.on_refuted(0.0, 1)
-    effects = [
-        each for step in range(1, 7) for each in [*tick_and_answer(detector, float(step)), *detector.tick(step + 0.6)]
-    ]
+    effects = [each for step in range(1, 7) for each in [*tick_and_reply(detector, float(step)), *detector.tick(step + 0.6)]]
     assert {each.uid for each in effects if isinstance(each, SuspectMember)} == {2, 3}
 
 
 def test_detector_without_probes_suspects_after_silence() -> None:
     detector = make_detector(2, 3, probes=0)
-    effects = [each for step in range(6) for each in tick_and_answer(detector, float(step), 3)]
+    effects = [each for step in range(6) for each in tick_and_reply(detector, float(step), 3)]
     assert SuspectMember(2) in effects
     assert not any(isinstance(each, SendHeartbeat) and isinstance(each.message, Probe) for each in effects)
 
@@ -344,17 +340,17 @@ def test_no_suspicion_remains_after_a_partition() -> None:
 
 @pytest.mark.parametrize("seconds", [0.25, 2.0])
 def test_helper_waits_for_the_probe_timeout(seconds: float) -> None:
-    """L14: a helper gives the probed node this time to answer."""
+    """L14: a helper gives the probed node this time to reply."""
     helper = FailureDetector(1, DetectorSettings(probe_timeout=seconds, heartbeat=60.0), random.Random(1))
     helper.set_members(0.0, [2, 3])
     helper.tick(0.0)
     helper.on_message(0.5, 2, Probe(3, 7))
     assert helper.next_wakeup == 0.5 + seconds
-    assert SendHeartbeat(2, ProbeAnswer(3, 7, alive=False)) in helper.tick(0.5 + seconds)
+    assert SendHeartbeat(2, ProbeReply(3, 7, alive=False)) in helper.tick(0.5 + seconds)
 
 
-def test_old_answer_does_not_replace_a_newer_one_through_a_helper() -> None:
-    """C6: the answer to the latest request counts, regardless of the node that delivered it."""
+def test_old_reply_does_not_replace_a_newer_one_through_a_helper() -> None:
+    """C6: the reply to the latest request counts, regardless of the node that delivered it."""
     detector = make_detector(2, 3)
     first_ping = ping_numbers(detector.tick(0.0))[2]
     now, probes = 0.0, list[Probe]()
@@ -365,7 +361,7 @@ def test_old_answer_does_not_replace_a_newer_one_through_a_helper() -> None:
             if uid == 3:
                 detector.on_message(now, 3, Pong(seq))
         probes = [each.message for each in effects if isinstance(each, SendHeartbeat) and isinstance(each.message, Probe)]
-    detector.on_message(now, 3, ProbeAnswer(2, probes[0].number, True))
+    detector.on_message(now, 3, ProbeReply(2, probes[0].number, True))
     assert not detector.out_of_touch(now, 2.0)
     detector.on_message(now, 2, Pong(first_ping))
     assert not detector.out_of_touch(now, 2.0)
@@ -374,7 +370,7 @@ def test_old_answer_does_not_replace_a_newer_one_through_a_helper() -> None:
 def test_helper_pings_a_member_that_has_refused_connections_and_is_connected_again() -> None:
     detector = make_detector(2, 3)
     detector.on_connection_refused(0.1, 2)
-    assert detector.on_message(0.2, 3, Probe(2, 1)) == [SendHeartbeat(3, ProbeAnswer(2, 1, False))]
+    assert detector.on_message(0.2, 3, Probe(2, 1)) == [SendHeartbeat(3, ProbeReply(2, 1, False))]
     detector.refusing.remove(2)
     assert list(ping_numbers(detector.on_message(0.3, 3, Probe(2, 2)))) == [2]
 

@@ -21,14 +21,14 @@ from casty_trio.cluster.gossip import (
 from casty_trio.cluster.membership_view import MembershipView
 from casty_trio.cluster.messages import (
     FoundingClaim,
-    FoundingClaimAnswer,
+    FoundingClaimReply,
     GossipStatus,
     GossipView,
     Join,
     JoinRefused,
     SendToAddress,
     Survey,
-    SurveyAnswer,
+    SurveyReply,
 )
 from casty_trio.model.member import Member, MemberStatus
 from casty_trio.model.member_table import MemberRow, MemberTable
@@ -48,7 +48,7 @@ def formed_cluster(seed: int, size: int, **keywords: float) -> GossipCluster:
     return cluster
 
 
-def test_node_without_seeds_forms_a_cluster_at_once() -> None:
+def test_node_without_seeds_forms_a_cluster_immediately() -> None:
     cluster = GossipCluster(1)
     node = cluster.start(1)
     assert cluster.run(0.0, lambda: cluster.agreed(1))
@@ -88,7 +88,7 @@ def test_c2_nodes_with_the_same_seeds_form_one_cluster(
 @pytest.mark.parametrize("stagger", [0.05, 1.0])
 @pytest.mark.parametrize("kind", [5, 3])
 def test_c2_concurrent_claims_delay_formation_only_until_a_grant_expires(kind: int, stagger: float) -> None:
-    """Nodes that answer only after a claim has begun are asked as well, and may give the missing vote."""
+    """Nodes that reply only after a claim has started are asked as well, and may give the missing vote."""
     durations: list[float] = []
     for seed in range(100):
         cluster = GossipCluster(seed)
@@ -118,25 +118,25 @@ def test_node_that_reaches_no_majority_of_seeds_forms_no_cluster() -> None:
 def test_c2_node_that_joins_a_cluster_grants_nobody_the_right_to_found_another_one() -> None:
     seeds = [address(1), address(2), address(3)]
     node = Gossip(Member(3, *address(3), "node-3"), seeds, [], ClusterSettings(), GossipCluster(1).rng, 0.0)
-    node.receive(0.0, Sender(1, address(1)), SurveyAnswer(cluster=5, size=1))
-    answer = FoundingClaimAnswer(1, granted=False)
-    assert node.receive(0.1, Sender(2, address(2)), FoundingClaim(1)) == [SendToAddress(address(2), 0, answer)]
+    node.receive(0.0, Sender(1, address(1)), SurveyReply(cluster=5, size=1))
+    reply = FoundingClaimReply(1, granted=False)
+    assert node.receive(0.1, Sender(2, address(2)), FoundingClaim(1)) == [SendToAddress(address(2), 0, reply)]
 
 
 def test_c2_founder_that_joins_a_larger_cluster_grants_nobody_the_right_to_found_another_one() -> None:
     node = Gossip(Member(3, *address(3), "node-3"), [], [], ClusterSettings(), GossipCluster(1).rng, 0.0)
     node.tick(0.0)
     assert node.is_only_member
-    effects = node.receive(1.0, Sender(1, address(1)), SurveyAnswer(cluster=5, size=2))
+    effects = node.receive(1.0, Sender(1, address(1)), SurveyReply(cluster=5, size=2))
     assert effects == [ViewChanged(None), SendToAddress(address(1), 0, Join(node.me))]
-    answer = FoundingClaimAnswer(1, granted=False)
-    assert node.receive(1.1, Sender(2, address(2)), FoundingClaim(1)) == [SendToAddress(address(2), 0, answer)]
+    reply = FoundingClaimReply(1, granted=False)
+    assert node.receive(1.1, Sender(2, address(2)), FoundingClaim(1)) == [SendToAddress(address(2), 0, reply)]
 
 
-def test_former_members_count_for_a_majority_and_are_not_dialled() -> None:
+def test_previous_members_count_for_a_majority_and_are_not_dialled() -> None:
     """C2, C9: their cluster may still exist, and their addresses may belong to strangers."""
     cluster = GossipCluster(1)
-    nodes = [cluster.start(number, [1, 2], former_members=[8, 9]) for number in (1, 2)]
+    nodes = [cluster.start(number, [1, 2], previous_members=[8, 9]) for number in (1, 2)]
     cluster.run(60)
     assert [node.view for node in nodes] == [None, None]
     assert nodes[0].gossip.addresses == (address(2),)
@@ -186,7 +186,7 @@ def test_c8_leaving_node_is_leaving_then_exiting_and_never_down() -> None:
     assert statuses == [MemberStatus.LEAVING, MemberStatus.EXITING]
 
 
-def test_last_node_leaves_at_once() -> None:
+def test_last_node_leaves_immediately() -> None:
     cluster = formed_cluster(5, 1)
     cluster.apply(1, lambda gossip, now: gossip.leave(now))
     ended = cluster.nodes[address(1)].ended
@@ -203,7 +203,7 @@ def test_all_nodes_can_leave_together() -> None:
     assert all(node.ended is not None and node.ended.left for node in nodes)
 
 
-def test_node_that_has_not_joined_leaves_at_once() -> None:
+def test_node_that_has_not_joined_leaves_immediately() -> None:
     cluster = GossipCluster(7)
     cluster.start(2, [1])
     cluster.apply(2, lambda gossip, now: gossip.leave(now))
@@ -259,12 +259,12 @@ def test_c4_removed_node_ends_when_it_is_connected_again() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_c4_restarted_node_replaces_its_former_member(seed: int) -> None:
+def test_c4_restarted_node_replaces_its_previous_member(seed: int) -> None:
     cluster = formed_cluster(20 + seed, 3)
     old_uid = cluster.nodes[address(2)].uid
     cluster.crash(2)
     cluster.start(2, [1])
-    assert cluster.run(5, lambda: cluster.agreed(1, 2, 3)), "its process has ended, so it is replaced at once"
+    assert cluster.run(5, lambda: cluster.agreed(1, 2, 3)), "its process has ended, so it is replaced immediately"
     view = cluster.nodes[address(1)].view
     assert view is not None
     assert view.was_removed(old_uid)
@@ -360,7 +360,7 @@ def test_gossip_is_more_frequent_after_a_change() -> None:
 
 
 def test_leader_waits_three_seconds_for_a_leaving_node() -> None:
-    """L14: if the leaving node does not answer, it is then removed."""
+    """L14: if the leaving node does not reply, it is then removed."""
     cluster = GossipCluster(61)
     for number in (1, 2, 3):
         cluster.start(number, [1] if number > 1 else [])
@@ -456,7 +456,7 @@ def test_only_other_members_that_are_not_down_can_be_suspected() -> None:
     assert gossip.suspect(cluster.now, other.uid) == []
 
 
-def test_leaving_without_waiting_announces_the_exit_and_ends_at_once() -> None:
+def test_leaving_without_waiting_announces_the_exit_and_ends_immediately() -> None:
     cluster = formed_cluster(73, 2)
     gossip = cluster.nodes[address(2)].gossip
     messages = [effect.message for effect in gossip.leave(cluster.now, wait=False) if isinstance(effect, SendToAddress)]
@@ -472,7 +472,7 @@ def test_unknown_member_of_the_same_cluster_gets_the_status() -> None:
     cluster = formed_cluster(75, 2)
     gossip = cluster.nodes[address(1)].gossip
     assert gossip.view is not None
-    survey = SurveyAnswer(gossip.view.cluster, 2)
+    survey = SurveyReply(gossip.view.cluster, 2)
     known = Sender(cluster.nodes[address(2)].uid, address(2))
     assert gossip.receive(cluster.now, known, survey) == []
     [first_message] = gossip.receive(cluster.now, Sender(88, address(2)), survey)
@@ -499,18 +499,18 @@ def test_full_cluster_refuses_another_member(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_join_request_for_another_node_is_refused() -> None:
     gossip = formed_cluster(79, 1).nodes[address(1)].gossip
-    [answer] = gossip.receive(50.0, STRANGER, Join(Member(5, *address(5), "node-5")))
-    assert isinstance(answer, SendToAddress)
-    assert isinstance(answer.message, JoinRefused)
+    [reply] = gossip.receive(50.0, STRANGER, Join(Member(5, *address(5), "node-5")))
+    assert isinstance(reply, SendToAddress)
+    assert isinstance(reply.message, JoinRefused)
 
 
-def test_gossip_of_another_cluster_is_answered_with_a_survey() -> None:
+def test_gossip_of_another_cluster_gets_a_survey_in_reply() -> None:
     gossip = formed_cluster(80, 1).nodes[address(1)].gossip
     assert gossip.view is not None
     for message in (GossipStatus(3, 1), GossipView(MembershipView(3))):
-        [answer] = gossip.receive(50.0, STRANGER, message)
-        assert isinstance(answer, SendToAddress)
-        assert answer.message == Survey(gossip.view.cluster, 1)
+        [reply] = gossip.receive(50.0, STRANGER, message)
+        assert isinstance(reply, SendToAddress)
+        assert reply.message == Survey(gossip.view.cluster, 1)
 
 
 def test_node_without_a_cluster_ignores_gossip_and_join_requests() -> None:
@@ -524,14 +524,14 @@ def test_node_without_a_cluster_ignores_gossip_and_join_requests() -> None:
         assert gossip.receive(1.0, STRANGER, message) == []
 
 
-def test_member_ignores_late_answers_to_its_claim() -> None:
+def test_member_ignores_late_replies_to_its_claim() -> None:
     gossip = formed_cluster(82, 1).nodes[address(1)].gossip
     assert gossip.view is not None
-    assert gossip.receive(50.0, STRANGER, FoundingClaimAnswer(1, granted=True)) == []
+    assert gossip.receive(50.0, STRANGER, FoundingClaimReply(1, granted=True)) == []
     assert gossip.receive(50.0, STRANGER, JoinRefused("no")) == []
-    [answer] = gossip.receive(50.0, STRANGER, FoundingClaim(1))
-    assert isinstance(answer, SendToAddress)
-    assert answer.message == SurveyAnswer(gossip.view.cluster, 1)
+    [reply] = gossip.receive(50.0, STRANGER, FoundingClaim(1))
+    assert isinstance(reply, SendToAddress)
+    assert reply.message == SurveyReply(gossip.view.cluster, 1)
 
 
 def test_join_request_of_a_removed_member_ends_its_membership() -> None:
@@ -541,9 +541,9 @@ def test_join_request_of_a_removed_member_ends_its_membership() -> None:
     assert gossip.view is not None
     gossip.view = gossip.view.without([removed_node.uid])
     waiting = Gossip(removed_node.gossip.me, [address(1)], [], ClusterSettings(), cluster.rng, cluster.now)
-    [answer] = gossip.receive(cluster.now, Sender(removed_node.uid, removed_node.address), Join(waiting.me))
-    assert isinstance(answer, SendToAddress)
-    [end] = waiting.receive(cluster.now, Sender(gossip.me.uid, gossip.me.address), answer.message)
+    [reply] = gossip.receive(cluster.now, Sender(removed_node.uid, removed_node.address), Join(waiting.me))
+    assert isinstance(reply, SendToAddress)
+    [end] = waiting.receive(cluster.now, Sender(gossip.me.uid, gossip.me.address), reply.message)
     assert isinstance(end, MembershipEnded)
     assert not end.left
 
@@ -582,7 +582,7 @@ def test_c9_outdated_view_never_outweighs_the_members_that_have_replaced_it(was_
     assert outdated.ended.moves is not was_late
 
 
-def test_c6_member_that_is_declared_down_is_told_at_once() -> None:
+def test_c6_member_that_is_declared_down_is_told_immediately() -> None:
     """It may still reach others, and gets no gossip any more. So it would not notice before others take over its shards."""
     cluster = formed_cluster(86, 3)
     one, two = cluster.nodes[address(1)], cluster.nodes[address(2)]
@@ -630,9 +630,9 @@ def test_c2_quorum_waits_for_nodes_that_the_first_look_up_has_missed(first_look_
     node.set_seeds(first_look_up, [address(1), address(2), address(3)])
 
     def claims_at(now: float) -> bool:
-        """Whether the node claims the right to found a cluster when the others have answered."""
-        answer = SurveyAnswer(0, 0, able=False, counts=True)
-        sent = [effect for each in (2, 3) for effect in node.receive(now, Sender(each, address(each)), answer)]
+        """Whether the node claims the right to found a cluster when the others have replied."""
+        reply = SurveyReply(0, 0, able=False, counts=True)
+        sent = [effect for each in (2, 3) for effect in node.receive(now, Sender(each, address(each)), reply)]
         return any(isinstance(effect, SendToAddress) and isinstance(effect.message, FoundingClaim) for effect in sent)
 
     assert [claims_at(first_look_up + seconds) for seconds in (0.1, 2.9, 3.0)] == [False, False, True]
@@ -645,8 +645,8 @@ def test_joins_that_wait_for_the_table_are_limited(monkeypatch: pytest.MonkeyPat
     node.set_table(0.0, table, 0.0, ())
     for uid in (2, 3, 4):
         assert node.receive(1.0, Sender(uid, address(uid)), Join(Member(uid, *address(uid), f"node-{uid}"))) == []
-    answers = [effect for effect in node.set_table(2.0, table, 2.0, (1,)) if isinstance(effect, SendToAddress)]
-    assert [answer.address for answer in answers if isinstance(answer.message, JoinRefused)] == [address(2), address(3)]
+    replies = [effect for effect in node.set_table(2.0, table, 2.0, (1,)) if isinstance(effect, SendToAddress)]
+    assert [reply.address for reply in replies if isinstance(reply.message, JoinRefused)] == [address(2), address(3)]
 
 
 def test_node_ends_when_a_larger_side_that_it_has_downed_has_downed_it_too() -> None:

@@ -218,6 +218,6 @@ def test_node_logs_that_its_entities_pause_while_half_of_the_members_are_silent(
 
     run(scenario)
     assert [line for line in caplog.messages if "entities and singletons" in line] == [
-        "n0: too few members answer, so this node may have been removed: its entities and singletons pause",
+        "n0: too few members reply, so this node may have been removed: its entities and singletons pause",
         "n0: the entities and singletons of this node continue",
     ]

@@ -23,11 +23,11 @@ class ManualDowning(DowningStrategy):
         return Decision((), "an operator has to decide")
 
 
-NO_ANSWER = -math.inf
+NO_REPLY = -math.inf
 
 
 def check_of(*down: int) -> MembershipCheck:
-    """Return a check that begins at 10.0, accepts answers to pings of the last four seconds, and may down these nodes."""
+    """Return a check that starts at 10.0, accepts replies to pings of the last four seconds, and may down these nodes."""
     check = MembershipCheck(10.0, 3.0, 4.0)
     check.pending = Decision(down, "they are silent") if down else None
     return check
@@ -42,18 +42,18 @@ async def assert_suspended_until_end(nodes: Cluster, name: str) -> None:
             await trio.sleep(0.05)
 
 
-def test_majority_has_to_answer_pings_sent_after_the_start() -> None:
-    """C6, S1: this node is one of five that are up, so two others have to answer."""
+def test_majority_has_to_reply_to_pings_sent_after_the_start() -> None:
+    """C6, S1: this node is one of five that are up, so two others have to reply."""
     check = check_of()
-    assert not check.confirmed(10.2, {2: 9.9, 3: 9.9, 4: 10.1, 5: NO_ANSWER}), "some pings were sent before"
-    assert check.confirmed(10.2, {2: 9.9, 3: 10.1, 4: 10.1, 5: NO_ANSWER})
+    assert not check.confirmed(10.2, {2: 9.9, 3: 9.9, 4: 10.1, 5: NO_REPLY}), "some pings were sent before"
+    assert check.confirmed(10.2, {2: 9.9, 3: 10.1, 4: 10.1, 5: NO_REPLY})
 
 
-def test_answer_to_an_old_ping_confirms_nothing() -> None:
+def test_reply_to_an_old_ping_confirms_nothing() -> None:
     """C6: it was delayed, and its sender may have removed this node since."""
     check = check_of()
-    assert check.confirmed(14.0, {2: 10.0, 3: NO_ANSWER})
-    assert not check.confirmed(14.1, {2: 10.0, 3: NO_ANSWER})
+    assert check.confirmed(14.0, {2: 10.0, 3: NO_REPLY})
+    assert not check.confirmed(14.1, {2: 10.0, 3: NO_REPLY})
 
 
 def test_check_ends_after_a_limited_time() -> None:
@@ -61,19 +61,19 @@ def test_check_ends_after_a_limited_time() -> None:
     assert check_of().until == 24.0
 
 
-def test_answers_of_nodes_to_be_downed_do_not_count() -> None:
+def test_replies_of_nodes_to_be_downed_do_not_count() -> None:
     """S1: they count for the size of the majority, because they may be on the other side of a partition."""
     check = check_of(6, 7, 9)
-    assert not check.confirmed(10.0, {2: 10.0, 3: 10.0, 4: NO_ANSWER, 5: NO_ANSWER, 6: 10.0, 7: 10.0})
-    assert check.confirmed(10.0, {2: 10.0, 3: 10.0, 4: 10.0, 5: NO_ANSWER, 6: NO_ANSWER, 7: NO_ANSWER})
+    assert not check.confirmed(10.0, {2: 10.0, 3: 10.0, 4: NO_REPLY, 5: NO_REPLY, 6: 10.0, 7: 10.0})
+    assert check.confirmed(10.0, {2: 10.0, 3: 10.0, 4: 10.0, 5: NO_REPLY, 6: NO_REPLY, 7: NO_REPLY})
 
 
 def test_majority_of_the_rest_is_enough_if_most_nodes_are_to_be_downed() -> None:
     """C6: for example with `KeepOldest`, or with one of two nodes."""
     check = check_of(3, 4, 5)
-    assert not check.confirmed(10.0, {2: NO_ANSWER, 3: NO_ANSWER, 4: NO_ANSWER, 5: NO_ANSWER})
-    assert check.confirmed(10.0, {2: 10.0, 3: NO_ANSWER, 4: NO_ANSWER, 5: NO_ANSWER})
-    assert check_of(2).confirmed(10.0, {2: NO_ANSWER})
+    assert not check.confirmed(10.0, {2: NO_REPLY, 3: NO_REPLY, 4: NO_REPLY, 5: NO_REPLY})
+    assert check.confirmed(10.0, {2: 10.0, 3: NO_REPLY, 4: NO_REPLY, 5: NO_REPLY})
+    assert check_of(2).confirmed(10.0, {2: NO_REPLY})
 
 
 def test_isolated_node_is_suspended_before_the_others_can_remove_it() -> None:
@@ -118,7 +118,7 @@ def test_second_pause_restarts_the_check(again: float) -> None:
     simulate(scenario, 1)
 
 
-def test_check_does_not_count_new_members_that_have_not_answered() -> None:
+def test_check_does_not_count_new_members_that_have_not_replied() -> None:
     """C6, S1: n3 joins during the check of n1. When n1 is then cut off, it must not count on n3, which is with n2."""
 
     async def scenario(sim: Simulation) -> None:
@@ -164,7 +164,7 @@ def test_check_lasts_until_unreachable_members_can_be_downed(stable_after: float
     simulate(scenario, 1)
 
 
-def test_node_resumes_when_the_majority_answers_again() -> None:
+def test_node_resumes_when_the_majority_replies_again() -> None:
     """S3: without waiting for the end of the check."""
 
     async def scenario(sim: Simulation) -> None:
@@ -216,7 +216,7 @@ def test_node_resumes_as_soon_as_the_other_of_two_has_restarted() -> None:
 
 @pytest.mark.parametrize("pause", [0.0, 0.1])
 def test_impatient_failure_detector_suspends_no_node(pause: float) -> None:
-    """S3: answers may take longer than the detector expects."""
+    """S3: replies may take longer than the detector expects."""
     settings = Settings(detector=DetectorSettings(heartbeat=0.2, pause=pause))
 
     async def scenario(sim: Simulation) -> None:

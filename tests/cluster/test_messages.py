@@ -15,9 +15,9 @@ MEMBER = Member(7, "10.0.0.1", 25_520, "node-1", ("web",), MemberStatus.UP, 1, 2
 VIEW = MembershipView(5, (MEMBER,), ((3, 1),), (Observation(7, 1, ((7, 0),)),), (SeenView(7, 1, 9),), 0)
 MESSAGES = [
     messages.Survey(1, 2),
-    messages.SurveyAnswer(1, 2, able=True, counts=True),
+    messages.SurveyReply(1, 2, able=True, counts=True),
     messages.FoundingClaim(1),
-    messages.FoundingClaimAnswer(1, granted=True),
+    messages.FoundingClaimReply(1, granted=True),
     messages.Join(MEMBER),
     messages.JoinRefused("no"),
     messages.GossipStatus(1, 2),
@@ -25,7 +25,7 @@ MESSAGES = [
     messages.Ping(1),
     messages.Pong(1),
     messages.Probe(1, 2),
-    messages.ProbeAnswer(1, 2, alive=True),
+    messages.ProbeReply(1, 2, alive=True),
     messages.CounterStandsStill(),
     messages.Replaced(),
 ]
@@ -92,6 +92,6 @@ def test_w2_view_with_invalid_numbers_or_addresses_is_refused(view: MembershipVi
 
 def test_w2_impossible_cluster_size_is_refused() -> None:
     """Nodes leave their own cluster for a larger one."""
-    for message in (messages.Survey(1, MAX_MEMBERS + 1), messages.SurveyAnswer(1, MAX_MEMBERS + 1), messages.Survey(1, -1)):
+    for message in (messages.Survey(1, MAX_MEMBERS + 1), messages.SurveyReply(1, MAX_MEMBERS + 1), messages.Survey(1, -1)):
         with pytest.raises(ProtocolError, match="malformed"):
             messages.unpack(messages.pack(message))

@@ -8,7 +8,7 @@ from casty_trio import ClusteredActorSystem, MemoryStore
 
 
 def tasks_by_nursery() -> list[set[str]]:
-    """The names of the tasks in each nursery that the present task has opened, the outermost first."""
+    """The names of the tasks in each nursery that the current task has opened, the outermost first."""
     nurseries = current_task().child_nurseries[1:]  # the first one belongs to pytest-trio
     return [{re.sub(r".*\((.*)\)", r"\1", task.name) for task in each.child_tasks} for each in nurseries]
 

@@ -192,11 +192,11 @@ async def test_downed_node_joins_again_and_hosts_entities(has_store: bool) -> No
         for node in nodes:
             spawn_entities(node)
         await homes_of_entities(nodes[0])
-        former = nodes[2].self_node.uid
+        previous = nodes[2].self_node.uid
 
         def has_joined_again(state: ClusterState) -> bool:
             up = [member.uid for member in state.members if member.status == MemberStatus.UP]
-            return len(up) == len(state.members) == 3 and former not in up
+            return len(up) == len(state.members) == 3 and previous not in up
 
         nodes[0].down("n3")
         await wait_for_state(nodes[0], has_joined_again)

@@ -13,7 +13,7 @@ from tests.remote.bad_peers import linked
 from tests.sim.shop import NAME, PORT, cart, make_node
 
 
-def test_wait_for_one_member_returns_at_once() -> None:
+def test_wait_for_one_member_returns_immediately() -> None:
     """C7: the wait is a checkpoint all the same."""
 
     async def scenario(sim: Simulation) -> None:

@@ -206,14 +206,14 @@ def test_c9_entity_that_only_the_yielding_side_has_remembered_starts_again() -> 
     run(scenario)
 
 
-def test_c9_entities_answer_although_the_side_that_claimed_them_never_returns() -> None:
+def test_c9_entities_reply_although_the_side_that_claimed_them_never_returns() -> None:
     """C9: so the other side cannot learn its terms from it."""
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), store=SlowToMark(), begin=spawn_counters) as nodes:
             await nodes.form("n1", "n2", "n3")
             *older, youngest = (each.node_id for each in sorted(nodes.systems["n1"].members, key=lambda each: each.age))
-            await split_until_both_continue(nodes, [youngest], older)  # only the youngest one begins a new term
+            await split_until_both_continue(nodes, [youngest], older)  # only the youngest one starts a new term
             await count(nodes.systems[youngest])
             sim.host(youngest).crash()
             assert await count(nodes.systems[older[1]]) == [2] * len(IDS)

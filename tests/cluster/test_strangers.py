@@ -28,7 +28,7 @@ def discovery(names: list[str]) -> Callable[[], Awaitable[list[tuple[str, int]]]
 
 
 async def count_dials(sim: Simulation, host: str, seconds: float) -> int:
-    """Listen at the address of a former node, and count the connections."""
+    """Listen at the address of a previous node, and count the connections."""
     dials = 0
 
     async def refuse(stream: Any) -> None:
@@ -73,7 +73,7 @@ def test_c10_stranger_at_the_address_of_a_crashed_member_stays_in_its_own_cluste
 
 
 @pytest.mark.parametrize("found_later", [["b1"], []], ids=["itself", "nothing"])
-def test_c10_node_that_is_down_dials_no_former_member(found_later: list[str]) -> None:
+def test_c10_node_that_is_down_dials_no_previous_member(found_later: list[str]) -> None:
     """Not even for a watch of an actor there."""
 
     async def scenario(sim: Simulation) -> None:
@@ -115,7 +115,7 @@ def test_c10_ref_to_a_member_that_was_removed_before_this_node_joined_causes_no_
 
 
 @pytest.mark.parametrize("is_discovery", [False, True], ids=["fixed", "discovered"])
-def test_c10_client_does_not_use_a_stranger_at_the_address_of_a_former_member(is_discovery: bool) -> None:
+def test_c10_client_does_not_use_a_stranger_at_the_address_of_a_previous_member(is_discovery: bool) -> None:
     """It waits until its own deployment runs again, which is a new cluster then."""
 
     async def scenario(sim: Simulation) -> None:

@@ -127,7 +127,7 @@ async def test_throttled_request_is_repeated() -> None:
 
 async def test_request_to_a_hanging_api_times_out() -> None:
     async with single_response_server(None) as (address, _):
-        with pytest.raises(DiscoveryError, match=r"the ec2 API has not answered within 0\.2 s"):
+        with pytest.raises(DiscoveryError, match=r"the ec2 API has not replied within 0\.2 s"):
             await discovery.Ec2Discovery("shop", region=REGION, endpoint=address, timeout=0.2)()
 
 

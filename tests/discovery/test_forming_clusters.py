@@ -89,9 +89,9 @@ def test_nodes_form_one_cluster_and_another_at_new_addresses(seed: int) -> None:
     async def scenario(sim: Simulation) -> None:
         directory = FaultyDirectory(sim.rng("directory"))
         async with trio.open_nursery() as nursery:
-            former = [f"node-{number}" for number in range(SIZE)]
-            first = await start_all(sim, nursery, directory, former)
-            for name in former:
+            previous = [f"node-{number}" for number in range(SIZE)]
+            first = await start_all(sim, nursery, directory, previous)
+            for name in previous:
                 sim.host(name).crash()
             second = await start_all(sim, nursery, directory, [f"new-{number}" for number in range(SIZE)])
             nursery.cancel_scope.cancel()
@@ -164,7 +164,7 @@ def test_node_leaves_although_it_stays_in_the_directory(caplog: pytest.LogCaptur
 
 
 @pytest.mark.parametrize("calls_leave", [False, True])
-def test_directory_that_does_not_answer_delays_the_end_of_a_node_only_briefly(
+def test_directory_that_does_not_reply_delays_the_end_of_a_node_only_briefly(
     caplog: pytest.LogCaptureFixture, calls_leave: bool
 ) -> None:
     """One line of the log names the directory."""
@@ -186,7 +186,7 @@ def test_directory_that_does_not_answer_delays_the_end_of_a_node_only_briefly(
 
     simulate(scenario, 1)
     [text] = [record.getMessage() for record in caplog.records if record.levelname in ("WARNING", "ERROR")]
-    assert re.search("this node is still in <.*HangingDirectory.*>: no answer within 4 s", text)
+    assert re.search("this node is still in <.*HangingDirectory.*>: no reply within 4 s", text)
 
 
 def test_log_says_that_a_node_could_not_enter_itself_in_the_discovery(caplog: pytest.LogCaptureFixture) -> None:

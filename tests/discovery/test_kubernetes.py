@@ -1,4 +1,4 @@
-"""Discovery in Kubernetes, with answers and certificates that a real API server cannot be made to send.
+"""Discovery in Kubernetes, with responses and certificates that a real API server cannot be made to send.
 
 test_kubernetes_server.py has the tests with a real one.
 """
@@ -38,7 +38,7 @@ class Api:
     """An API server with a response for each path. It records the requested paths."""
 
     def __init__(self, folder: Path) -> None:
-        self.answers: dict[str, Any] = {}
+        self.responses: dict[str, Any] = {}
         self.requested_paths = list[str]()
         self.folder = folder
         self.authority = trustme.CA()
@@ -55,21 +55,21 @@ class Api:
         self.env = Pod("127.0.0.1", plain.extra(anyio.abc.SocketAttribute.local_port))
         listener = TLSListener(plain, self.context, standard_compatible=False)
         async with listener, anyio.create_task_group() as tasks:
-            tasks.start_soon(listener.serve, self.answer)
+            tasks.start_soon(listener.serve, self.respond)
             yield
             tasks.cancel_scope.cancel()
 
-    async def answer(self, stream: ByteStream) -> None:
+    async def respond(self, stream: ByteStream) -> None:
         async with stream:
             request = b""
             while b"\r\n\r\n" not in request:
                 request += await stream.receive()
             path = request.decode().split(" ")[1]
             self.requested_paths.append(path)
-            status, answer = 200, self.answers[path]
-            if isinstance(answer, int):
-                status, answer = answer, b"<h1>an error of the test \xff</h1>"
-            body = answer if isinstance(answer, bytes) else json.dumps(answer).encode()
+            status, response = 200, self.responses[path]
+            if isinstance(response, int):
+                status, response = response, b"<h1>an error of the test \xff</h1>"
+            body = response if isinstance(response, bytes) else json.dumps(response).encode()
             length = f"Content-Length: {len(body)}"
             await stream.send(f"HTTP/1.1 {status} Whatever\r\n{length}\r\nConnection: close\r\n\r\n".encode() + body)
 
@@ -86,8 +86,8 @@ def api(tmp_path: Path) -> Api:
 async def test_null_stands_for_a_missing_field(loop_name: str, api: Api) -> None:
     """The schema of the API allows it."""
     conditions = None, {"ready": None, "terminating": None}
-    api.answers[SLICES] = slices({"addresses": None}, *({"addresses": ["10.1.0.1"], "conditions": c} for c in conditions))
-    api.answers[ENDPOINTS] = {"subsets": None}
+    api.responses[SLICES] = slices({"addresses": None}, *({"addresses": ["10.1.0.1"], "conditions": c} for c in conditions))
+    api.responses[ENDPOINTS] = {"subsets": None}
     async with api.serve():
         assert await api.find()() == (("10.1.0.1", 25_520),)
         assert await api.find(resource="endpoints")() == ()
@@ -96,7 +96,7 @@ async def test_null_stands_for_a_missing_field(loop_name: str, api: Api) -> None
 @pytest.mark.anyio
 async def test_server_with_a_wrong_certificate_gets_no_token(loop_name: str, api: Api) -> None:
     """The certificate has to be signed by the authority of the service account."""
-    api.answers[SLICES] = slices({"addresses": ["10.1.0.1"]})
+    api.responses[SLICES] = slices({"addresses": ["10.1.0.1"]})
     (api.folder / "ca.crt").write_bytes(trustme.CA().cert_pem.bytes())
     async with api.serve():
         with pytest.raises(DiscoveryError, match=r"cannot be looked up: .*(?i:certificate)"):
@@ -136,7 +136,7 @@ async def test_authority_without_key_identifiers_is_trusted(
 
     monkeypatch.setattr(ssl, "create_default_context", create_strict)
     certify_without_key_identifiers(api)
-    api.answers[SLICES] = slices({"addresses": ["10.1.0.1"]})
+    api.responses[SLICES] = slices({"addresses": ["10.1.0.1"]})
     async with api.serve():
         assert await api.find()() == (("10.1.0.1", 25_520),)
 
@@ -146,8 +146,8 @@ async def test_other_failures_are_discovery_errors(loop_name: str, api: Api) -> 
     """Malformed responses, no API server, a process outside of a pod, and a missing token."""
     async with api.serve():
         for nonsense in (b"{", b'{"items": 5}', b"\xff"):
-            api.answers[SLICES] = nonsense
-            with pytest.raises(DiscoveryError, match="the answer of the API is malformed"):
+            api.responses[SLICES] = nonsense
+            with pytest.raises(DiscoveryError, match="the response of the API is malformed"):
                 await api.find()()
     with pytest.raises(DiscoveryError, match="the pods of shop cannot be looked up"):
         await api.find()()
@@ -163,10 +163,10 @@ async def test_other_failures_are_discovery_errors(loop_name: str, api: Api) -> 
 @pytest.mark.anyio
 @pytest.mark.parametrize("status", [429, 502])
 @pytest.mark.parametrize("resource", ["endpointslices", "endpoints"])
-async def test_error_contains_the_answer_of_a_proxy(loop_name: str, api: Api, status: int, resource: Any) -> None:
-    api.answers[SLICES if resource == "endpointslices" else ENDPOINTS] = status
+async def test_error_contains_the_response_of_a_proxy(loop_name: str, api: Api, status: int, resource: Any) -> None:
+    api.responses[SLICES if resource == "endpointslices" else ENDPOINTS] = status
     async with api.serve():
-        with pytest.raises(DiscoveryError, match=f"the API answers {status} for the pods of shop: .*an error of the test"):
+        with pytest.raises(DiscoveryError, match=f"the API returns {status} for the pods of shop: .*an error of the test"):
             await api.find(resource=resource)()
     assert len(api.requested_paths) == 1
 

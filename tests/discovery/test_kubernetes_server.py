@@ -125,7 +125,7 @@ async def test_unusual_slice_does_not_disturb_the_others(namespace: Namespace, p
 
 
 async def test_endpoints_of_a_service_without_pods_are_empty(namespace: Namespace) -> None:
-    with pytest.raises(DiscoveryError, match='answers 404 for the pods of shop: endpoints "shop" not found'):
+    with pytest.raises(DiscoveryError, match='returns 404 for the pods of shop: endpoints "shop" not found'):
         await find(namespace, resource="endpoints")
     create_service(namespace, "casty")
     wait_until(lambda: namespace.call("GET", "endpoints")["items"])
@@ -137,14 +137,14 @@ async def test_token_is_read_at_each_lookup(namespace: Namespace) -> None:
     look_up = discovery.Kubernetes("shop", **namespace.options)
     assert await look_up() == ()
     (namespace.folder / "token").write_text("expired")
-    with pytest.raises(DiscoveryError, match="answers 401 for the pods of shop: Unauthorized"):
+    with pytest.raises(DiscoveryError, match="returns 401 for the pods of shop: Unauthorized"):
         await look_up()
     namespace.renew_token()
     assert await look_up() == ()
 
 
 async def test_refusal_names_the_missing_right(namespace: Namespace) -> None:
-    missing = r'answers 403 .* cannot list resource "endpointslices" in API group "discovery.k8s.io" in the namespace "{}"'
+    missing = r'returns 403 .* cannot list resource "endpointslices" in API group "discovery.k8s.io" in the namespace "{}"'
     with pytest.raises(DiscoveryError, match=missing.format("default")):
         await find(namespace, namespace="default")
     namespace.allow_only("", "pods", ["list"])
@@ -153,5 +153,5 @@ async def test_refusal_names_the_missing_right(namespace: Namespace) -> None:
 
 
 async def test_namespace_is_escaped_in_the_path(namespace: Namespace) -> None:
-    with pytest.raises(DiscoveryError, match="answers 4"):
+    with pytest.raises(DiscoveryError, match="returns 4"):
         await find(namespace, namespace=f"default/../{namespace.name}")

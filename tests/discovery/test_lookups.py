@@ -92,7 +92,7 @@ async def test_first_of_returns_the_first_nonempty_result(loop_name: str) -> Non
 
 
 @pytest.mark.anyio
-async def test_exception_without_a_text_becomes_a_discovery_error(loop_name: str) -> None:
+async def test_exception_without_a_message_becomes_a_discovery_error(loop_name: str) -> None:
     """The `str()` of the exception raises."""
 
     class UnprintableError(Exception):

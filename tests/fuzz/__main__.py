@@ -14,7 +14,7 @@ import tempfile
 from hashlib import sha256
 from pathlib import Path
 
-LONGEST = 4096
+MAX_LENGTH = 4096
 """Maximum length of an input in bytes. Longer ones have found nothing new."""
 CORPUS_SIZE = 20_000
 """Maximum size of the corpus of a target in bytes. The shortest inputs are kept."""
@@ -62,7 +62,7 @@ def fuzz(target: str, folder: Path, seconds: int) -> None:
 
     with atheris.instrument_imports(include=["casty_trio"]):
         from tests.fuzz.targets import TARGETS
-    arguments = [str(folder), f"-max_total_time={seconds}", f"-max_len={LONGEST}", f"-artifact_prefix={folder}/harm-"]
+    arguments = [str(folder), f"-max_total_time={seconds}", f"-max_len={MAX_LENGTH}", f"-artifact_prefix={folder}/harm-"]
     atheris.Setup([sys.argv[0], *arguments, "-rss_limit_mb=2048", "-timeout=10", "-print_final_stats=1"], TARGETS[target])
     atheris.Fuzz()
 

@@ -186,9 +186,9 @@ def membership_messages() -> Iterator[bytes]:
     view = MembershipView(5, members, ((9, 1),), (Observation(2, 1, ((1, 0),)),), (SeenView(2, 1, 7),), 0)
     for message in (
         messages.Survey(6, 2),
-        messages.SurveyAnswer(0, 0, able=True, counts=True),
+        messages.SurveyReply(0, 0, able=True, counts=True),
         messages.FoundingClaim(1),
-        messages.FoundingClaimAnswer(1, granted=True),
+        messages.FoundingClaimReply(1, granted=True),
         messages.Join(members[1]),
         messages.JoinRefused("no"),
         messages.GossipStatus(5, 1),
@@ -197,7 +197,7 @@ def membership_messages() -> Iterator[bytes]:
         messages.Ping(1),
         messages.Pong(1),
         messages.Probe(3, 1),
-        messages.ProbeAnswer(3, 1, alive=False),
+        messages.ProbeReply(3, 1, alive=False),
     ):
         for choice in range(4):
             yield bytes([choice]) + messages.pack(message)

@@ -202,7 +202,7 @@ def test_unknown_refusal_codes_share_one_counter() -> None:
 
 
 def test_asks_above_the_quota_are_refused_and_counted() -> None:
-    """L5: they fail at once. The open asks go on, and there is room again when they have ended."""
+    """L5: they fail immediately. The open asks go on, and there is room again when they have ended."""
 
     async def program(sim: Simulation, node: ClusteredActorSystem) -> None:
         outcomes, refused = list[str](), ["node-1 has 4 asks of this client"] * 6
@@ -255,12 +255,12 @@ def test_cancelling_refused_asks_leaves_no_state() -> None:
 
 
 def test_client_above_its_rate_is_slowed_without_delaying_others() -> None:
-    """W6: no message is lost. The node reads one second's worth at once, and the rest at the allowed rate."""
+    """W6: no message is lost. The node reads one second's worth together, and the rest at the allowed rate."""
 
     async def program(sim: Simulation, node: ClusteredActorSystem) -> None:
         async with make_client(sim) as client, make_client(sim, 2) as other:
             carts = carts_of(client)
-            began = trio.current_time()
+            started = trio.current_time()
             for _ in range(50):
                 carts.tell(ShardEnvelope("a", Fill(bytes(20_000))))
             async with trio.open_nursery() as nursery:
@@ -272,7 +272,7 @@ def test_client_above_its_rate_is_slowed_without_delaying_others() -> None:
                 asked = trio.current_time()
                 assert await other.ask(carts_of(other), entity_request("b", GetAll)) == ()
                 assert trio.current_time() - asked < 0.5
-            assert 8 < trio.current_time() - began < 11
+            assert 8 < trio.current_time() - started < 11
         assert node.access_statistics().slowed > 3
         assert not node_of(node).connections
 

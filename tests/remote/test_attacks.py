@@ -74,9 +74,9 @@ async def ask_repeatedly(port: int, durations: list[float], *, task_status: trio
     async with ClusterClient([("127.0.0.1", port)], NAME) as client:
         carts: Carts = client.entity_ref("cart", num_shards=SHARDS)
         for number in range(1_000_000):
-            began = time.perf_counter()
+            started = time.perf_counter()
             assert await client.ask(carts, entity_request("steady", GetAll)) == ()
-            durations.append(time.perf_counter() - began)
+            durations.append(time.perf_counter() - started)
             if number == 100:
                 durations.clear()
                 task_status.started()

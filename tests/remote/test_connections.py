@@ -89,7 +89,7 @@ def test_queue_to_another_node_is_bounded(connected: bool) -> None:
 
 
 def test_send_that_waits_for_room_ends_when_the_node_is_gone() -> None:
-    """W6: the message becomes a dead letter. A cancelled `send` ends at once."""
+    """W6: the message becomes a dead letter. A cancelled `send` ends immediately."""
 
     async def scenario(sim: Simulation) -> None:
         link = small_link(max_message=1024, queue=1024, gone_after=5.0, handshake_timeout=1.0)
@@ -145,25 +145,25 @@ def test_waiting_send_takes_the_room_of_asks_that_have_ended() -> None:
     simulate(scenario, 1)
 
 
-def test_sends_to_a_former_process_end_when_the_present_one_answers() -> None:
-    """W6: this node is connected to the present process, and there is only room for one of the messages."""
+def test_sends_to_a_previous_process_end_when_the_current_one_replies() -> None:
+    """W6: this node is connected to the current process, and there is only room for one of the messages."""
 
     async def scenario(sim: Simulation) -> None:
         async with running_nodes(sim, link=small_link(max_message=1024, queue=1024)) as [one, other]:
             one.spawn(cart("x"), "cart")
             assert await other.ask(other.resolve(uri(1, "/cart")), request(GetAll)) == ()
-            former: ActorRef[Note] = other.resolve(ActorAddress(NAME, "/sink", "node-1", PORT, 77, 1))
+            previous: ActorRef[Note] = other.resolve(ActorAddress(NAME, "/sink", "node-1", PORT, 77, 1))
             with trio.fail_after(5):
                 async with trio.open_nursery() as nursery:
                     for number in range(3):
-                        nursery.start_soon(former.send, Note(number, 0, BALLAST))
+                        nursery.start_soon(previous.send, Note(number, 0, BALLAST))
             assert other.report().dead_letters == 3
 
     simulate(scenario, 1)
 
 
 def test_unresponsive_peers_do_not_delay_messages_to_others() -> None:
-    """W6: one peer never answers the dial, and another one stops reading."""
+    """W6: one peer never replies to the dial, and another one stops reading."""
 
     async def scenario(sim: Simulation) -> None:
         sim.network.set_conditions(Conditions(delay=(0.001, 0.001), cut=0))
@@ -180,9 +180,9 @@ def test_unresponsive_peers_do_not_delay_messages_to_others() -> None:
             async def measure() -> list[float]:
                 durations = list[float]()
                 for _ in range(50):
-                    began = trio.current_time()
+                    started = trio.current_time()
                     await one.ask(responsive, request(GetAll))
-                    durations.append(trio.current_time() - began)
+                    durations.append(trio.current_time() - started)
                     stalled.tell(Put(1))
                     unreachable.tell(Put(1))
                 return durations
@@ -234,9 +234,9 @@ def test_half_open_connection_ends_on_both_nodes(direction: tuple[str, str] | No
                 sim.network.set_conditions(STALLED, between=("node-1", "node-2"))
             else:
                 sim.network.set_conditions(STALLED, one_way=direction)
-            began = trio.current_time()
+            started = trio.current_time()
             await until(lambda: failed and all(lost_links))
-            assert 1.4 < trio.current_time() - began < 2 * (2.0 + 0.5)
+            assert 1.4 < trio.current_time() - started < 2 * (2.0 + 0.5)
             nursery.cancel_scope.cancel()
 
     simulate(scenario, 1)
@@ -266,7 +266,7 @@ def test_busy_link_sends_few_pings() -> None:
             await trio.sleep(100)
             pings = sender.link.statistics().frames_out - len(notes)
             assert 90 <= pings <= 110
-            assert receiver.link.statistics().frames_out <= pings + 2  # only answers
+            assert receiver.link.statistics().frames_out <= pings + 2  # only replies
             assert sender.link.statistics().unconfirmed < 2_000
             nursery.cancel_scope.cancel()
         assert len(notes) > 900
@@ -399,10 +399,10 @@ def test_node_that_was_never_reached_can_be_tried_again() -> None:
             received, gone_nodes = list[Any](), collect_events(other, NodeGone)
             ref: ActorRef[Any] = other.resolve(uri(1, "/cart"))
             other.spawn(watcher(received, ref))
-            began = trio.current_time()
+            started = trio.current_time()
             with pytest.raises(AskError, match="could not be reached in time"):
                 await other.ask(ref, request(GetAll), timeout=60)
-            assert 2.9 < trio.current_time() - began < 3.2
+            assert 2.9 < trio.current_time() - started < 3.2
             await trio.sleep(0.01)  # the watcher handles the signal in its own task
             assert len(received) == 1
             async with create_node(sim, 1) as one:

@@ -169,7 +169,7 @@ def test_listener_off_loopback_is_allowed_with_a_secret(host: str) -> None:
 
 @pytest.mark.parametrize(("nodes", "clients"), [(SECRET, None), (None, SECRET), (SECRET, SECRET[::-1])])
 def test_client_without_the_secret_is_refused(nodes: bytes | None, clients: bytes | None) -> None:
-    """W3: it fails at once, and does not try again."""
+    """W3: it fails immediately, and does not try again."""
 
     async def scenario(sim: Simulation) -> None:
         async with make_node(sim, secret=nodes) as node:
@@ -255,7 +255,7 @@ def test_node_accepts_again_after_a_lack_of_file_descriptors(loop_name: str, mon
 
 
 def test_node_stops_in_time_with_connected_clients() -> None:
-    """L3, L5: the open asks of the clients fail at once."""
+    """L3, L5: the open asks of the clients fail immediately."""
     outcomes = list[str]()
 
     async def ask_until_stopped(sim: Simulation, number: int) -> None:

@@ -93,7 +93,7 @@ def with_busy_client(program: Program, *, seed: int = 1, **settings: Any) -> Non
     ],
 )
 def test_garbage_before_the_handshake_closes_the_connection(data: bytes) -> None:
-    """W2, W3: at once, not at the deadline of the handshake."""
+    """W2, W3: immediately, not at the deadline of the handshake."""
 
     async def program(sim: Simulation, node: ClusteredActorSystem, client: ClusterClient, carts: Carts) -> None:
         stream = await dial(sim)
@@ -125,7 +125,7 @@ def test_node_survives_random_bytes(data: bytes) -> None:
 
 
 def test_slow_and_silent_connections_end_at_the_handshake_deadline() -> None:
-    """W3, W6: 200 silent connections, one that sends a byte per second, and one that closes at once."""
+    """W3, W6: 200 silent connections, one that sends a byte per second, and one that closes immediately."""
 
     async def program(sim: Simulation, node: ClusteredActorSystem, client: ClusterClient, carts: Carts) -> None:
         before = trio.current_time()
@@ -149,14 +149,14 @@ def test_slow_and_silent_connections_end_at_the_handshake_deadline() -> None:
             assert trio.current_time() - before < 8
             await stream.aclose()
 
-        async def close_at_once() -> None:
+        async def close_immediately() -> None:
             await (await dial(sim, "gone")).aclose()
 
         async with trio.open_nursery() as nursery:
             for number in range(200):
                 nursery.start_soon(stay_silent, number)
             nursery.start_soon(send_slowly)
-            nursery.start_soon(close_at_once)
+            nursery.start_soon(close_immediately)
         await trio.sleep(1)
 
     with_busy_client(program, access=AccessSettings(max_unauthenticated=300))

@@ -44,7 +44,7 @@ def test_long_reason_fits_into_the_smallest_frame() -> None:
     assert len(messages.nack(7, AskError("é€😀" * 1_000))) < 1_000
 
 
-def test_error_without_a_text_becomes_a_refusal() -> None:
+def test_error_without_a_message_becomes_a_refusal() -> None:
     """L11: a method of a message class may raise an exception whose `str` raises an error."""
 
     class NoTextError(Exception):

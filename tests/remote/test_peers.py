@@ -126,7 +126,7 @@ def test_adapter_ref_becomes_the_same_ref_on_its_own_node() -> None:
             assert next(item for item in received if isinstance(item, Hand)).ref is adapters[0]
             timed_out = False
             try:
-                await other.ask(ref_messages[0].ref, lambda reply_to: "no answer", timeout=1)
+                await other.ask(ref_messages[0].ref, lambda reply_to: "no reply", timeout=1)
             except AskTimeoutError:
                 timed_out = True
             assert timed_out

@@ -115,7 +115,7 @@ async def expect_unknown_outcome(node: ClusteredActorSystem, ref: ActorRef[Any],
     failed_at.append(anyio.current_time())
 
 
-async def ask_until_answered(node: ClusteredActorSystem, ref: ActorRef[Any]) -> tuple[int, ...]:
+async def ask_until_replied(node: ClusteredActorSystem, ref: ActorRef[Any]) -> tuple[int, ...]:
     """The numbers that have arrived. The ask is repeated while its outcome is unknown."""
     while True:
         try:
@@ -197,9 +197,9 @@ async def test_messages_keep_their_order_through_connection_resets() -> None:
             elif number % 400 == 0:
                 proxy.reset_after(rng.randrange(1, 30_000), towards=rng.choice(["target", "target", "source"]))
             if number % 200 == 0:
-                await ask_until_answered(node, ref)
+                await ask_until_replied(node, ref)
         proxy.heal()
-        numbers = await ask_until_answered(node, ref)
+        numbers = await ask_until_replied(node, ref)
         assert all(later > earlier for earlier, later in pairwise(numbers))
         missing = 10_000 - len(numbers) - len(dead_letters)
         assert proxy.resets >= 5

@@ -70,24 +70,24 @@ FAILURES: list[tuple[str, Callable[[ActorRef[Any]], Any], type[AskError], str]] 
 
 
 @pytest.mark.parametrize("connected", [False, True])
-@pytest.mark.parametrize("knew_former_start", [False, True])
-def test_ask_to_a_restarted_node_fails_at_once(knew_former_start: bool, connected: bool) -> None:
-    """L5, W8: if the ref is to an actor of its former start. The error names the cause."""
+@pytest.mark.parametrize("knew_previous_start", [False, True])
+def test_ask_to_a_restarted_node_fails_immediately(knew_previous_start: bool, connected: bool) -> None:
+    """L5, W8: if the ref is to an actor of its previous start. The error names the cause."""
 
     async def scenario(sim: Simulation) -> None:
         async with create_node(sim, 2, link=quick_link()) as other, trio.open_nursery() as nursery:
             host = Host(sim, nursery)
-            former: ActorRef[Any] = other.resolve((await host.start()).spawn(cart("x"), "one").address)
-            if knew_former_start:
-                assert await other.ask(former, request(GetAll)) == ()
+            previous: ActorRef[Any] = other.resolve((await host.start()).spawn(cart("x"), "one").address)
+            if knew_previous_start:
+                assert await other.ask(previous, request(GetAll)) == ()
             await host.kill()
             (await host.start()).spawn(cart("x"), "one")
             if connected:
                 assert await other.ask(other.resolve(uri(1, "/one")), request(GetAll)) == ()
-            began = trio.current_time()
+            started = trio.current_time()
             with pytest.raises(AskError, match=r"another start|started anew"):
-                await other.ask(former, request(GetAll), timeout=60)
-            assert trio.current_time() - began < 1
+                await other.ask(previous, request(GetAll), timeout=60)
+            assert trio.current_time() - started < 1
             assert_no_open_asks(other)
             await host.stop()
 
@@ -99,14 +99,14 @@ def test_ask_to_a_restarted_node_fails_at_once(knew_former_start: bool, connecte
 def test_failed_ask_raises_the_specific_error(
     path: str, make: Callable[..., Any], error: type[AskError], text: str, connected: bool
 ) -> None:
-    """L5: at once, except for the time-out. The ask may have to open the connection."""
+    """L5: immediately, except for the time-out. The ask may have to open the connection."""
 
     async def scenario(sim: Simulation) -> None:
         async with running_nodes(sim) as [one, other]:
             spawn_all(one)
             if connected:
                 assert await other.ask(other.resolve(uri(1, "/cart")), request(GetAll)) == (7,)
-            began = trio.current_time()
+            started = trio.current_time()
             ref: ActorRef[Any] = other.resolve(uri(1, path))
             if path in ("/full", "/ending"):
                 for number in range(3):
@@ -114,7 +114,7 @@ def test_failed_ask_raises_the_specific_error(
             with pytest.raises(error, match=text) as caught:
                 await other.ask(ref, make)
             assert type(caught.value) is error
-            duration = trio.current_time() - began
+            duration = trio.current_time() - started
             assert duration == 5 if error is AskTimeoutError else duration < 0.1
             await trio.sleep(1)
             assert_no_open_asks(one, other)
@@ -177,7 +177,7 @@ def test_ended_ask_is_cancelled_on_the_other_node(way: str) -> None:
 @pytest.mark.parametrize("end", ["cancelled", "disconnected"])
 @pytest.mark.parametrize("stashed", ["before", "after"])
 def test_stashed_message_of_an_ended_ask_is_skipped(stashed: str, end: str) -> None:
-    """L5: it is not taken for the message of an answered ask, which would be handled."""
+    """L5: it is not taken for the message of an ask with a reply, which would be handled."""
 
     async def scenario(sim: Simulation) -> None:
         async with running_nodes(sim) as [one, other]:
@@ -238,10 +238,10 @@ def test_queued_ask_is_sent_when_the_node_starts() -> None:
 
     async def scenario(sim: Simulation) -> None:
         async with create_node(sim, 2) as other, trio.open_nursery() as nursery:
-            answers = list[object]()
+            replies = list[object]()
 
             async def ask() -> None:
-                answers.append(await other.ask(other.resolve(uri(1, "/cart")), request(GetAll), timeout=10))
+                replies.append(await other.ask(other.resolve(uri(1, "/cart")), request(GetAll), timeout=10))
 
             nursery.start_soon(ask)
             await trio.sleep(3)
@@ -253,8 +253,8 @@ def test_queued_ask_is_sent_when_the_node_starts() -> None:
 
             async with create_node(sim, 1) as one:
                 one.spawn(Behaviors.receive(receive), "cart")
-                await until(lambda: answers)
-            assert answers == [(1,)]
+                await until(lambda: replies)
+            assert replies == [(1,)]
             assert 9.9 < deadlines[0] <= 10.1
 
     simulate(scenario, 1)
@@ -289,7 +289,7 @@ def test_open_asks_have_an_unknown_outcome_when_the_connection_ends() -> None:
 
 @pytest.mark.parametrize("stop", ["leave", "kill"])
 def test_open_ask_fails_when_the_node_ends(stop: str) -> None:
-    """K5, L5: at once. A later ask fails when the node is declared gone."""
+    """K5, L5: immediately. A later ask fails when the node is declared gone."""
 
     async def scenario(sim: Simulation) -> None:
         async with create_node(sim, 2, link=quick_link()) as other, trio.open_nursery() as nursery:
@@ -309,10 +309,10 @@ def test_open_ask_fails_when_the_node_ends(stop: str) -> None:
             await (host.stop() if stop == "leave" else host.kill())
             await until(lambda: errors, 3)
             assert errors == ["OutcomeUnknownError"]
-            began = trio.current_time()
+            started = trio.current_time()
             nursery.start_soon(ask, math.inf)
             await until(lambda: len(errors) == 2)
-            assert trio.current_time() - began < 10
+            assert trio.current_time() - started < 10
             assert errors[1] == "AskError"
 
     simulate(scenario, 1)
@@ -344,7 +344,7 @@ def test_ask_with_watch_fails_when_the_actor_stops() -> None:
 
 
 def test_ask_fails_when_the_queue_to_the_node_is_full() -> None:
-    """L5, W6: at once, like an ask of an actor with a full mailbox."""
+    """L5, W6: immediately, like an ask of an actor with a full mailbox."""
 
     async def scenario(sim: Simulation) -> None:
         link = LinkSettings(max_frame=1024, max_message=16 * 1024, queue=16 * 1024)
@@ -384,7 +384,7 @@ def test_ask_of_a_stopped_actor_fails_although_its_path_is_used_again() -> None:
     simulate(scenario, 1)
 
 
-def test_idle_actor_answers_another_node_without_a_task_switch() -> None:
+def test_idle_actor_replies_to_another_node_without_a_task_switch() -> None:
     """The task that reads the connection calls a plain handler. Queued messages are handled first."""
 
     async def scenario(sim: Simulation) -> None:

@@ -306,7 +306,7 @@ def give_up_connection(sim: Simulation, node: ClusteredActorSystem, to: int) -> 
     """Let a node give up its stalled connection to another one, so that it does not get the bytes in transit."""
     connection = peer_of(node, to).connection
     assert connection is not None
-    connection.link.abandon("no answer")
+    connection.link.abandon("no reply")
     sim.network.set_conditions(Conditions(), between=("node-1", "node-2"))
 
 
@@ -448,9 +448,9 @@ def test_unreachable_node_is_declared_gone_after_gone_after() -> None:
             await trio.sleep(100)
             assert received == gone_nodes == []
             sim.network.set_conditions(STALLED, between=("node-1", "node-2"))
-            began = trio.current_time()
+            started = trio.current_time()
             await until(lambda: received)
-            assert 20 < trio.current_time() - began < 24
+            assert 20 < trio.current_time() - started < 24
             assert gone_nodes[0].uid == runtime_of(one).uid
             assert isinstance(received[0].failure, NodeGoneError)
             sim.network.set_conditions(Conditions(), between=("node-1", "node-2"))
@@ -473,11 +473,11 @@ def test_ref_to_an_unknown_process_of_a_node_is_gone() -> None:
             one.spawn(sink(notes), "sink")
             unknown: ActorRef[Any] = other.resolve(ActorAddress(one.name, "/sink", "node-1", PORT, 77, 1))
             for connected in (False, True):
-                began = trio.current_time()
+                started = trio.current_time()
                 unknown.tell(Note(1))
                 other.spawn(watcher(received, unknown))
                 await until(lambda: received)
-                assert trio.current_time() - began < 1
+                assert trio.current_time() - started < 1
                 assert isinstance(received[0].failure, NodeGoneError)
                 received.clear()
                 assert len(node_of(other).connections) == 1
@@ -540,7 +540,7 @@ def test_repeated_watches_leave_room_for_the_held_messages() -> None:
     simulate(scenario, 1)
 
 
-def test_watch_begins_before_the_held_messages_are_handled() -> None:
+def test_watch_starts_before_the_held_messages_are_handled() -> None:
     async def scenario(sim: Simulation) -> None:
         received = list[Any]()
         async with create_node(sim, 1) as one:
@@ -585,7 +585,7 @@ def test_watches_beyond_the_queue_limit_are_not_lost() -> None:
     simulate(scenario, 1)
 
 
-def test_watches_begin_on_one_connection_however_many_there_are() -> None:
+def test_watches_start_on_one_connection_however_many_there_are() -> None:
     async def scenario(sim: Simulation) -> None:
         received = list[Any]()
         async with running_nodes(sim, link=small_link()) as [_, other]:

@@ -1,4 +1,4 @@
-"""Replies that cannot be sent: the ask fails at once, with an error that names the cause (L5)."""
+"""Replies that cannot be sent: the ask fails immediately, with an error that names the cause (L5)."""
 
 from __future__ import annotations
 
@@ -120,33 +120,33 @@ def _asks_of(client: ClusterClient) -> Ask:
 
 
 async def ask_many(ask: Ask, count: int, size: int, way: Any = "tell") -> tuple[Counter[str], float]:
-    """Ask so many times at once. Returns the outcomes, and the seconds until the last one."""
-    outcomes, began = Counter[str](), trio.current_time()
+    """Ask so many times concurrently. Returns the outcomes, and the seconds until the last one."""
+    outcomes, started = Counter[str](), trio.current_time()
 
     async def one(number: int) -> None:
         try:
             assert len(await ask(f"{number}", lambda r: Fetch(size, way, r))) == size
-            outcomes["answered"] += 1
+            outcomes["replied"] += 1
         except CastyError as error:
             outcomes[type(error).__name__] += 1
 
     async with trio.open_nursery() as nursery:
         for number in range(count):
             nursery.start_soon(one, number)
-    return outcomes, trio.current_time() - began
+    return outcomes, trio.current_time() - started
 
 
 ASKERS = pytest.mark.parametrize("asker", ["actor", "client"])
 
 
 @ASKERS
-def test_replies_beyond_the_queue_fail_at_once(asker: str) -> None:
+def test_replies_beyond_the_queue_fail_immediately(asker: str) -> None:
     """L5: replies may use four times the queue. The asks of all further ones fail."""
 
     async def scenario(sim: Simulation, asked: ClusteredActorSystem, ask: Ask) -> None:
         outcomes, seconds = await ask_many(ask, 200, 10 * KB)
-        assert outcomes.keys() == {"answered", "ReplyNotSentError"}
-        assert outcomes["answered"] >= 4 * 64 // 10
+        assert outcomes.keys() == {"replied", "ReplyNotSentError"}
+        assert outcomes["replied"] >= 4 * 64 // 10
         assert seconds < 5
 
     run_with_asker(asker, scenario)
@@ -158,7 +158,7 @@ def test_send_waits_until_the_reply_has_room(asker: str) -> None:
 
     async def scenario(sim: Simulation, asked: ClusteredActorSystem, ask: Ask) -> None:
         outcomes, _ = await ask_many(ask, 200, 10 * KB, "send")
-        assert outcomes == {"answered": 200}
+        assert outcomes == {"replied": 200}
 
     run_with_asker(asker, scenario)
 
@@ -182,7 +182,7 @@ def test_errors_arrive_when_the_queue_is_full_of_replies(asker: str) -> None:
 
     async def scenario(sim: Simulation, asked: ClusteredActorSystem, ask: Ask) -> None:
         outcomes, seconds = await ask_many(ask, 400, 15 * KB)
-        assert outcomes["answered"] + outcomes["ReplyNotSentError"] == 400
+        assert outcomes["replied"] + outcomes["ReplyNotSentError"] == 400
         assert seconds < 5
 
     run_with_asker(asker, scenario)
@@ -362,7 +362,7 @@ def test_ask_fails_when_a_third_actor_cannot_reply(replier: str) -> None:
 
             assert (await ask_many(ask, 1, 1, "too large"))[0] == {"ReplyNotSentError": 1}
             outcomes, seconds = await ask_many(ask, 60, 10 * KB)
-            assert outcomes.keys() == {"answered", "ReplyNotSentError"}
+            assert outcomes.keys() == {"replied", "ReplyNotSentError"}
             assert seconds < 5
 
     simulate(run, 1)
@@ -396,7 +396,7 @@ def test_ask_of_a_client_actor_fails_with_a_specific_error() -> None:
 
 
 async def _expect_lost(node: ClusteredActorSystem, ref: ActorRef[Any]) -> None:
-    began = trio.current_time()
+    started = trio.current_time()
     with pytest.raises(OutcomeUnknownError):
         await node.ask(ref, request(Fetch, 1, "tell"), timeout=TIMEOUT)
-    assert trio.current_time() - began < 2
+    assert trio.current_time() - started < 2

@@ -103,12 +103,12 @@ def files_of(own: tuple[Path, Path], ca: Authority) -> tuple[Path, Path, Path]:
 
 
 def test_certificate_that_every_peer_would_refuse_raises_settings_error(ca: Authority, tmp_path: Path) -> None:
-    ended, begins = LONG_AGO + timedelta(days=10), NOW + timedelta(days=100) - CLOCK_TOLERANCE
+    ended, starts = LONG_AGO + timedelta(days=10), NOW + timedelta(days=100) - CLOCK_TOLERANCE
     for certified_key, text in (
         (ca.issue(NODE, days=10, at=LONG_AGO), f"own.pem expired on {ended:%Y-%m-%d %H:%M} UTC: renew it"),
         (
             ca.issue(NODE, at=NOW + timedelta(days=100)),
-            f"own.pem is valid from {begins:%Y-%m-%d %H:%M} UTC, but the clock of this machine says .*: set the clock",
+            f"own.pem is valid from {starts:%Y-%m-%d %H:%M} UTC, but the clock of this machine says .*: set the clock",
         ),
         (ca.issue("https://example.org"), "does not say whom it is for"),
     ):

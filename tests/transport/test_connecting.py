@@ -65,10 +65,10 @@ async def test_kernel_holds_few_unsent_bytes_at_both_ends() -> None:
 async def test_connection_and_handshake_share_one_deadline(seconds: float, autojump_clock: MockClock) -> None:
     """W3: the handshake has only the time that is left after the connection."""
     here, _ = pipes()
-    began = trio.current_time()
-    with pytest.raises(HandshakeTimeoutError, match="node-2:25520 did not answer within 5 s"):
+    started = trio.current_time()
+    with pytest.raises(HandshakeTimeoutError, match="node-2:25520 did not reply within 5 s"):
         await dial(SlowEnv(here, seconds))
-    assert trio.current_time() - began == pytest.approx(LIMITS.handshake_timeout)
+    assert trio.current_time() - started == pytest.approx(LIMITS.handshake_timeout)
     assert here.closed == (seconds < LIMITS.handshake_timeout)
 
 

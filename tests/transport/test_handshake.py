@@ -80,10 +80,10 @@ async def test_handshake_with_a_silent_peer_ends_at_the_deadline(autojump_clock:
     """W3: for the dialer and for the acceptor."""
     for session in (dialer(), acceptor()):
         here, _ = pipes()
-        began = trio.current_time()
+        started = trio.current_time()
         with pytest.raises(HandshakeTimeoutError, match=r"more than 5.0 s"):
             await open_link(here, session)
-        assert LIMITS.handshake_timeout <= trio.current_time() - began < LIMITS.handshake_timeout + 1
+        assert LIMITS.handshake_timeout <= trio.current_time() - started < LIMITS.handshake_timeout + 1
         assert here.closed
 
 
@@ -107,10 +107,10 @@ async def test_refusal_does_not_wait_for_a_peer_that_reads_nothing(autojump_cloc
     here, there = pipes()
     await there.send(b"\0\0\0\x01\x63")
     here.hold()
-    began = trio.current_time()
+    started = trio.current_time()
     with pytest.raises(HandshakeError, match="protocol"):
         await open_link(here, acceptor())
-    assert trio.current_time() - began < LIMITS.handshake_timeout
+    assert trio.current_time() - started < LIMITS.handshake_timeout
     assert here.closed
 
 
@@ -119,19 +119,19 @@ async def test_close_flushes_for_the_close_timeout_at_most(autojump_clock: trio.
         one.pipe.hold()
         one.link.write(FrameKind.ACTOR, b"stuck")
         await trio.testing.wait_all_tasks_blocked()
-        began = trio.current_time()
+        started = trio.current_time()
         one.link.close("enough")
         await one.done.wait()
-        assert trio.current_time() - began == pytest.approx(LIMITS.close_timeout)
+        assert trio.current_time() - started == pytest.approx(LIMITS.close_timeout)
         assert one.result == "closed: enough; 21 bytes were not sent within LinkSettings.close_timeout"
 
 
 async def test_close_waits_for_a_silent_peer_for_the_close_timeout(autojump_clock: trio.testing.MockClock) -> None:
     one, _ = await open_links()
     one.link.close("enough")
-    began = trio.current_time()
+    started = trio.current_time()
     assert await one.link.run(lambda kind, body: None) == "closed: enough"
-    assert trio.current_time() - began == pytest.approx(LIMITS.close_timeout)
+    assert trio.current_time() - started == pytest.approx(LIMITS.close_timeout)
 
 
 async def test_bad_frame_ends_the_link_although_the_peer_reads_nothing(autojump_clock: trio.testing.MockClock) -> None:
@@ -139,9 +139,9 @@ async def test_bad_frame_ends_the_link_although_the_peer_reads_nothing(autojump_
         one.pipe.hold()
         one.link.write(FrameKind.ACTOR, b"stuck")
         await other.pipe.send(b"\0\0\0\0\0")
-        began = trio.current_time()
+        started = trio.current_time()
         await one.done.wait()
-        assert trio.current_time() - began < LIMITS.close_timeout
+        assert trio.current_time() - started < LIMITS.close_timeout
 
 
 async def test_link_that_cannot_write_still_reads_the_last_frames(autojump_clock: trio.testing.MockClock) -> None:

@@ -1,4 +1,4 @@
-"""Keep-alive of a link: PINGs to a silent peer, and the end of the link if it does not answer."""
+"""Keep-alive of a link: PINGs to a silent peer, and the end of the link if it does not reply."""
 
 from __future__ import annotations
 
@@ -23,30 +23,30 @@ def pings(end: End) -> int:
     return sum(data.count(bytes([0, 0, 0, 9, FrameKind.PING])) for data in end.pipe.sends)
 
 
-async def test_link_to_a_silent_peer_ends_after_unanswered_pings(autojump_clock: MockClock) -> None:
+async def test_link_to_a_silent_peer_ends_after_pings_without_reply(autojump_clock: MockClock) -> None:
     """W6: the link sends a PING every ``keep_alive`` seconds, and ends after ``dead_after``."""
     async with running_links(limits()) as (one, other):
         await trio.sleep(10.5)
         assert not one.done.is_set()
         assert 4 <= pings(one) <= 11
         other.pipe.hold()
-        began, earlier_pings = trio.current_time(), pings(one)
+        started, earlier_pings = trio.current_time(), pings(one)
         await one.done.wait()
-        assert 3.0 <= trio.current_time() - began + 1.0 <= 5.0
+        assert 3.0 <= trio.current_time() - started + 1.0 <= 5.0
         assert pings(one) - earlier_pings >= 2
         assert isinstance(one.link.error, LinkClosedError)
         assert "nothing came from the peer for 3.0 s" in one.link.reason
 
 
-async def test_idle_peer_that_answers_keeps_its_link(autojump_clock: MockClock) -> None:
+async def test_idle_peer_that_replies_keeps_its_link(autojump_clock: MockClock) -> None:
     """L14: also if ``keep_alive`` and ``dead_after`` are equal."""
     async with running_links(limits(2.0, 2.0)) as (one, other):
         await trio.sleep(100)
         assert not one.done.is_set()
         other.pipe.hold()
-        began = trio.current_time()
+        started = trio.current_time()
         await one.done.wait()
-        assert trio.current_time() - began <= 6
+        assert trio.current_time() - started <= 6
 
 
 async def test_peer_that_sends_too_fast_does_not_lose_the_connection(autojump_clock: MockClock) -> None:
@@ -95,7 +95,7 @@ async def test_paused_process_does_not_give_up_its_peer(mock_clock: MockClock, p
 
 
 async def test_message_after_a_long_block_is_not_written_to_a_closed_connection(mock_clock: MockClock) -> None:
-    """W5: the next connection can send it. The peer has closed this one, because it got no answer."""
+    """W5: the next connection can send it. The peer has closed this one, because it got no reply."""
     async with running_links(limits()) as (one, _):
         mock_clock.jump(10.0)
         one.pipe.reset()
@@ -123,7 +123,7 @@ async def test_process_that_is_blocked_again_and_again_still_sends(mock_clock: M
 
 
 async def test_abandoned_link_returns_its_unsent_messages(autojump_clock: MockClock) -> None:
-    """W5: at once and in order, while its tasks still end."""
+    """W5: immediately and in order, while its tasks still end."""
     async with running_links(limits()) as (one, _):
         one.pipe.hold()
         one.link.write(FrameKind.ACTOR, b"flying")
@@ -139,7 +139,7 @@ async def test_abandoned_link_returns_its_unsent_messages(autojump_clock: MockCl
         assert one.link.reason == "for a test"
 
 
-async def test_link_abandoned_before_it_runs_ends_at_once(autojump_clock: MockClock) -> None:
+async def test_link_abandoned_before_it_runs_ends_immediately(autojump_clock: MockClock) -> None:
     one, other = await open_links(limits())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(other.run)

@@ -12,7 +12,7 @@ import sniffio
 from casty_trio.errors import LinkClosedError, LinkFullError, MessageTooLargeError, ProtocolError
 from casty_trio.settings import LinkSettings
 from casty_trio.transport.frames import FrameKind, encode_frame, pack_header
-from casty_trio.transport.link import PART_LEAST, PART_TIME
+from casty_trio.transport.link import MIN_PART, PART_TIME
 from tests.transport.streams import open_links, running_links
 
 pytestmark = pytest.mark.anyio
@@ -50,23 +50,23 @@ async def test_queued_messages_are_sent_together_and_in_order() -> None:
 async def test_first_replies_are_sent_before_all_requests_are_read() -> None:
     """Both ends can work at the same time, although the 64 requests arrive together."""
     async with running_links() as (one, other):
-        other.on_frame = lambda: other.link.write(FrameKind.REPLY, b"answer")
+        other.on_frame = lambda: other.link.write(FrameKind.REPLY, b"reply")
         for _ in range(64):
             one.link.write(FrameKind.ACTOR, b"question")
         await anyio.wait_all_tasks_blocked()
-        answers = [len(frames_in(sent)) for sent in other.pipe.sends]
-        assert answers[0] <= 32
-        assert sum(answers) == 64
+        replies = [len(frames_in(sent)) for sent in other.pipe.sends]
+        assert replies[0] <= 32
+        assert sum(replies) == 64
         assert len(one.bodies) == 64
 
 
 async def test_other_tasks_run_between_messages_that_take_long() -> None:
-    def answer_slowly() -> None:
-        time.sleep(1.5 * PART_TIME / PART_LEAST)
-        other.link.write(FrameKind.REPLY, b"answer")
+    def reply_slowly() -> None:
+        time.sleep(1.5 * PART_TIME / MIN_PART)
+        other.link.write(FrameKind.REPLY, b"reply")
 
     async with running_links() as (one, other):
-        other.on_frame = answer_slowly
+        other.on_frame = reply_slowly
         for _ in range(160):  # without the time limit, a part would have 48 messages
             one.link.write(FrameKind.ACTOR, b"question")
         await anyio.wait_all_tasks_blocked()
@@ -120,7 +120,7 @@ async def test_messages_that_arrive_with_the_handshake_are_delivered_first() -> 
         tasks.cancel_scope.cancel()
 
 
-async def test_pings_are_answered() -> None:
+async def test_pings_get_pongs() -> None:
     async with running_links() as (one, other):
         one.link.write_control(FrameKind.PING, b"42")
         await anyio.wait_all_tasks_blocked()
@@ -364,7 +364,7 @@ async def test_messages_that_the_peer_sent_before_the_goodbye_are_delivered() ->
         assert one.bodies == [b"on its way"]
 
 
-async def test_both_ends_can_close_at_once_and_flush_their_queues() -> None:
+async def test_both_ends_can_close_concurrently_and_flush_their_queues() -> None:
     async with running_links() as (one, other):
         for end in (one, other):
             end.link.write(FrameKind.ACTOR, b"last words")
@@ -378,7 +378,7 @@ async def test_both_ends_can_close_at_once_and_flush_their_queues() -> None:
 async def test_link_closed_before_it_runs_flushes_its_queue() -> None:
     one, other = await open_links()
     one.link.write(FrameKind.ACTOR, b"hello")
-    one.link.close("at once")
+    one.link.close("immediately")
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(one.run)
         tasks.start_soon(other.run)
@@ -387,7 +387,7 @@ async def test_link_closed_before_it_runs_flushes_its_queue() -> None:
 
 async def test_end_of_the_stream_without_a_goodbye_is_an_error() -> None:
     async with running_links() as (one, other):
-        await other.pipe.send(b"\0\0\0\x02\x21a\0\0")  # a message, and the beginning of another
+        await other.pipe.send(b"\0\0\0\x02\x21a\0\0")  # a message, and the start of another
         await other.pipe.send_eof()
         await one.done.wait()
         assert one.bodies == [b"a"]

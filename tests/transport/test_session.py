@@ -113,10 +113,10 @@ def test_messages_right_behind_ready_are_returned_by_the_next_call() -> None:
 
 
 @given(st.binary(max_size=300), st.lists(st.integers(1, 60), max_size=5), st.booleans())
-def test_garbage_never_raises(junk: bytes, sizes: list[int], begun: bool) -> None:
+def test_garbage_never_raises(junk: bytes, sizes: list[int], started: bool) -> None:
     """W3: at worst, a stranger is refused with an error code."""
     for session in (acceptor(), in_state(SessionState.AWAIT_CONFIRM), in_state(SessionState.AWAIT_WELCOME)):
-        data = pack_header(len(junk) + 1, FrameKind.HELLO) + junk if begun else junk
+        data = pack_header(len(junk) + 1, FrameKind.HELLO) + junk if started else junk
         for piece in split(data, sizes):
             assert session.receive_data(piece) == []
         assert session.peer is None
@@ -313,7 +313,7 @@ def test_text_of_a_refusal_is_escaped_and_shortened(code: str, reason: str) -> N
     assert text.isascii()
     assert text.isprintable()
     assert len(text) < 500
-    assert session.data_to_send() == b""  # a refusal is not answered
+    assert session.data_to_send() == b""  # a refusal gets no reply
 
 
 # --- After the handshake -----------------------------------------------------------------------------------------------
@@ -332,7 +332,7 @@ def test_lower_limits_of_both_ends_apply() -> None:
         one.frame(FrameKind.PONG, bytes(2048))
 
 
-def test_pings_are_answered_and_not_returned() -> None:
+def test_pings_get_pongs_and_are_not_returned() -> None:
     one, other = ready_sessions()
     frames = other.receive_data(frame(FrameKind.ACTOR, b"1") + frame(FrameKind.PING, b"42") + frame(FrameKind.ACTOR, b"2"))
     assert [bytes(body) for _, body in frames] == [b"1", b"2"]
@@ -341,7 +341,7 @@ def test_pings_are_answered_and_not_returned() -> None:
     assert one.pong == b"42"
 
 
-def test_only_the_last_of_many_pings_is_answered_and_only_its_start() -> None:
+def test_only_the_last_of_many_pings_is_echoed_and_only_its_start() -> None:
     """W2: a flood of PINGs takes no memory."""
     _, other = ready_sessions()
     frames = other.receive_data(

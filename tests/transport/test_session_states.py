@@ -169,7 +169,7 @@ RECORDED = recorded_handshakes()
 
 @given(st.data())
 def test_recorded_frames_do_not_authenticate_an_attacker(data: st.DataObject) -> None:
-    """W3: the attacker also uses the answers of its victim, and combines parts of different frames."""
+    """W3: the attacker also uses the replies of its victim, and combines parts of different frames."""
     dials = data.draw(st.booleans())
     victim = session_with_secret(ALICE if dials else BOB, b"9", dials=dials)
     pool = [*RECORDED, victim.data_to_send()]

@@ -163,11 +163,11 @@ async def connect(dialer: End, acceptor: End) -> tuple[HandshakeError | Offer, H
         outcomes[dials] = await outcome(stream, end, dials=dials)
 
     async with sockets() as (dialed, accepted):
-        began = anyio.current_time()
+        started = anyio.current_time()
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(run, dialed, dialer, True)
             tasks.start_soon(run, accepted, acceptor, False)
-        assert anyio.current_time() - began < LIMITS.handshake_timeout
+        assert anyio.current_time() - started < LIMITS.handshake_timeout
     return outcomes[True], outcomes[False]
 
 
@@ -185,7 +185,7 @@ async def test_credentials_decide_who_can_connect(matrix: dict[str, Case], name:
         assert all(str(each).isprintable() and len(str(each)) < 400 for each in outcomes)
 
 
-ERROR_TEXTS = {
+ERROR_MESSAGES = {
     "no certificate, dials": ("certificate required", "has shown no certificate"),
     "wrong authority, dials": (
         "tls: the peer does not trust the authority of this end's certificate: add it to the peer's ca file",
@@ -205,11 +205,11 @@ ERROR_TEXTS = {
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("name", ERROR_TEXTS)
+@pytest.mark.parametrize("name", ERROR_MESSAGES)
 async def test_errors_name_the_cause(matrix: dict[str, Case], name: str, anyio_backend_name: str) -> None:
     assert sniffio.current_async_library() == anyio_backend_name
     outcomes = await connect(matrix[name].dialer, matrix[name].acceptor)
-    for each, text in zip(outcomes, ERROR_TEXTS[name], strict=True):
+    for each, text in zip(outcomes, ERROR_MESSAGES[name], strict=True):
         assert text in str(each)
 
 
@@ -227,9 +227,9 @@ async def test_error_names_an_unknown_authority_whose_certificate_the_peer_sends
 
 
 async def send_frames(end: End, acceptor: End, *frames: bytes) -> tuple[bytes, HandshakeError | Offer]:
-    """Send raw frames after the TLS handshake. Returns the answers, and the outcome of the acceptor."""
+    """Send raw frames after the TLS handshake. Returns the replies, and the outcome of the acceptor."""
     outcomes: list[HandshakeError | Offer] = []
-    answers = b""
+    replies = b""
     async with sockets() as (dialed, accepted), anyio.create_task_group() as tasks:
 
         async def accept() -> None:
@@ -240,8 +240,8 @@ async def send_frames(end: End, acceptor: End, *frames: bytes) -> tuple[bytes, H
         stream, _ = await end.tls.secure(dialed, dialer=True, env=ENV)
         for frame in frames:
             await stream.send(frame)
-            answers += await stream.receive()
-    return answers, outcomes[0]
+            replies += await stream.receive()
+    return replies, outcomes[0]
 
 
 @pytest.mark.anyio
@@ -249,11 +249,11 @@ async def test_other_version_is_refused(matrix: dict[str, Case], anyio_backend_n
     assert sniffio.current_async_library() == anyio_backend_name
     good = matrix["valid node"].dialer
     body = msgspec.msgpack.encode([2, "laid out", "in another way"])
-    answers, result = await send_frames(good, good, pack_header(len(body) + 1, FrameKind.HELLO) + body)
+    replies, result = await send_frames(good, good, pack_header(len(body) + 1, FrameKind.HELLO) + body)
     assert isinstance(result, HandshakeError)
     assert result.code == "version"
-    assert answers[4] == FrameKind.REFUSE
-    assert b"version" in answers
+    assert replies[4] == FrameKind.REFUSE
+    assert b"version" in replies
 
 
 @pytest.mark.anyio
@@ -269,11 +269,11 @@ async def test_replayed_handshake_is_refused_if_there_is_a_secret(
     other.receive_data(hello)
     one.receive_data(other.data_to_send())
     confirm = one.data_to_send()
-    answers, result = await send_frames(end, end, hello, confirm)
+    replies, result = await send_frames(end, end, hello, confirm)
     if secret is not None:
         assert isinstance(result, HandshakeError)
         assert result.code == "authentication"
-        assert b"authentication" in answers
+        assert b"authentication" in replies
     else:
         assert isinstance(result, Offer)
 

@@ -66,7 +66,7 @@ async def pair(config: Config) -> AsyncIterator[tuple[TlsStream, TlsStream, Pipe
 
 
 @pytest.mark.anyio
-async def test_large_data_is_sent_in_both_directions_at_once(config: Config, anyio_backend_name: str) -> None:
+async def test_large_data_is_sent_in_both_directions_concurrently(config: Config, anyio_backend_name: str) -> None:
     assert sniffio.current_async_library() == anyio_backend_name
     received = {True: bytearray(), False: bytearray()}
 
@@ -140,9 +140,9 @@ async def test_close_does_not_wait_long_for_a_peer_that_reads_nothing(config: Co
             if stuck:
                 tasks.start_soon(send, one)
                 await anyio.wait_all_tasks_blocked()
-            began = anyio.current_time()
+            started = anyio.current_time()
             await one.aclose()
-            assert anyio.current_time() - began < 0.5
+            assert anyio.current_time() - started < 0.5
         assert pipe.closed
         await one.aclose()
         await other.aclose()
@@ -163,13 +163,13 @@ async def test_silent_or_slow_peer_is_refused_at_the_handshake_deadline(
     for dials, make in ((True, dialer), (False, acceptor)):
         for data in (b"", hello):
             here, there = pipes()
-            began = trio.current_time()
+            started = trio.current_time()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(send_slowly, there, data)
                 with pytest.raises(HandshakeTimeoutError):
                     await open_link(here, make(), partial(config.secure, dialer=dials, env=InlineFileEnv()))
                 nursery.cancel_scope.cancel()
-            assert 5 <= trio.current_time() - began < 6
+            assert 5 <= trio.current_time() - started < 6
             assert here.closed
 
 

@@ -77,12 +77,12 @@ def test_client_without_a_valid_certificate_is_refused(ca: Authority, node_tls: 
                 assert await client.ask(carts_of(client), entity_request("a", GetAll)) == ()
             for bad in (ca.config_without_certificate(), ca.config("client", days=-1)):
                 object.__setattr__(bad, "_loaded", bad._loaded._replace(uris=("casty://shop/client",)))
-                began = trio.current_time()
+                started = trio.current_time()
                 with pytest.raises(HandshakeError) as caught:
                     async with make_client(sim, tls=bad):
                         pytest.fail("it was let in")
                 assert caught.value.code == "tls"
-                assert trio.current_time() - began < 5
+                assert trio.current_time() - started < 5
             assert not node_of(node).connections
 
     simulate(scenario, 1)
@@ -94,7 +94,7 @@ def test_client_with_an_unreadable_certificate_is_refused(ca: Authority, node_tl
             open_shop(node)
             bad = unchecked_config(ca.write("unreadable", ca.issue_unreadable()), ca.cafile)
             object.__setattr__(bad, "_loaded", bad._loaded._replace(uris=("casty://shop/client",)))
-            with pytest.raises(HandshakeError, match="its certificate is for nothing that begins with casty://"):
+            with pytest.raises(HandshakeError, match="its certificate is for nothing that starts with casty://"):
                 async with make_client(sim, tls=bad):
                     pytest.fail("it was let in")
             async with make_client(sim, tls=client_tls) as client:

@@ -4,7 +4,7 @@
 
 The process writes lines of JSON to standard output: when it has imported its modules, when it listens, its view of the
 cluster after each change, when its actors have stopped, and how it ended. Each line contains the monotonic time, which all
-processes of a machine share. It reads the commands `go`, `report` and `leave` from standard input, and ends at once when
+processes of a machine share. It reads the commands `go`, `report` and `leave` from standard input, and ends immediately when
 that is closed.
 """
 

@@ -45,7 +45,7 @@ class Node:
         reports: the number of requested reports that it has sent.
         how: how its last process ended; empty while it runs.
         why: the reason in the process's own words.
-        listening_at: the time at which it began to listen.
+        listening_at: the time at which it started to listen.
         stopped_at: the time at which its actors stopped.
         output: all lines that its processes have written.
     """
@@ -241,7 +241,7 @@ class Processes:
     # --- Network ------------------------------------------------------------------------------------------------------
 
     def cut(self, one: Sequence[str], other: Sequence[str], *, reset: bool = False) -> None:
-        """Stop all traffic between two groups. With ``reset``, their connections break at once."""
+        """Stop all traffic between two groups. With ``reset``, their connections break immediately."""
         for (source, target), proxy in self.proxies.items():
             if (source in one and target in other) or (source in other and target in one):
                 proxy.hold()

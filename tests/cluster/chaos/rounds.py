@@ -20,7 +20,7 @@ KINDS: Final = (
     *(f"form: {name}" for name in PATTERNS),
     "kill",
     "kill the leader",
-    "kill, and start at once",
+    "kill, and start immediately",
     *(f"stop: {length}" for length in ("short", "middling", "long")),
     *(f"cut: {method}, {on_downed}" for method in ("silent", "reset") for on_downed in ON_DOWNED),
 )
@@ -55,7 +55,7 @@ class _FaultSequence:
         for name in self._rng.sample(NAMES, len(NAMES)):
             is_leader = self._cluster.nodes[name].state["leader"] == name
             await self._kill("kill the leader" if is_leader else "kill", name, wait=True)
-        await self._kill("kill, and start at once", self._rng.choice(NAMES), wait=False)
+        await self._kill("kill, and start immediately", self._rng.choice(NAMES), wait=False)
         short, long = self._limits.short, self._limits.long
         await self._pause("short", 1.0, short)
         await self._pause("middling", short, long)

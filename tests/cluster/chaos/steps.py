@@ -34,7 +34,7 @@ PATTERNS: Final[dict[str, Pattern]] = {
     "one seed, in order": Pattern(dict.fromkeys(NAMES, ("n1",)), stagger=0.1),
     "one seed, the seed last": Pattern(dict.fromkeys(NAMES, ("n1",)), ("n2", "n3", "n4", "n5", "n1"), 0.1),
     "two seeds": Pattern(dict.fromkeys(NAMES, ("n1", "n2")), ("n3", "n2", "n5", "n1", "n4"), 0.1),
-    "full mesh, at once": Pattern(dict.fromkeys(NAMES, NAMES)),
+    "full mesh, together": Pattern(dict.fromkeys(NAMES, NAMES)),
     "full mesh, 0.37 s apart": Pattern(dict.fromkeys(NAMES, NAMES), stagger=0.37),
     "the others only, in reverse": Pattern(
         {name: [other for other in NAMES if other != name] for name in NAMES}, NAMES[::-1], 0.1
@@ -129,7 +129,7 @@ async def pause(cluster: Processes, name: str, seconds: float, pattern: Pattern,
 async def _wait_for_one_cluster(cluster: Processes, pattern: Pattern, limits: Limits, **options: Any) -> float:
     """Wait until all five nodes are one cluster again. Return the time at which the last one knew it.
 
-    Nodes that have ended are restarted, as a supervisor of processes would do: at once, and then with growing delays.
+    Nodes that have ended are restarted, as a supervisor of processes would do: immediately, and then with growing delays.
     Several attempts may be necessary. A first node without other seeds forms a cluster of its own. If another node joins it
     there before they find the larger cluster, both have to end.
     """
@@ -145,7 +145,7 @@ async def _wait_for_one_cluster(cluster: Processes, pattern: Pattern, limits: Li
 
 
 async def _wait_until_resumed(cluster: Processes, name: str, uid: int, limits: Limits) -> None:
-    """Wait until a paused node has ended or rejoined, or all nodes agree on its former membership."""
+    """Wait until a paused node has ended or rejoined, or all nodes agree on its previous membership."""
 
     def settled() -> bool:
         node = cluster.nodes[name]

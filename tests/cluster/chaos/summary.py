@@ -10,10 +10,10 @@ from typing import Any, Final
 from tests.cluster.chaos.rounds import KINDS
 from tests.doc_tables import DOCS, write_between
 
-__all__ = ["BEGIN", "END", "PAGE", "Summary", "update_page"]
+__all__ = ["END", "PAGE", "START", "Summary", "update_page"]
 
 PAGE: Final = DOCS / "reference/reliability.md"
-BEGIN: Final = "<!-- processes: written by python -m tests.cluster.chaos --update-docs, not by hand -->"
+START: Final = "<!-- processes: written by python -m tests.cluster.chaos --update-docs, not by hand -->"
 END: Final = "<!-- end of processes -->"
 
 AGREEMENT_FIGURES: Final = ("agreed", "removed")
@@ -94,4 +94,4 @@ def median_and_worst(figures: Sequence[float]) -> str:
 def update_page(page: Path, summary: Summary, machine: str) -> None:
     """Write the summary into the page."""
     sentences = [f"- {sentence}" for sentence in summary.sentences()]
-    write_between(page, BEGIN, END, "\n".join([f"{machine}.", "", *sentences, "", *summary.table()]))
+    write_between(page, START, END, "\n".join([f"{machine}.", "", *sentences, "", *summary.table()]))

@@ -23,7 +23,7 @@ QUICK = Limits(
         "link": {"handshake_timeout": 3.0, "keep_alive": 1.0, "dead_after": 5.0, "gone_after": 15.0},
     },
 )
-MESH = PATTERNS["full mesh, at once"]
+MESH = PATTERNS["full mesh, together"]
 
 
 @asynccontextmanager

@@ -10,7 +10,7 @@ import pytest
 from tests.cluster.chaos import __main__ as session
 from tests.cluster.chaos.rounds import KINDS
 from tests.cluster.chaos.steps import PATTERNS
-from tests.cluster.chaos.summary import BEGIN, END, PAGE, Summary, update_page
+from tests.cluster.chaos.summary import END, PAGE, START, Summary, update_page
 from tests.run_results import keep, read
 
 
@@ -59,13 +59,13 @@ def test_results_are_stored_and_incomplete_lines_are_skipped(tmp_path: Path) -> 
 
 
 def test_summary_is_written_into_the_page(tmp_path: Path) -> None:
-    assert BEGIN in PAGE.read_text(encoding="utf-8")
+    assert START in PAGE.read_text(encoding="utf-8")
     page = tmp_path / "page.md"
-    page.write_text(f"before\n{BEGIN}\nold\n{END}\nafter\n", encoding="utf-8")
+    page.write_text(f"before\n{START}\nold\n{END}\nafter\n", encoding="utf-8")
     for _ in range(2):
         update_page(page, Summary(LINES), session.where())
         text = page.read_text(encoding="utf-8")
-        assert text.startswith(f"before\n{BEGIN}\n")
+        assert text.startswith(f"before\n{START}\n")
         assert text.endswith(f"{END}\nafter\n")
         assert "old" not in text
     page.write_text("nothing", encoding="utf-8")
@@ -80,7 +80,7 @@ def test_run_of_zero_minutes_prints_the_summary_and_reports_failures(
     for each in LINES:
         keep(results, each)
     monkeypatch.setattr(session, "PAGE", tmp_path / "page.md")
-    (tmp_path / "page.md").write_text(f"{BEGIN}\n{END}", encoding="utf-8")
+    (tmp_path / "page.md").write_text(f"{START}\n{END}", encoding="utf-8")
     assert session.main(["--minutes", "0", "--results", str(results), "--update-docs"]) == 0
     assert "| kill | 2 |" in (tmp_path / "page.md").read_text(encoding="utf-8")
     keep(results, line(3, "kill", "ChaosError: too late"))
