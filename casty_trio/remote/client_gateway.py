@@ -163,7 +163,7 @@ class ConnectedClient(RemoteWatches):
 class ClientGateway:
     """The actors of clients, on their gateway, and the watches of them.
 
-    The gateway asks the client to report the end of each watched actor. The watch also ends when the client sends GOODBYE, or
+    The gateway asks the client to report the end of each watched actor. A watch also ends when the client sends GOODBYE, or
     is disconnected for `ABSENT_FOR` seconds.
 
     Attributes:

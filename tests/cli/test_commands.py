@@ -240,7 +240,7 @@ def test_members_and_ping_show_all_nodes(start: Start, capsys: pytest.CaptureFix
 
     two.process.send_signal(signal.SIGSTOP)
     assert run("ping", "--system", "shop", "--contact", one.address, "--timeout", "1") == 1
-    assert re.search(r"^two .*  no reply: no contact point of shop answered within 1 s", capsys.readouterr().out, re.M)
+    assert re.search(r"^two .*  no reply: no contact point of shop replied within 1 s", capsys.readouterr().out, re.M)
     two.process.send_signal(signal.SIGCONT)
 
     assert two.end() == 0
@@ -369,7 +369,7 @@ def test_commands_connect_with_certificates(start: Start, capsys: pytest.Capture
         (["node", "--secret-file", "nowhere"], "nowhere"),
         (["node", "--cert", "x.pem"], "--cert, --key and --ca belong together"),
         (["members", "--contact", "127.0.0.1:1", "--timeout", "0.3"], "127.0.0.1:1: Connection refused"),
-        (["ping", "--contact", "127.0.0.1:1", "--timeout", "0.3"], "no contact point of shop answered"),
+        (["ping", "--contact", "127.0.0.1:1", "--timeout", "0.3"], "no contact point of shop replied"),
     ],
 )
 def test_failing_command_prints_the_reason(

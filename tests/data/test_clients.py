@@ -193,7 +193,7 @@ def test_requests_fail_or_wait_when_the_contact_has_crashed() -> None:
         nodes.sim.host("n1").crash()
         with pytest.raises(OutcomeUnknownError, match="no node has confirmed the change of 'count' within 1 s"):
             await count.add(timeout=1.0)
-        with pytest.raises(NotEnoughNodesError, match="no node has answered about 'count' within 1 s"):
+        with pytest.raises(NotEnoughNodesError, match="no node has replied about 'count' within 1 s"):
             await count.read(timeout=1.0)
         assert await count.read(timeout=30.0) == 5
 

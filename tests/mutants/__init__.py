@@ -91,7 +91,7 @@ MUTANTS = [
     _mutant(
         "L5-replies",
         "an ask does not fail when the connection has no room for its reply",
-        "remote/test_unsent_replies.py::test_replies_beyond_the_queue_fail_at_once",
+        "remote/test_unsent_replies.py::test_replies_beyond_the_queue_fail_immediately",
         ("WriteQueue.write", "ROOM.get(kind, 1)", "1"),
         ("RemoteReplyRef._refuse", "self.fail(...)", "None"),
     ),
@@ -838,7 +838,7 @@ MUTANTS = [
     _mutant(
         "C9-tokens",
         "the store refuses the side that has stayed",
-        "cluster/test_splits.py::test_c9_entities_answer_although_the_side_that_claimed_them_never_returns",
+        "cluster/test_splits.py::test_c9_entities_reply_although_the_side_that_claimed_them_never_returns",
         ("ShardRouter.request_higher_token", "refused[0] + TERM_LEAP", "refused[0]"),
     ),
     _mutant(

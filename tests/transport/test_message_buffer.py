@@ -49,7 +49,7 @@ def test_oldest_message_without_an_ask_is_taken_first() -> None:
 
 
 def test_message_above_the_limit_of_every_peer_is_refused() -> None:
-    buffer = MessageBuffer(100, largest=50)
+    buffer = MessageBuffer(100, max_size=50)
     buffer.check(bytes(50))
     with pytest.raises(MessageTooLargeError, match="51 bytes exceeds the limit of 50"):
         buffer.check(bytes(51))
