@@ -213,6 +213,7 @@ async def _wait_for_method(actor: AttemptingActor, message_id: MessageId, turn: 
     asks: dict[int, tuple[float, object]] = {}  # since when each one is open; the entry keeps its `id` from being used again
     while actor.running is not None and _id_of(actor.running[1]) == message_id:
         now = current_time()
+        assert actor.cell.task is not None  # the method runs
         asks = {key: asks.get(key, (now, ask)) for key, ask in actor.cell.task.asks.items()}
         asked_at = min((since for since, _ in asks.values()), default=now)
         if now - started_at >= MAX_TURN or now - asked_at >= FOLLOW_UP:

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, cast
 
 import msgspec
 
@@ -104,7 +104,7 @@ class RemoteMethod:
         if target.key is not None:
             request = request_fingerprint(method.without_defaults(values) if identity is values else identity)
             own_key = user_key(method.name, target.key, request, 0 if nested is None else nested.position)
-        call: Coroutine[Any, Any, Any]
+        call: Any  # the type `Coroutine` has no ``__qualname__``
         if nested is None:
             call = self._call(partial(self._ask, arguments, own_key))
         else:
@@ -115,7 +115,7 @@ class RemoteMethod:
             entry = nested.add(CalledMethod(target.type.name, target.id, method.name), fingerprint(identity), target.key)
             call = entry.coroutine = self._call(partial(nested.send, entry, ask))
         call.__qualname__ = method.title  # for Python's warning about a call that was never awaited
-        return call
+        return cast("Coroutine[Any, Any, Any]", call)
 
     def as_stored(self, values: dict[str, Any], tracer: Tracer | None) -> StoredMessage:
         """Encode a call for a sender that is no actor, as ``ctx.tell`` does. ``tracer`` is None without traces."""

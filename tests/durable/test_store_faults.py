@@ -250,7 +250,7 @@ async def test_actor_waits_instead_of_starting_anew_in_another_database(autojump
 
 
 async def test_all_actors_continue_when_the_store_is_available_again(autojump_clock: MockClock) -> None:
-    """More actors wait than may load concurrently. Asks with a long time-out succeed, and the others fail with the reason."""
+    """More actors wait than may load concurrently. Asks with a long time-out succeed; the others fail with the reason."""
     store, replies = FaultyStore(), list[int]()
 
     async def ask(name: str) -> None:

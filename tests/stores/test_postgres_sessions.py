@@ -76,7 +76,7 @@ READY_FOR_QUERY = b"Z\0\0\0\5I"
 
 @contextmanager
 def tls_proxy(database: str) -> Generator[str]:
-    """Forward one connection. Replies are sent in one piece, in TLS records of 16 kB. Those of PostgreSQL have at most 8 kB."""
+    """Forward one connection. Replies are sent whole, in TLS records of 16 kB. Those of PostgreSQL have at most 8 kB."""
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     trustme.CA().issue_cert("127.0.0.1").configure_cert(context)
 
