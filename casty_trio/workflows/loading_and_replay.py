@@ -99,7 +99,7 @@ class RunLoader:
         """Load and replay the journal if necessary, and start a transaction.
 
         A paused workflow is replayed only with ``resumes``, or if another process has paused it. ``force`` accepts a replay
-        that differs from the journal. Without ``replays``, no code of the program runs.
+        that differs from the journal. Without ``replays``, the journal is only loaded.
         """
         if self.run is None or self.turn != state.turn:
             self.run = await self._read_journal(state)

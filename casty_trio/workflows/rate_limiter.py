@@ -223,7 +223,7 @@ def _burst(rate: Rate) -> int:
     return math.ceil(rate.count * BURST)
 
 
-class RateLimiter(Entity[Reservation], name=RATE_TYPE, num_shards=16):
+class RateLimiterEntity(Entity[Reservation], name=RATE_TYPE, num_shards=16):
     """Lends the permits of the rate whose name is its id. Only the stored times depend on the wall clock, which may jump."""
 
     def __init__(self, runtime: BaseRuntime, clock: Callable[[], float]) -> None:

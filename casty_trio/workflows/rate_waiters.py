@@ -27,7 +27,7 @@ from casty_trio.errors import CastyError, UsageError
 from casty_trio.model.failures import describe_error
 from casty_trio.model.rate import Rate
 from casty_trio.model.restart_strategies import Backoff
-from casty_trio.workflows.rate_limiter import RATE_TYPE, Grant, PermitReport, RateLimiter
+from casty_trio.workflows.rate_limiter import RATE_TYPE, Grant, PermitReport, RateLimiterEntity
 
 MIN_INTERVAL: Final = 0.01
 """Seconds between two reports for one rate."""
@@ -71,7 +71,7 @@ class RateLine:
         self.due: float = math.inf
         self._name, self._rate, self._gateway, self._numbers = name, rate, gateway, numbers
         self._runtime, self._now = gateway.runtime, clock
-        self._limiter: RateLimiter = new_proxy(gateway, RateLimiter, name, REPORT_TIMEOUT, None)
+        self._limiter: RateLimiterEntity = new_proxy(gateway, RateLimiterEntity, name, REPORT_TIMEOUT, None)
         self._waiting: list[Permit] = []
         self._lock = threading.Lock()  # threads use permits, so it protects the next three attributes
         self._held: list[Permit] = []
@@ -120,7 +120,7 @@ class RateLine:
         return self.due == math.inf or self._changed.is_set() or bool(self._held or self._used)
 
     async def run(self, serve: Callable[[], None]) -> None:
-        """Send reports to the `RateLimiter` until no step waits, and all uses are reported.
+        """Send reports to the `RateLimiterEntity` until no step waits, and all uses are reported.
 
         ``serve`` lets this node host limiters.
         """
@@ -181,7 +181,7 @@ class RateLine:
 
 
 class NodeRates:
-    """The rates of one node. It serves `RateLimiter` as soon as it has a step with a rate.
+    """The rates of one node. It serves `RateLimiterEntity` as soon as it has a step with a rate.
 
     Attributes:
         clock: the monotonic clock. A `TestSystem` replaces it with the one that ``advance`` moves.
@@ -205,7 +205,7 @@ class NodeRates:
 
     def serve(self) -> None:
         if RATE_TYPE not in self._entities.served:
-            self._entities.serve(RateLimiter, (self._entities.gateway.runtime, self.clock), {})
+            self._entities.serve(RateLimiterEntity, (self._entities.gateway.runtime, self.clock), {})
 
     def define(self, rate: Rate, step: str) -> str:
         """Register the rate of a step, and return its name. An unnamed rate has the step's name, like ``Document.enrich``.
@@ -215,7 +215,7 @@ class NodeRates:
         """
         name = rate.name or step
         if name not in self._definitions:
-            new_proxy(self._entities.gateway, RateLimiter, name, None, None)  # checks the name
+            new_proxy(self._entities.gateway, RateLimiterEntity, name, None, None)  # checks the name
             if len(self._definitions) >= MAX_DEFINITIONS:
                 del self._definitions[next(iter(self._definitions))]
         known, owner = self._definitions.setdefault(name, (rate, step))

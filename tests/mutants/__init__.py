@@ -303,7 +303,7 @@ MUTANTS = [
         "F4",
         "a message that was received stays in the inbox",
         "workflows/test_waiting.py::test_messages_are_received_once_and_in_order",
-        ("WorkflowTransaction._receive", "inbox.pop(place)", "inbox[place]"),
+        ("WorkflowTransaction._receive", "inbox.pop(index)", "inbox[index]"),
     ),
     _mutant(
         "F5",
