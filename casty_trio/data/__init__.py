@@ -1,0 +1,1 @@
+"""Shared data: flags, counters, registers, sets and maps (CRDTs) of which each node has a copy. Start with `service`."""

@@ -35,7 +35,7 @@ class NodeValues(Protocol):
 
 
 class ClientRequests:
-    """Runs a task for each request. It ends when the client gives up or disconnects.
+    """Runs a task for each request of a client about shared values. It ends when the client gives up or disconnects.
 
     A client can have as many open requests as asks; see `AccessSettings.client_asks`.
 
@@ -61,7 +61,7 @@ class ClientRequests:
         self._replying = WeakValueDictionary[PeerConnection, anyio.Lock]()  # held while a reply waits for room
 
     def on_frame(self, connection: PeerConnection, body: memoryview) -> None:
-        """Handle a request.
+        """Decode the request of a client, and start the task that replies to it.
 
         Raises:
             ProtocolError: it is malformed.
@@ -69,9 +69,9 @@ class ClientRequests:
         frame = messages.unpack(messages.DataRequest, body)
         slot = connection.accept_ask(frame, "shared values")
         slot.carrier = task = _RequestTask()
-        self._nursery.start_soon(partial(self._answer, slot, task, frame.request), "shared values of a client")
+        self._nursery.start_soon(partial(self._serve, slot, task, frame.request), "shared values of a client")
 
-    async def _answer(self, slot: RemoteReplyRef, task: _RequestTask, request: messages.ValueRequest) -> None:
+    async def _serve(self, slot: RemoteReplyRef, task: _RequestTask, request: messages.ValueRequest) -> None:
         with task.scope:
             try:
                 self._check_access(request)
@@ -79,8 +79,8 @@ class ClientRequests:
                 reading = await self._handle(request)
                 # Encode a reply only when it can be sent: many short requests for a large value would fill the memory.
                 async with self._replying.setdefault(slot.connection, anyio.Lock()):
-                    most = slot.connection.link.session.max_message // 2
-                    await slot.send(reading and self._encode_delta(reading.key, reading.field, reading.known, most))
+                    max_bytes = slot.connection.link.session.max_message // 2
+                    await slot.send(reading and self._encode_delta(reading.key, reading.field, reading.known, max_bytes))
             except SystemClosedError:
                 pass  # the connection ends soon, and the client asks another node
             except Exception as error:  # noqa: BLE001 - no request may end this node
@@ -94,7 +94,7 @@ class ClientRequests:
             raise RequestRefusedError(f"clients cannot {what} shared values here: see AccessSettings.client_data")
 
     async def _handle(self, request: messages.ValueRequest) -> messages.ReadValue | messages.FollowValue | None:
-        """Carry out a request. Returns the request if the client gets a `Delta`."""
+        """Carry out a request. Returns the request if the reply must contain the value, and None for an empty reply."""
         match request:
             case messages.ChangeValue(change, level, timeout):
                 self._check_change(change)
@@ -131,18 +131,18 @@ class ClientRequests:
             hash(item)
 
     def _read_ref(self, code: int, payload: memoryview) -> ActorRef[Any]:
-        """Decode a ref that a client has stored. Any other than that of an entity could contain an address of its choice."""
+        """Decode a ref in a client's item. Only entity refs are allowed: other refs could contain a forged address."""
         if code != refs.ENTITY:
             raise DecodeError(f"a client cannot store a ref of extension type {code}")
         return self._read_any_ref(code, payload)
 
     def on_changed(self, key: str, field: str) -> None:
-        """A value has changed."""
+        """Drop the cached reply if it contains the value that has changed."""
         if self._last_reply is not None and self._last_reply[0][:2] == (key, field):
             self._last_reply = None
 
-    def _encode_delta(self, key: str, field: str, known: Position | None, most: int) -> bytes:
-        arguments = key, field, known, most
+    def _encode_delta(self, key: str, field: str, known: Position | None, max_bytes: int) -> bytes:
+        arguments = key, field, known, max_bytes
         if self._last_reply is None or self._last_reply[0] != arguments:
             self._last_reply = arguments, messages.pack(self._replica.delta(*arguments))
         return self._last_reply[1]

@@ -23,7 +23,7 @@ ID_SIZE: Final = 20
 
 
 class Shape(NamedTuple):
-    """The facts about an entry that decide which changes its value accepts.
+    """The kind, item class and origin of an entry. The shapes of a value's entries decide which changes it accepts.
 
     Attributes:
         kind: kind of the value.
@@ -37,7 +37,7 @@ class Shape(NamedTuple):
 
 
 def shape_of(entry: Entry, field: str) -> Shape:
-    """The shape of an entry as a part of the value with this field. Without a field, this is the whole value."""
+    """The `Shape` of an entry, seen from the value named ``field`` in a map. An empty field means the whole value."""
     kind = entry.kind_under(field)
     return Shape(kind, stored_name(entry.payload) if kind in ("set", "register") else "", entry.by_client)
 
@@ -50,7 +50,7 @@ class ValueJournal:
         field: name of the value in its map; empty for other values, and for a whole map.
 
     Attributes:
-        digest: identifies the present entries.
+        digest: identifies the current entries.
         shapes: the number of entries with each shape.
     """
 
@@ -62,7 +62,7 @@ class ValueJournal:
         self._changes: deque[tuple[int, EntryId]] = deque()  # the digest before, and the entry that was added or removed
 
     def record(self, entry_id: EntryId, entry: Entry) -> None:
-        """An entry was added or removed."""
+        """Update the journal, the digest and the shapes after an entry was added or removed."""
         self._changes.append((self.digest, entry_id))
         while len(self._changes) > len(self._entries) + SMALL:
             self._changes.popleft()
@@ -97,14 +97,14 @@ def _hash(entry_id: EntryId) -> int:
     return int.from_bytes(blake2b(encode_message(entry_id), digest_size=8).digest())
 
 
-def delta_since(known: Position | None, entries: Entries, journal: ValueJournal | None, most: float) -> Delta:
-    """The changes that a reader lacks, or the whole value if they are not known.
+def delta_since(known: Position | None, entries: Entries, journal: ValueJournal | None, max_bytes: float) -> Delta:
+    """The changes that a reader lacks, or the whole value if the journal does not reach back to the reader's copy.
 
     Parameters:
         known: the copy of the reader; None if it has none.
         entries: the entries of the value.
         journal: its journal, if it has one.
-        most: size in bytes, after which the remaining entries are left for the next call.
+        max_bytes: size in bytes, after which the remaining entries are left for the next call.
     """
     digest = journal.digest if journal else digest_of(entries)
     changed: list[EntryId] | None = None
@@ -113,11 +113,11 @@ def delta_since(known: Position | None, entries: Entries, journal: ValueJournal 
     if known is not None and changed is not None:
         changed = [each for each in changed if known.last is None or each <= known.last]
         added = {each: entries[each] for each in changed if each in entries}
-        room = most - sum(map(size_of, added.values())) - ID_SIZE * len(changed)
+        room = max_bytes - sum(map(size_of, added.values())) - ID_SIZE * len(changed)
         if room >= 0:
             page, last = ({}, None) if known.last is None else _page(entries, known.last, room)
             return Delta(Position(digest, last), added | page, tuple(each for each in changed if each not in entries))
-    page, last = _page(entries, None, most)
+    page, last = _page(entries, None, max_bytes)
     return Delta(Position(digest, last), page, is_reset=True)
 
 

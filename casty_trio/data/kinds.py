@@ -52,7 +52,7 @@ class KindChecker:
         self._uses = OrderedDict[tuple[str, str], _Use]()  # the first use of each name by the program of this node
 
     def declare(self, name: ValueName) -> None:
-        """The program of this node uses a value."""
+        """Record the kind that the program of this node expects under a name, unless one is recorded already."""
         key, field, kind, item_types = name
         if field:
             self.declare(ValueName(key, "", "map"))
@@ -63,20 +63,20 @@ class KindChecker:
         self.on_changed(key, field)
 
     def on_changed(self, key: str, field: str) -> None:
-        """A value has changed."""
+        """Mark the declared kind of a changed value as established, once the value has content of that kind."""
         use = self._uses.get((key, field))
         if use is not None and not use.is_established:
             use.is_established = any(self._fits(shape, use) for shape in self._shapes(key, field))
 
     def on_deleted(self, key: str, field: str) -> None:
-        """The program of this node has deleted a value, so its name is free for another kind."""
+        """Free the name of a value for another kind, after the program of this node has deleted the value."""
         use = self._uses.pop((key, field), None)
         if use is not None and use.kind == "map":
             for place in [place for place in self._uses if place[0] == key]:
                 del self._uses[place]
 
     def check(self, change: ValueChange, *, by_client: bool) -> None:
-        """Check a change.
+        """Check that a change has the kind and the item class of the value that it changes.
 
         Raises:
             UsageError: the name belongs to a value of another kind, or with items of another class.
@@ -88,7 +88,10 @@ class KindChecker:
             self._check(change.key, change.field, Shape(change.kind, stored_name(change.payload), by_client), expected)
 
     def _check(self, key: str, field: str, new: Shape, expected: _Use) -> None:
-        """Check a new entry, whose writer expects a kind and classes of items."""
+        """Raise `UsageError` if a new entry conflicts with the kind or item class to which its name belongs.
+
+        ``expected`` has the kind and the item classes of the writer. The module docstring has the order of precedence.
+        """
         use, shapes = self._uses.get((key, field)), self._shapes(key, field)
         owners = [shape for shape in shapes if not shape.by_client]
         if use is not None and (use.is_established or not owners):
@@ -103,7 +106,10 @@ class KindChecker:
             raise _refusal(field or key, new, owner.kind, owner.item_class)
 
     def _fits(self, shape: Shape, use: _Use) -> bool:
-        """Whether a program expects an entry. An unknown class may be a subclass that only other nodes know."""
+        """Whether an entry has the kind and one of the item classes that a program expects.
+
+        An unknown class fits, because it may be a subclass that only other nodes have.
+        """
         cls = self._class_named(shape.item_class) if shape.item_class else None
         is_blank = cls is None or (cls is NoneType and shape.kind == "register")
         return shape.kind == use.kind and (is_blank or (cls is not None and issubclass(cls, use.item_types)))

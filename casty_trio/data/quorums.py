@@ -2,7 +2,8 @@
 
 With a store, a majority of the members is not enough for V3. The store may let a minority remove the others, or a new node
 replace all members, while they still run. Then two majorities have no common node. So the levels "majority" and "all"
-also wait for a commit of the storing node: the store is the one copy that all sides have in common.
+also wait for a commit of the storing node: the store is the one copy that all sides have in common. A lease on the
+membership would not be enough: the other side may have confirmed a write just before its lease ended.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class Quorums:
 
     @property
     def last_edit(self) -> EntryId:
-        """The last `Edit` of this node."""
+        """The id of the last `Edit` that this node has made."""
         return self._replica.author, self._replica.versions.get(self._replica.author, 0)
 
     def _count_with(self, versions: VersionMap) -> int:
@@ -89,7 +90,7 @@ class Quorums:
         """Wait until this node has all changes that enough nodes have now.
 
         Raises:
-            NotEnoughNodesError: too few have answered, or this node has not received the changes in time.
+            NotEnoughNodesError: too few have replied, or this node has not received the changes in time.
         """
         deadline = self._now() + timeout
         versions: dict[int, VersionMap] = {}
@@ -110,20 +111,20 @@ class Quorums:
             await self._wait_for(1, deadline, "", has_all, request)
 
     async def _read_versions(self, level: Level, deadline: float) -> dict[int, VersionMap]:
-        """The present versions of enough nodes, by node."""
+        """The current versions of enough nodes, by node."""
 
         def ask() -> None:
             self._replicator.send(
-                protocol.ReadRequest(number), *(uid for uid in self._replicator.others if uid not in answers)
+                protocol.ReadRequest(number), *(uid for uid in self._replicator.others if uid not in replies)
             )
 
         def count() -> int:
-            return sum(uid in self._replicator.others for uid in answers) + self._replicator.is_caught_up
+            return sum(uid in self._replicator.others for uid in replies) + self._replicator.is_caught_up
 
-        with self._replicator.collect_replies() as (number, answers):
-            await self._wait_for(level, deadline, "have answered", count, ask)
+        with self._replicator.collect_replies() as (number, replies):
+            await self._wait_for(level, deadline, "have replied", count, ask)
         stored = await self._wait_stored(level, deadline, {})
-        return {**answers, **stored, self._runtime.uid: self._replica.versions}
+        return {**replies, **stored, self._runtime.uid: self._replica.versions}
 
     async def _wait_stored(self, level: Level, deadline: float, versions: VersionMap) -> dict[int, VersionMap]:
         """Wait for a new commit that contains some edits, if there is a store and the level needs it.
@@ -146,9 +147,9 @@ class Quorums:
         return replies
 
     async def hand_over(self, timeout: float) -> None:
-        """Wait until a member that stays has the present values, because this node leaves.
+        """Wait until a member that stays has the current values, because this node leaves.
 
-        Returns at once if no other member stays or can be reached.
+        Returns immediately if no other member stays or can be reached.
         """
         versions = {
             author: number for author, number in self._replica.versions.items() if author not in self._replicator.unused
@@ -177,7 +178,7 @@ class Quorums:
         count: Callable[[], int],
         ask: Callable[[], object],
     ) -> None:
-        """Wait until enough nodes have answered. Ask them again from time to time.
+        """Wait until enough nodes have replied. Ask them again from time to time.
 
         Parameters:
             level: how many nodes are needed.

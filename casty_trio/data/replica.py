@@ -15,7 +15,7 @@ removed entries leave no trace, except for the numbers of the last edits.
 | set | the items |
 
 Nodes send their edits to all others, in order. If a node has missed some, it requests them: `Missing` contains the number of
-the last edit that the node has of each author. The answer contains the missing edits, or all entries if the others do not
+the last edit that the node has of each author. The reply contains the missing edits, or all entries if the others do not
 keep all of these edits any more.
 """
 
@@ -46,7 +46,8 @@ KEPT_AUTHORS: Final = 1_000
 MAX_MEMORY: Final = 512 * 1024 * 1024
 """The memory of all entries in bytes, after which values cannot grow."""
 
-LARGEST_COUNT: Final = 2**63
+MAX_COUNT: Final = 2**63
+"""The limit for the sum of one node's changes of a counter, which is encoded in 64 bits."""
 
 MAX_REMOVED: Final = 1_000
 """The largest number of entries that one edit removes."""
@@ -78,17 +79,17 @@ class Edits(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Versions(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The last edits that the sender has.
+    """Reports which edits the sender has.
 
     Attributes:
         versions: the number of the last edit of each author.
-        answer: whether the receiver has to send its own versions.
-        has_stored: whether the sender has the values that were in the store when the cluster began.
-        unused: for former members without entries, the seconds since a node has noticed this.
+        wants_reply: whether the receiver has to send its own versions.
+        has_stored: whether the sender has the values that were in the store when the cluster started.
+        unused: for removed members without entries, the seconds since a node has noticed this.
     """
 
     versions: VersionMap
-    answer: bool = False
+    wants_reply: bool = False
     has_stored: bool = False
     unused: dict[int, int] = {}
 
@@ -123,7 +124,7 @@ class ReadRequest(msgspec.Struct, frozen=True, array_like=True, tag=5):
     number: int
 
 
-class ReadAnswer(msgspec.Struct, frozen=True, array_like=True, tag=6):
+class ReadReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
     """The reply to a `ReadRequest` or a `StoreRequest` with the same number."""
 
     number: int
@@ -137,7 +138,7 @@ class StoreRequest(msgspec.Struct, frozen=True, array_like=True, tag=7):
     versions: VersionMap
 
 
-Message: TypeAlias = Edits | Versions | Missing | StatePart | ReadRequest | ReadAnswer | StoreRequest
+Message: TypeAlias = Edits | Versions | Missing | StatePart | ReadRequest | ReadReply | StoreRequest
 
 pack: Final = encode_message
 unpack: Final[StrictDecoder[Message]] = strict_decoder(Message, "a message about shared values")
@@ -175,7 +176,7 @@ class ItemIndex:
 
 
 class Replica:
-    """The entries of all values, as one node knows them.
+    """One node's copy of the entries of all shared values.
 
     Parameters:
         author: the uid of this node.
@@ -207,7 +208,7 @@ class Replica:
         self._changed_values: set[Place] = set()  # since the last report
         self._history: deque[Edit] = deque()
         self._history_size = 0  # in bytes
-        self._forgotten: dict[int, None] = {}  # former authors
+        self._forgotten: dict[int, None] = {}  # authors that `forget_authors` has dropped
         self._memory = 0  # of all entries, in bytes
         self._parts: list[StatePart] = []  # of a copy that arrives now
         self._transfer = (0, 0)  # the sender and the number of this copy
@@ -218,18 +219,18 @@ class Replica:
         return self._entries.get((key, field), {})
 
     def shapes(self, key: str, field: str) -> Collection[Shape]:
-        """The shapes of the entries of a value."""
+        """The distinct combinations of kind, item class and origin among the entries of a value."""
         journal = self._journals.get((key, field))
         return journal.shapes if journal else {shape_of(entry, field) for entry in self.entries(key, field).values()}
 
     def digest(self, key: str, field: str) -> int:
-        """Identifies the entries of a value."""
+        """A hash of the entry ids of a value. Equal copies have equal digests."""
         journal = self._journals.get((key, field))
         return journal.digest if journal else digest_of(self.entries(key, field))
 
-    def delta(self, key: str, field: str, known: Position | None, most: float = math.inf) -> Delta:
+    def delta(self, key: str, field: str, known: Position | None, max_bytes: float = math.inf) -> Delta:
         """The changes of a value that a reader lacks; see `delta_since`."""
-        return delta_since(known, self.entries(key, field), self._journals.get((key, field)), most)
+        return delta_since(known, self.entries(key, field), self._journals.get((key, field)), max_bytes)
 
     @property
     def removed(self) -> tuple[EntryId, ...]:
@@ -241,7 +242,7 @@ class Replica:
 
         Parameters:
             change: the change.
-            time: present time in milliseconds since 1970.
+            time: current time in milliseconds since 1970.
             by_client: whether a client has requested the change.
 
         Raises:
@@ -263,7 +264,7 @@ class Replica:
         return edits
 
     def _plan(self, change: ValueChange, time: int, *, by_client: bool) -> tuple[Entry | None, Entries]:
-        """The entry that a change adds, and those that it replaces: all of the value, unless its kind has another rule."""
+        """Compute the entry that a change adds, if any, and the entries that it removes. Nothing is modified."""
         key, field, kind, payload, entry_time = change.key, change.field, change.kind, change.payload, 0
         if change.action == "delete" and (not by_client or (field and kind == "map")):
             return None, dict(self.entries(key, field))  # of all kinds
@@ -281,14 +282,14 @@ class Replica:
         elif kind == "counter":
             replaced = {each: entry for each, entry in replaced.items() if each[0] == self.author}
             total = sum_of(replaced) + change.amount
-            if abs(total) >= LARGEST_COUNT:
+            if abs(total) >= MAX_COUNT:
                 raise UsageError(f"the counter {field or key!r} cannot have more than 64 bits")
             payload = pack(total)
         by_client = by_client and all(entry.by_client for entry in replaced.values())
         return Entry(key, field, kind, payload, entry_time, by_client) if change.action == "add" else None, replaced
 
     def _find_item(self, key: str, field: str, item: bytes) -> Entries:
-        """The entries of one item of a set, and some others."""
+        """The entries of a set that may contain an encoded item. The caller has to compare them with the item."""
         entries = self.entries(key, field)
         if len(entries) <= MAX_SCANNED:
             return entries
@@ -370,15 +371,18 @@ class Replica:
         )
 
     def versions_for(self, others: VersionMap) -> VersionMap:
-        """The versions of this node for a node that has these. They confirm the edits of authors that it has forgotten."""
+        """The versions to report to a node whose own versions are ``others``.
+
+        Authors that this node has forgotten get the other node's numbers, so that their edits count as confirmed.
+        """
         return {author: number for author, number in others.items() if author in self._forgotten} | self.versions
 
     def missing_at(self, versions: VersionMap, part: int) -> Iterable[Message]:
         """The messages for a node that has only these versions: the missing edits, or all entries.
 
         Parameters:
-            versions: what the node has.
-            part: size in bytes, after which the next message begins.
+            versions: the last edit of each author that the node has.
+            part: size in bytes, after which the next message starts.
         """
         count = sum(max(0, number - versions.get(author, 0)) for author, number in self.versions.items())
         newest = (  # without the edits of forgotten authors
@@ -402,8 +406,9 @@ class Replica:
         if part.index == 0:
             self._parts, self._transfer = [], (sender, part.number)
         if (sender, part.number) != self._transfer or part.index != len(self._parts):
-            return  # a part was lost, or the copy of another node arrives: the next comparison begins again
+            return  # a part was lost, or the copy of another node arrives: the next comparison starts again
         self._parts.append(part)
+        # Merge only a complete copy. Otherwise, a lost part could leave an entry on one node that no comparison finds.
         if part.versions is not None:
             entries = dict(item for each in self._parts for item in each.entries)
             self._parts = []
@@ -432,7 +437,7 @@ class Replica:
         self._report_changes()
 
     def unused_authors(self) -> set[int]:
-        """Other nodes of which there is no entry."""
+        """The uids of other nodes that have made edits, but have no entry left."""
         return self.versions.keys() - {author for author, _ in self._all} - {self.author}
 
     def forget_authors(self, authors: Iterable[int]) -> None:
@@ -458,18 +463,18 @@ class Replica:
 
 
 def edits_in_parts(edits: Iterable[Edit], part: int, *, confirm: bool) -> Iterator[Edits]:
-    """Put edits into messages of a size. The last one requests a confirmation if the sender waits for it."""
+    """Put edits into messages of about ``part`` bytes. With ``confirm``, the last message requests a confirmation."""
     parts = list(split(edits, part, _size_of_edit))
     for index, some in enumerate(parts):
         yield Edits(some, confirm=confirm and index == len(parts) - 1)
 
 
-def split(items: Iterable[T], most: int, size_of: Callable[[T], int]) -> Iterator[tuple[T, ...]]:
-    """Split items into parts of at most ``most`` bytes. A larger item is a part of its own."""
+def split(items: Iterable[T], max_bytes: int, size_of: Callable[[T], int]) -> Iterator[tuple[T, ...]]:
+    """Split items into parts of at most ``max_bytes`` bytes. A larger item is a part of its own."""
     part, total = list[T](), 0
     for item in items:
         size = size_of(item)
-        if part and total + size > most:
+        if part and total + size > max_bytes:
             yield tuple(part)
             part, total = [], 0
         part.append(item)
@@ -483,7 +488,7 @@ def _size_of_edit(edit: Edit) -> int:
 
 
 def _places_of(entry: Entry) -> tuple[Place, ...]:
-    """The value that contains an entry, and its map."""
+    """The key and field of the value that contains an entry, and of the map around that value, if there is one."""
     return ((entry.key, entry.field), (entry.key, "")) if entry.field else ((entry.key, ""),)
 
 

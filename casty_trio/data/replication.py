@@ -28,7 +28,7 @@ from casty_trio.model.shared_data import ValueChange
 from casty_trio.remote.connection import PeerConnection
 from casty_trio.transport.frames import FrameKind
 
-LARGEST_PART: Final = 128 * 1024
+MAX_PART: Final = 128 * 1024
 """The size of a message in bytes, after which the next changes go into another one."""
 
 COMPARE_INTERVAL: Final = 2.0
@@ -64,28 +64,28 @@ class Replicator:
         self._now = cluster.runtime.env.now
         self._nursery = nursery
         self._replica = replica
-        self.part_size: int = min(LARGEST_PART, cluster.runtime.all_settings.link.max_message // 2)
+        self.part_size: int = min(MAX_PART, cluster.runtime.all_settings.link.max_message // 2)
         self.storage: DataStorage | None = (
             DataStorage(calls, self._replica, cluster.runtime.log, self._on_loaded, self._on_stored) if calls else None
         )
-        self._has_stored_values = False  # whether this node has the values that were in the store when the cluster began
+        self._has_stored_values = False  # whether this node has the values that were in the store when the cluster started
         self._storing_node = 0  # its uid; 0 if there is none
-        self._unanswered_since = math.inf  # the time of the first request to that node since its last message
+        self._silent_since = math.inf  # the time of the first request to that node since its last message
         self._unsent: list[Edit] = []
         self.others: tuple[int, ...] = ()  # the other members, sorted
-        self._down: set[int] = set()  # those of them that are down
-        self.reported: dict[int, Versions] = {}  # what each of them has reported last
+        self._down: set[int] = set()  # the members that are down
+        self.reported: dict[int, Versions] = {}  # the last report of each member
         self.is_used: bool = False  # whether any node uses shared values; before that, nothing is sent
-        self.is_caught_up: bool = False  # whether this node has compared its data with all others, and may answer reads
-        self.initialized: anyio.Event = anyio.Event()  # set when this node may answer reads for the first time
-        self.unused: dict[int, float] = {}  # former members without entries, each with the time when this was noticed
+        self.is_caught_up: bool = False  # whether this node has compared its data with all others, and may serve reads
+        self.initialized: anyio.Event = anyio.Event()  # set when this node may serve reads for the first time
+        self.unused: dict[int, float] = {}  # removed members without entries, each with the time when this was noticed
         self._forget_at = self._now()
         self._last_met = self._now()  # when this node was in a cluster with others
         self._receivers: set[int] = set()  # nodes to which this one is sending what they lack
         self._sender = 0  # the node that is sending what this one lacks
         self._sending_until = -math.inf
         self._compare_at = math.inf
-        self._reads: dict[int, dict[int, VersionMap]] = {}  # the answers of other nodes, by number of the read
+        self._reads: dict[int, dict[int, VersionMap]] = {}  # the replies of other nodes, by number of the read
         self._last_read = 0
         self.waiters: ParkingLot = ParkingLot()  # calls that wait for other nodes
         self._timer = WakeupTimer(self._now, self._next_wakeup, self._tick)
@@ -98,7 +98,7 @@ class Replicator:
             self._nursery.start_soon(self.storage.run, "stored shared values")
 
     def start_sharing(self) -> None:
-        """Begin to exchange values with other nodes."""
+        """Start to exchange values with other nodes. Further calls do nothing."""
         if not self.is_used:
             self.is_used = True
             self._choose_storing_node()
@@ -143,7 +143,7 @@ class Replicator:
         if not self._cluster.members:
             self.is_caught_up = False  # it may join another cluster next, whose values it does not have
         before = self.others
-        # Members that are down count until they are removed. By then, no other node answers them any more.
+        # Members that are down count until they are removed. By then, no other node replies to them any more.
         self.others = tuple(sorted(member.uid for member in self._cluster.members if member.uid != uid))
         self._down = {member.uid for member in self._cluster.members if member.status == MemberStatus.DOWN}
         if self.others or before:
@@ -162,10 +162,10 @@ class Replicator:
             self._compare(uid)
 
     def _check_complete(self) -> None:
-        """Check whether this node may answer reads: it must have all changes that a majority has confirmed before it joined.
+        """Set `is_caught_up` once this node has all changes that a majority has confirmed before it joined.
 
         So it has to compare its copy with all other members. A member that cannot be reached will be removed. If the
-        cluster has a store, this node also needs the values that were stored when the cluster began.
+        cluster has a store, this node also needs the values that were stored when the cluster started.
         """
         if self.is_caught_up or not self._cluster.members:
             return
@@ -185,12 +185,12 @@ class Replicator:
             self.send_edits(confirm=False)  # they have to arrive before the request
             self.send(protocol.StoreRequest(number, versions), uid)
             self._compare(uid)  # it replies to this also while the store is slow
-            self._unanswered_since = min(self._unanswered_since, now)
-        if uid not in self.others or now >= self._unanswered_since + STORING_TIMEOUT:
+            self._silent_since = min(self._silent_since, now)
+        if uid not in self.others or now >= self._silent_since + STORING_TIMEOUT:
             storage.request_commit((self._runtime.uid, number))
 
     def _choose_storing_node(self) -> None:
-        """The oldest member that can be reached, and has not lost the store, writes the values to the store."""
+        """Choose the node that writes to the store: the oldest reachable member that has not lost the store."""
         state, uid = self._cluster.state, self._runtime.uid
         if self.storage is not None and state.members:  # the last member still writes after it has left
             candidates = [member for member in state.members if member not in state.unreachable and member.status in STORING]
@@ -200,7 +200,7 @@ class Replicator:
             self.storage.set_storing(self.is_used and self._storing_node == uid)
 
     def _on_loaded(self) -> None:
-        """This node has merged the values of the store."""
+        """Offer the stored values to the other nodes, after this node has merged them into its copy."""
         self._has_stored_values = True
         self.compare_all()
         self._check_complete()
@@ -214,7 +214,7 @@ class Replicator:
     def _on_stored(self, request: Request, versions: VersionMap) -> None:
         uid, number = request
         if uid != self._runtime.uid:
-            self.send(protocol.ReadAnswer(number, versions), uid)
+            self.send(protocol.ReadReply(number, versions), uid)
         elif number in self._reads:
             self._reads[number][uid] = versions
             self.waiters.unpark_all()
@@ -231,11 +231,12 @@ class Replicator:
             self._choose_storing_node()  # more members may have opened their store
         if now >= self._forget_at:
             self._forget_at = now + FORGET_AFTER / 100
-            self._forget_former_members(now)
+            self._forget_removed_members(now)
 
-    def _forget_former_members(self, now: float) -> None:
-        """Forget former members that have had no entry for a day. No other node can have their entries any more, because a
-        node that was away for a day starts from the data of the others.
+    def _forget_removed_members(self, now: float) -> None:
+        """Drop the versions of removed members that have had no entry for a day.
+
+        No other node can still have their entries: a node that was away for a day starts from the data of the others.
         """
         unused = self._replica.unused_authors() - {*self.others}
         self.unused = {uid: self.unused.get(uid, now) for uid in unused}
@@ -253,10 +254,10 @@ class Replicator:
         self._compare(*self.others)
 
     def _compare(self, *uids: int) -> None:
-        """Send the versions of this node to others, which answer with theirs."""
+        """Send the versions of this node to others, which reply with theirs."""
         if self.is_used:
             now = self._now()
-            unused = {former: int(now - since) for former, since in self.unused.items()}
+            unused = {author: int(now - since) for author, since in self.unused.items()}
             self.send(Versions(self._replica.versions, True, self._has_stored_values, unused), *uids)
 
     def send(self, message: Message, *uids: int) -> None:
@@ -274,7 +275,7 @@ class Replicator:
         self.start_sharing()
         self._last_met = self._now()
         if uid == self._storing_node:
-            self._unanswered_since = math.inf
+            self._silent_since = math.inf
         self._on_message(connection, uid, message)
         self._check_complete()
         self.waiters.unpark_all()
@@ -292,24 +293,24 @@ class Replicator:
             case protocol.StatePart():
                 self._on_state_part(uid, message)
             case protocol.ReadRequest(number) if self.is_caught_up:
-                self.send(protocol.ReadAnswer(number, self._replica.versions), uid)
+                self.send(protocol.ReadReply(number, self._replica.versions), uid)
             case protocol.StoreRequest():
                 self._on_store_request(uid, message)
-            case protocol.ReadAnswer(number) if number in self._reads:
+            case protocol.ReadReply(number) if number in self._reads:
                 self._reads[number][uid] = message.versions
             case _:
-                pass  # a read that this node may not answer yet, or that is over
+                pass  # a read that this node may not serve yet, or that is over
 
     async def _send_missing(self, connection: PeerConnection, versions: VersionMap) -> None:
         """Send another node what it lacks, as fast as it reads, and leave room for the messages of actors."""
         link = connection.link
-        most_queued, end = link.session.limits.queue // 4, 0  # the end of the last part, in bytes since the handshake
+        max_queued, end = link.session.limits.queue // 4, 0  # the end of the last part, in bytes since the handshake
         part = min(self.part_size, link.session.max_message // 2)  # the other node may take only smaller messages
         try:
             for message in self._replica.missing_at(versions, part):
                 # While a caller waits in `send`, the connection refuses the messages that actors `tell`. So first wait until
                 # the queue is nearly empty. Actors may keep it full, so wait no longer than until the last part is written.
-                while link.pending_bytes > most_queued and link.statistics().bytes_out < end and not link.reason:  # noqa: ASYNC110
+                while link.pending_bytes > max_queued and link.statistics().bytes_out < end and not link.reason:  # noqa: ASYNC110
                     await anyio.sleep(ROOM_INTERVAL)
                 await link.send(FrameKind.DATA, protocol.pack(message))
                 end = link.statistics().bytes_out + link.pending_bytes
@@ -323,14 +324,14 @@ class Replicator:
             self._receivers.remove(link.peer.uid)
 
     def request_missing(self, uid: int) -> None:
-        """Request what is missing here, unless a node is sending it."""
+        """Request the edits that this node lacks from a member, unless a transfer is already under way."""
         now = self._now()
         if now >= self._sending_until:
             self._sender, self._sending_until = uid, now + COMPARE_INTERVAL
             self.send(protocol.Missing(self._replica.versions), uid)
 
     def _request_rest(self) -> None:
-        """A node has sent all that it had: request what another one has reported beyond that."""
+        """End a transfer of missing edits, and request the next one if another member has reported further edits."""
         self._sender, self._sending_until = 0, -math.inf
         for uid, known in self.reported.items():
             if self._replica.lacks(known.versions):
@@ -356,10 +357,10 @@ class Replicator:
     def _on_versions(self, uid: int, message: Versions) -> None:
         self.reported[uid] = message
         now = self._now()
-        for former, age in message.unused.items():  # use the earliest time: all nodes may be replaced within a day
-            if former in self.unused:
-                self.unused[former] = min(self.unused[former], now - age)
+        for author, age in message.unused.items():  # use the earliest time: all nodes may be replaced within a day
+            if author in self.unused:
+                self.unused[author] = min(self.unused[author], now - age)
         if self._replica.lacks(message.versions):
             self.request_missing(uid)
-        if message.answer:  # in any case, because the other node may lack something, too
+        if message.wants_reply:  # in any case, because the other node may lack something, too
             self.send(Versions(self._replica.versions_for(message.versions), False, self._has_stored_values), uid)

@@ -60,7 +60,7 @@ class DataService(DataAccess):
         calls: calls the store that keeps the values; None without a store.
 
     Attributes:
-        largest: the largest size of an item or a register in bytes.
+        max_item_size: the maximum size of an item or a register in bytes.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class DataService(DataAccess):
         self._nursery = ServiceNursery(cluster.runtime.name)
         self.replicator: Replicator = Replicator(cluster, self._nursery, self._replica, calls)
         self.quorums: Quorums = Quorums(cluster, self._replica, self.replicator)
-        self.largest: int = self.replicator.part_size // 2
+        self.max_item_size: int = self.replicator.part_size // 2
         self._changes = WeakValueDictionary[Place, anyio.Event]()  # see `follow`
         self._clients = ClientRequests(cluster.runtime, self._nursery, self, self._replica, codec)
         cluster.node.handlers[FrameKind.DATA] = self._on_frame
@@ -94,7 +94,7 @@ class DataService(DataAccess):
             yield
 
     async def _close(self) -> None:
-        """Store the last changes, and wake those who wait for others: there will be none."""
+        """Store the last changes, and wake the tasks that follow values, so that they end."""
         self.quorums.is_closed = True
         for event in (self.replicator.initialized, *self._changes.values()):
             event.set()
@@ -120,7 +120,7 @@ class DataService(DataAccess):
         return self.follow(name.key, name.field, partial(self.value, name))
 
     def follow(self, key: str, field: str, read: Callable[[], Any]) -> ValueChanges[Any]:
-        """Return a result when this node has the values of the others, and after each change of a value.
+        """An iterator that yields ``read()`` once this node has the cluster's values, and after each change of one value.
 
         Parameters:
             key: name of the value.
@@ -165,8 +165,10 @@ class DataService(DataAccess):
         if self._cluster.has_left:
             raise SystemClosedError(f"{self._runtime.node_id} has left: change {change.key!r} in the phase 'before-leave'")
         size = len(change.payload)
-        if size > self.largest:
-            raise EncodeError(f"{change.key!r} cannot contain a value of {size} bytes: at most {self.largest} are allowed")
+        if size > self.max_item_size:
+            raise EncodeError(
+                f"{change.key!r} cannot contain a value of {size} bytes: at most {self.max_item_size} are allowed"
+            )
         deadline = self._now() + timeout
         if (
             change.action != "add" and not self.replicator.initialized.is_set()
@@ -178,11 +180,11 @@ class DataService(DataAccess):
             raise NotEnoughNodesError(f"{error}; the change stays and may reach the others later") from None
 
     async def _change_and_confirm(self, change: ValueChange, write: Level, deadline: float, *, by_client: bool) -> None:
+        # Read first, because a node cannot replace entries that it does not have. So clocks order only concurrent writes of
+        # a register. This is the first phase of a write in Attiya, Bar-Noy and Dolev (1995).
         if write != "local" and change.replaces:
             try:
-                await self.quorums.catch_up(
-                    write, deadline - self._now()
-                )  # so that it also replaces what has not arrived yet
+                await self.quorums.catch_up(write, deadline - self._now())
             except NotEnoughNodesError:
                 self._check_and_change(change, by_client=by_client)  # as after a missing confirmation
                 self.replicator.send_soon()
@@ -205,10 +207,10 @@ class DataService(DataAccess):
         return self.value(name)
 
     async def prepare_read(self, level: Level, timeout: float) -> None:
-        """Wait until this node has all changes that enough nodes have now.
+        """Check the arguments of a read, and fetch the changes of as many nodes as ``level`` requires.
 
         Raises:
-            NotEnoughNodesError: too few have answered in time.
+            NotEnoughNodesError: too few have replied in time.
             SystemClosedError: this node has left the cluster.
         """
         self._check(level, timeout)

@@ -2,7 +2,7 @@
 
 The oldest member with a store, the *storing node*, writes them. It claims the rows of the store, merges the stored values
 with its own, as if another node had sent them, and writes all later changes. So the first node of a new cluster gets the
-values of the former cluster. It does no harm if two nodes write for a while, because merging loses nothing.
+values of the previous cluster. It does no harm if two nodes write for a while, because merging loses nothing.
 
 Reads and writes of a majority *request* a commit. The store accepts it only if no other node has claimed the rows since this
 one has merged them. So after the commit, the store and this node have the same values, also if the network is split.
@@ -34,6 +34,7 @@ KIND: Final = "/shared data"
 """The `StateClaim.kind` of the rows. The rows of entities have the name of their type there."""
 
 ROWS: Final = 512
+"""The number of rows over which the values are spread. A commit writes only the changed ones."""
 
 INTERVAL: Final = 1.0
 """Seconds between two writes."""
@@ -119,7 +120,7 @@ class DataStorage:
         self._writing = anyio.Lock()
 
     def on_changed(self, key: str) -> None:
-        """A value has changed."""
+        """Mark the row of a changed value for the next write."""
         row = crc32(key.encode()) % ROWS
         if self._replica.entries(key):
             self._keys[row].add(key)
@@ -129,7 +130,7 @@ class DataStorage:
         self._wakeup.set()
 
     def set_storing(self, is_storing: bool) -> None:
-        """Tell whether this is the storing node from now on."""
+        """Set whether this node is the one that writes the shared values to the store."""
         self._is_storing = is_storing
         self._wakeup.set()
 
@@ -164,7 +165,7 @@ class DataStorage:
                 is_done = self._has_claims or self._is_unreadable
         finally:
             if not is_done:
-                self._log.warning("the last changes of shared values were not stored, because the store has not answered")
+                self._log.warning("the last changes of shared values were not stored, because the store has not responded")
 
     async def _write(self) -> None:
         """Claim the rows if necessary, and write all changes. Then `_has_claims` tells whether that was successful."""
@@ -218,7 +219,7 @@ class DataStorage:
         self._on_loaded()
 
     def _entries(self, row: int) -> list[tuple[EntryId, Entry]]:
-        """The entries of a row."""
+        """The entries in this node's copy that belong into a row of the store."""
         return [item for key in self._keys[row] for item in self._replica.entries(key).items()]
 
 

@@ -25,7 +25,7 @@ class ViewCache:
         self._current: dict[Place, dict[ValueName, View]] = {}  # the kept views that have all changes
 
     def value(self, name: ValueName, *, in_own_thread: bool) -> Any:
-        """Return a value. Another thread changes no view, because the entries may change meanwhile."""
+        """Return a decoded value. Calls from other threads do not update the cache, because the entries may change."""
         place = name.key, name.field
         view = self._current.get(place, {}).get(name)
         if view is None or view.reader.knows_more_classes():
@@ -53,7 +53,7 @@ class ViewCache:
         return View.create(name.kind, self._reader(name), name.field)
 
     def on_changed(self, key: str, field: str) -> None:
-        """A value has changed."""
+        """Mark the cached views of a changed value as outdated. Drop them if the value is empty."""
         self._current.pop((key, field), None)
         if not self._replica.entries(key, field):
             self._kept.pop((key, field), None)

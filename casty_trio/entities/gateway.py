@@ -13,7 +13,7 @@ from casty_trio.entities.options import EntityBase, options_of
 from casty_trio.logs import ThrottledLogger
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.state_codec import StateCodec
-from casty_trio.sharding.queries import QueryHandler, ask_query
+from casty_trio.sharding.entity_queries import QueryHandler, ask_query
 from casty_trio.stores.records import StoredHistory
 from casty_trio.transport.messages import ShardQuery
 

@@ -23,7 +23,7 @@ from casty_trio.model.message_types import signature_of
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_names import wire_name
-from casty_trio.sharding.queries import QueryHandler, ShardQueries
+from casty_trio.sharding.entity_queries import QueryHandler, ShardQueries
 from casty_trio.stores.state_store import is_storable
 from casty_trio.transport.messages import ShardQuery
 

@@ -2,9 +2,10 @@
 
 | To learn | read |
 | --- | --- |
-| how all nodes learn who is registered | `registry`, then `RegistryService` in `receptionist` |
+| how all nodes learn who is registered | `registry`, then `replication` |
 | how services reach other nodes and clients | `receptionist` |
-| who gets a published message | `topics` |
-| how it reaches the clients that follow its topic | `follow_service`, then `followers` and `feeds` |
+| who gets a published message | `topics`, then `topic_subscribers` and `topic_delivery` |
+| how clients send to paths and topics | `client_receptionist` |
+| how it reaches the clients that follow its topic | `followed_topics`, then `remote_followers` and `feeds` |
 | what a broadcasted actor is | `broadcast` |
 """

@@ -81,7 +81,7 @@ class BarrierService:
                 self.close(SystemClosedError(f"{self._cluster.runtime.node_id} has stopped: nobody comes to its barriers"))
 
     async def _run(self) -> None:
-        """Handle the changes. Changes that occur at the same time are handled together."""
+        """Release waiting parties after each change of the parties or members. Simultaneous changes are handled together."""
         while True:
             await self._changed.wait()
             while self._cluster.is_unconfirmed():  # other nodes may have removed this one, and count without it
@@ -92,7 +92,7 @@ class BarrierService:
             self._continue_released()
 
     def changed(self, keys: Collection[str] = (BARRIERS,)) -> None:
-        """The members have changed, or entries of other nodes under these keys."""
+        """Schedule a review of the barriers, after a change of the members or of the registry entries under ``keys``."""
         if BARRIERS in keys:
             remote = self._registry.state.remote_entries(BARRIERS)  # read now: releases may be gone before the next review
             self._released |= {(entry.group, entry.incarnation): entry.path for _, entry in remote if entry.group}
@@ -140,7 +140,7 @@ class BarrierService:
                 call.end(None if path == entry.path else _refusal(entry.path, path))
 
     def _update_parties(self) -> None:
-        """Update the parties, and remove the releases of those that have continued."""
+        """Read the waiting parties from the registry, and remove the releases of parties that have continued."""
         own_uid = str(self._cluster.runtime.uid)
         waiting = {(own_uid, entry.incarnation): entry.path for entry in self._calls}
         remote = self._registry.state.remote_entries(BARRIERS)
@@ -169,7 +169,7 @@ class BarrierService:
         return oldest == cluster.self_node and not cluster.gossip.ended
 
     def _release_rounds(self) -> None:
-        """Release the parties of complete rounds, and those that wait for another number than earlier ones."""
+        """Mark parties as released when ``n`` of them wait at a barrier, and as refused if they have another ``n``."""
         unreachable = {str(member.uid) for member in self._cluster.state.unreachable}
         rounds: dict[str, list[PartyId]] = {}  # the parties that have arrived, by the name of the barrier
         for party, path in self._waiting.items():
@@ -186,7 +186,7 @@ class BarrierService:
                 arrived.clear()
 
     def _add_releases(self) -> None:
-        """Add all releases that are still needed, also those of an earlier coordinator."""
+        """Add a registry entry for each released party that still waits, even if an earlier coordinator released it."""
         try:
             for party, path in self._released.items():
                 if party in self._waiting and party not in self.releases:
@@ -200,6 +200,6 @@ class BarrierService:
 
 
 def _refusal(path: str, expected: str) -> SettingsError:
-    """The error for a party that waits for another number than earlier ones."""
+    """The error for a party whose ``n`` differs from the ``n`` of the parties that already wait at the barrier."""
     (name, n), (_, others) = path.split("/"), expected.split("/")
     return SettingsError(f"others wait at {name!r} for {others} parties, not for {n}")

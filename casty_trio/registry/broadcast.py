@@ -1,7 +1,7 @@
 """`Behaviors.broadcasted`: an actor on every member, and the ref that reaches all of them.
 
 Each node has a plain actor at ``/name``, which the other nodes reach like any remote actor. So messages of one sender keep
-their order. No node knows where the behaviour was spawned: on a member without the actor, messages become dead letters.
+their order. No node tracks where the behaviour was spawned: on a member without the actor, messages become dead letters.
 """
 
 from __future__ import annotations
@@ -75,10 +75,10 @@ class AllMembersRef(BroadcastRef[Any], LastingRef[Any]):
         return ActorAddress(self._cluster.runtime.name, f"/{self.name}")
 
     def instance(self) -> WatchableRef[Any]:
-        """The present actors, for a watch."""
+        """One watchable ref for the current actors on all members that are up."""
         return ExpectedInstance(self._cluster.runtime, f"/{self.name}", self._actors().values())
 
-    def _tell_now(self, message: Any) -> None:
+    def _tell_now(self, message: object) -> None:
         self._cluster.runtime.check_thread()
         actors = self._actors()
         for member in sorted(actors, key=self._is_local):  # this node last: if the message cannot be encoded, nobody gets it
@@ -86,7 +86,7 @@ class AllMembersRef(BroadcastRef[Any], LastingRef[Any]):
         if not actors:
             self._cluster.runtime.dead_letter(message, self, NO_MEMBER)
 
-    async def send(self, message: Any) -> None:
+    async def send(self, message: object) -> None:
         self._cluster.runtime.check_thread()
         actors = self._actors()
         if not all(map(self._is_local, actors)):
@@ -111,12 +111,12 @@ class AllMembersRef(BroadcastRef[Any], LastingRef[Any]):
         if not actors:
             await checkpoint()
             raise BroadcastAskError(f"{self.path} cannot be asked: {NO_MEMBER}")
-        replies: dict[Member, Any] = {}
+        replies: dict[Member, R] = {}
         errors: dict[Member, AskError] = {}
         mistakes: list[Exception] = []
 
         async def ask(member: Member) -> None:
-            def make_message(reply_to: ActorRef[Any]) -> Any:
+            def make_message(reply_to: ActorRef[R]) -> object:
                 return self._copy_for(member, msg_factory(reply_to))
 
             try:
@@ -141,12 +141,12 @@ class AllMembersRef(BroadcastRef[Any], LastingRef[Any]):
         return tuple(replies[member] for member in actors)
 
     def _incomplete(self, replies: dict[Member, Any], errors: dict[Member, AskError]) -> BroadcastAskError:
-        """The error for an ask that some members have not answered."""
+        """The error for an ask to which some members have not replied."""
         timed_out = all(isinstance(error, AskTimeoutError) for error in errors.values())
         error_type = BroadcastAskTimeoutError if timed_out else BroadcastAskError
-        texts = [(member.node_id, str(error)) for member, error in errors.items()]  # some begin with the name of the node
-        reasons = "; ".join(f"{name}: {text.removeprefix(f'{name}: ')}" for name, text in texts)
-        text = f"{len(replies)} of {len(replies) + len(errors)} members have answered {self.path}: {reasons}"
+        failures = [(member.node_id, str(error)) for member, error in errors.items()]  # some start with the name of the node
+        reasons = "; ".join(f"{name}: {text.removeprefix(f'{name}: ')}" for name, text in failures)
+        text = f"{len(replies)} of {len(replies) + len(errors)} members have replied to {self.path}: {reasons}"
         return error_type(text, replies, errors)
 
     def _actors(self) -> dict[Member, AskableRef[Any]]:
@@ -166,13 +166,13 @@ class AllMembersRef(BroadcastRef[Any], LastingRef[Any]):
     def _is_local(self, member: Member) -> bool:
         return member.uid == self._cluster.runtime.uid
 
-    def _copy_for(self, member: Member, message: Any) -> Any:
+    def _copy_for(self, member: Member, message: object) -> object:
         return self._cluster.node.check.copy(message) if self._is_local(member) else message
 
 
 @asynccontextmanager
 async def _open_nursery() -> AsyncGenerator[Nursery]:
-    """Open a nursery of which the caller does not know: a single exception, or a cancellation, leaves it without a group."""
+    """Open a nursery that raises a single exception, or a cancellation, without an exception group around it."""
     try:
         async with open_nursery() as nursery:
             yield nursery
@@ -180,7 +180,7 @@ async def _open_nursery() -> AsyncGenerator[Nursery]:
         raise flatten(group, anyio.get_cancelled_exc_class()) from None
 
 
-async def _send(ref: ActorRef[Any], message: Any, errors: list[EncodeError]) -> None:
+async def _send(ref: ActorRef[Any], message: object, errors: list[EncodeError]) -> None:
     try:
         await ref.send(message)
     except EncodeError as error:

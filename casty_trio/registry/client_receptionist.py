@@ -84,7 +84,7 @@ class NamedClientReceptionist(ClientReceptionist):
 
 
 def _client_key(receptionist: str, target: str, *, topic: bool) -> str:
-    """The reserved key of a path or topic for clients. The length makes it unique."""
+    """The reserved key of a path or topic for clients. It has the length of the receptionist's name, to be unambiguous."""
     return f"{RESERVED}{len(receptionist)}{'t' if topic else 'p'}{receptionist}{target}"
 
 
@@ -112,7 +112,7 @@ class ClientReceptionistService:
         return NamedClientReceptionist(self._cluster, self._subscriptions, self._followed, name)
 
     def connected(self, connection: PeerConnection) -> None:
-        """A client uses this node as its contact."""
+        """Record a client that uses this node as its contact, and publish `ClusterClientUp` if it is new."""
         client = _event_fields(connection)
         is_new = client not in self._clients  # otherwise it has reconnected before its old connection ended here
         self._clients[client] = connection
@@ -126,7 +126,7 @@ class ClientReceptionistService:
             self._cluster.runtime.publish(ClusterClientUnreachable, *client)
 
     def as_events(self) -> Iterable[Event]:
-        """The present clients as events, for new subscribers."""
+        """A `ClusterClientUp` for each connected client, for new subscribers of events."""
         return [ClusterClientUp(*client) for client in self._clients]
 
     def on_send(self, connection: PeerConnection, body: memoryview) -> None:
@@ -173,7 +173,7 @@ class ClientReceptionistService:
             else self._subscriptions.one_of(actors, local_affinity=frame.how == SEND_LOCALLY)
         )
 
-    def _ask(self, message: Any, slot: RemoteReplyRef, recipient: Recipient) -> None:
+    def _ask(self, message: object, slot: RemoteReplyRef, recipient: Recipient) -> None:
         """Pass an ask to its only recipient, which replies to the client directly."""
         ref: Any = recipient
         if isinstance(recipient, ActorAddress):

@@ -8,10 +8,10 @@ then on, it passes on each message, or reports that messages may be missing:
 | A source has dropped messages. | their number |
 | The connection to a source ends, or a new source stays without one. | unknown, to all feeds |
 | A source joins, or is connected again. | unknown, to the feeds of the topics to which it has published |
-| A source does not confirm a feed in time. | unknown, at once and again when it confirms |
+| A source does not confirm a feed in time. | unknown, immediately and again when it confirms |
 | A source is removed from the cluster. | unknown, to all feeds |
 
-So a gap is reported when it begins and when it ends. A follower that reloads its state after each report misses nothing. A
+So a gap is reported when it starts and when it ends. A follower that reloads its state after each report misses nothing. A
 source that has stopped in order (`PublisherStopped`) causes no report.
 """
 
@@ -25,7 +25,7 @@ import msgspec
 
 from casty_trio.cluster.service import ClusterService
 from casty_trio.model.deadlines import ScheduledCall
-from casty_trio.registry.followers import FrameWriter
+from casty_trio.registry.remote_followers import FrameWriter
 from casty_trio.remote.connection import PeerConnection
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.messages import Follow, Unfollow
@@ -100,6 +100,8 @@ class Feeds:
         self._last_number = number = self._last_number + 1
         sources = [source for source in self._sources.values() if not source.is_lost and not source.has_stopped]
         feed = self._by_topic[topic] = self._by_number[number] = Feed(topic, number, sources)
+        # Wait for all members. Otherwise, each new follower would have to start with a `Lagged`. The price is one small
+        # frame to each member and one back.
         if sources:
             feed.timeout = self._call_after_timeout(partial(self._set_ready, feed))
         feed.in_gap = self._is_in_gap(feed)
@@ -126,7 +128,7 @@ class Feeds:
         return topic in self._by_topic and self._by_topic[topic].is_ready
 
     def on_report(self, connection: PeerConnection, number: int, missed: int | None) -> str | None:
-        """Handle the report of a source about a feed. Returns the topic if the feed is ready for messages."""
+        """Handle a member's confirmation of a feed, or its count of dropped messages. Returns the topic of a ready feed."""
         feed, source = self._by_number.get(number), self._sources.get(connection.link.peer.uid)
         if feed is None or source is None:
             return None
@@ -167,7 +169,7 @@ class Feeds:
     # --- Sources ------------------------------------------------------------------------------------------------------
 
     def update_sources(self) -> None:
-        """Handle a change of the members, or of the connections to them."""
+        """Subscribe at newly connected members, and report a gap for members that are disconnected or removed."""
         cluster = self._cluster
         for uid in cluster.by_uid:
             if uid not in self._sources and uid != cluster.runtime.uid:
@@ -186,7 +188,7 @@ class Feeds:
                     self._attach(source, connection)
 
     def on_stopped(self, connection: PeerConnection) -> None:
-        """A source publishes nothing more."""
+        """Note that a member has stopped publishing, so that the end of its connection is not reported as a gap."""
         source = self._sources.get(connection.link.peer.uid)
         if source is not None and source.connection is connection:
             source.has_stopped = True

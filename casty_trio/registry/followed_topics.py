@@ -5,7 +5,7 @@
 
 Each receiver subscribes once for each topic, however many receivers are behind it. Both connections use the same frames, as
 the routes and clients of NATS do. These subscriptions are not in the replicated registry: a gap can be detected only if
-a subscription begins and ends on the connection that carries its messages.
+a subscription starts and ends on the connection that carries its messages.
 
 Tasks of a node follow topics through the same feeds as its clients (`LocalFollowers`).
 """
@@ -32,8 +32,8 @@ from casty_trio.held_calls import (
     hold,
 )
 from casty_trio.registry.feeds import Feeds
-from casty_trio.registry.followers import Followers
 from casty_trio.registry.local_followers import LocalFollower, LocalFollowers
+from casty_trio.registry.remote_followers import Followers
 from casty_trio.remote.connection import PeerConnection
 from casty_trio.serialization.encoded_message import EncodedMessage
 from casty_trio.transport import messages
@@ -185,7 +185,7 @@ class FollowService:
 
     # --- Messages -----------------------------------------------------------------------------------------------------
 
-    def check(self, topic: str, message: Any) -> None:
+    def check(self, topic: str, message: object) -> None:
         """Check a message before anybody gets it.
 
         Raises:
@@ -202,7 +202,7 @@ class FollowService:
         if self.count_nodes(topic):
             node.check.copy(message)
 
-    def publish(self, topic: str, message: Any, publication: int = 0) -> Iterable[PeerConnection]:
+    def publish(self, topic: str, message: object, publication: int = 0) -> Iterable[PeerConnection]:
         """Send a message of this node to all followers. Returns the connections to the nodes that get it.
 
         Parameters:
@@ -253,7 +253,7 @@ def confirm_delivery(connection: PeerConnection, publication: int, count: int) -
 
 
 def _unregistered_error(topic: str) -> UnknownActorError:
-    advice = "call register_topic on each node, with this name, or with its beginning and prefix=True"
+    advice = "call register_topic on each node, with this name, or with a prefix of it and prefix=True"
     return UnknownActorError(f"the contact has not registered the topic {topic!r}: {advice}")
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any
 
 import anyio
 
@@ -25,7 +24,7 @@ class LocalFollower(BufferedEvents):
         self.ready: anyio.Event = anyio.Event()
 
     def report(self, missed: int | None, in_gap: bool) -> None:
-        """Handle a report of the feed. The first one lets the block begin."""
+        """Queue a `Lagged` if messages were missed, or are missing now. The first call lets the task enter its block."""
         if missed != 0 or in_gap:
             self.lag(missed or None)
         self.ready.set()
@@ -56,7 +55,7 @@ class LocalFollowers:
         for follower in self._by_topic.get(topic, ()):
             follower.report(missed, in_gap)
 
-    def send(self, topic: str, message: Any) -> None:
+    def send(self, topic: str, message: object) -> None:
         """Give a message to all followers of a topic. A message that cannot be decoded counts as missed."""
         if topic not in self._by_topic:
             return

@@ -33,7 +33,7 @@ class ReceptionistService(RemoteListings):
 
     def __init__(self, cluster: ClusterService) -> None:
         self.cluster: ClusterService = cluster
-        self._client_entries: dict[str, frozenset[ServiceEntry]] = {}  # the services that clients know, by key
+        self._client_entries: dict[str, frozenset[ServiceEntry]] = {}  # the services that clients have received, by key
         self.clients: ClientFeed = ClientFeed(cluster, FrameKind.LISTINGS, "services of the cluster", self._pack_all)
         services = cluster.runtime.services
         services.remote = self
@@ -48,7 +48,7 @@ class ReceptionistService(RemoteListings):
             yield
 
     def knows(self, address: ActorAddress) -> bool:
-        """Whether an actor, on any node, offers a service."""
+        """Whether the actor at an address, on any node, is registered for a service."""
         if address.uid == self.cluster.runtime.uid:
             return self.cluster.runtime.services.exposed(address.path, address.incarnation) is not None
         return self.registry.state.has_remote(address.uid, address.path, address.incarnation)

@@ -62,7 +62,7 @@ class RegistryEntry(msgspec.Struct, frozen=True, array_like=True, order=True):
 
     @property
     def size(self) -> int:
-        """The number of bytes of text."""
+        """The total size of the key, the path and the group in bytes."""
         return sum(len(text.encode()) for text in (self.key, self.path, self.group))
 
     @property
@@ -247,7 +247,7 @@ class Registry:
             self._record(entry, self._added, self._removed)
 
     def _record(self, entry: RegistryEntry, opposite: dict[RegistryEntry, None], changes: dict[RegistryEntry, None]) -> None:
-        """Record a change for the next delta, unless it undoes an earlier one."""
+        """Add an entry to the unsent ``changes``, unless it cancels out an unsent ``opposite`` change."""
         if opposite.pop(entry, self) is self:
             changes[entry] = None
         self._own.version += 1
@@ -324,7 +324,7 @@ class Registry:
                 pass  # an old delta
 
     def _compare(self, sender: int, theirs: dict[int, int], *, whole: bool) -> None:
-        """Send newer buckets if the list is complete, and request those that are newer there."""
+        """Request the buckets of which the sender has newer versions. If its list is ``whole``, send the ones it lacks."""
         if whole:
             newer = [uid for uid, version in self.versions() if version > theirs.get(uid, 0)]
             self._send_buckets(sender, [uid for uid in newer if uid != sender])

@@ -22,13 +22,13 @@ COMPARE_INTERVAL: Final = 1.0
 class RegistryService:
     """A replicated registry of actors.
 
-    Received messages are handled at once. A task sends the changes of this node at a limited rate, so that changes in quick
-    succession travel together.
+    Received messages are handled immediately. A task sends the changes of this node at a limited rate, so that changes in
+    quick succession travel together.
 
     Parameters:
         cluster: the membership of this node.
         kind: the kind of frames.
-        changed: called at once with the keys under which entries have changed, but not by `add` and `remove`.
+        changed: called immediately with the keys under which entries have changed, but not by `add` and `remove`.
 
     Attributes:
         state: the registry as this node sees it. Use `add` and `remove` to change it.
@@ -92,11 +92,11 @@ class RegistryService:
             self._timer.wake()
 
     def _rejoin(self) -> None:
-        """This node has joined again as a new member: keep its own entries only, which have new addresses."""
-        former, self.state, self.members = self.state, self._new_registry(), {}
-        for entry in former.own:
+        """Start a new registry with only the entries of this node, after it has joined again under a new uid."""
+        previous, self.state, self.members = self.state, self._new_registry(), {}
+        for entry in previous.own:
             self.state.add(entry)
-        self._changed((*former.remote_keys(), *(entry.lookup_key for entry in former.own)))
+        self._changed((*previous.remote_keys(), *(entry.lookup_key for entry in previous.own)))
 
     def _on_frame(self, connection: PeerConnection, body: memoryview) -> None:
         """Handle a frame of this registry.

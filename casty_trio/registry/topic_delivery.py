@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from casty_trio.cluster.service import ClusterService
 from casty_trio.errors import DecodeError, MailboxFullError, UsageError
 from casty_trio.model.address import ActorAddress
@@ -22,7 +20,7 @@ class TopicDelivery:
         self._cluster = cluster
         cluster.node.handlers[FrameKind.DELIVER] = self._on_deliver
 
-    def deliver(self, message: Any, recipients: list[Recipient], path: str, why: str) -> int:
+    def deliver(self, message: object, recipients: list[Recipient], path: str, why: str) -> int:
         """Send a message to its recipients, and return their number. If there is none, it is a dead letter for ``path``."""
         check_usable(self._cluster.runtime)
         self.deliver_to(recipients, message)
@@ -30,21 +28,21 @@ class TopicDelivery:
             self.dead_letter(message, path, why)
         return len(recipients)
 
-    def deliver_to(self, recipients: list[Recipient], message: Any) -> None:
+    def deliver_to(self, recipients: list[Recipient], message: object) -> None:
         (local, remote), message = split_by_node(recipients), self.traced(message)
         for addresses in remote.values():  # these first: if the message cannot be encoded, nobody gets it
             self._cluster.node.peers.tell_all(addresses, message)
         for ref in local:
             self.tell(ref, self._cluster.node.check.copy(message))
 
-    def traced(self, message: Any) -> Any:
+    def traced(self, message: object) -> object:
         tracer = self._cluster.runtime.tracer
         return message if tracer is None else tracer.carry(message)
 
-    def dead_letter(self, message: Any, path: str, why: str) -> None:
+    def dead_letter(self, message: object, path: str, why: str) -> None:
         self._cluster.runtime.dead_letter(message, self._cluster.node.peers.ref_without_actor(path), why)
 
-    def tell(self, ref: Subscriber, message: Any) -> bool:
+    def tell(self, ref: Subscriber, message: object) -> bool:
         """Deliver to an actor of this node. False if it has ended, or its mailbox has no room."""
         has_room: bool = ref.cell.ref.takes_messages()
         try:

@@ -25,7 +25,7 @@ PATHS: Final = ""
 """The key in the entries of actors that are reached by their path. Nodes look them up by `path_key`."""
 
 RESERVED: Final = "$"
-"""The first character of keys for clients. Names of topics cannot begin with it."""
+"""The first character of keys for clients. Names of topics cannot start with it."""
 
 Subscriber: TypeAlias = LocalRef[Any] | AdapterRef[Any]
 """An actor of this node."""
@@ -66,7 +66,7 @@ class SubscriberTable:
     # --- Subscribers of this node -------------------------------------------------------------------------------------
 
     def add(self, key: str, ref: ActorRef[Any], group: str | None = None) -> None:
-        """As `subscribe`, also for reserved keys."""
+        """Subscribe an actor of this node under a key, and announce the subscription to the other nodes."""
         check_usable(self._cluster.runtime)
         subscriber, entry = self._entry(key, ref, group)
         if subscriber.cell.ended or entry in self._local.under(entry.lookup_key):
@@ -81,7 +81,7 @@ class SubscriberTable:
             self.invalidate((entry.lookup_key,))
 
     def remove(self, key: str, ref: ActorRef[Any], group: str | None = None) -> None:
-        """As `unsubscribe`, also for reserved keys."""
+        """End the subscription of an actor of this node under a key, if it exists."""
         self._cluster.runtime.check_thread()
         subscriber, entry = self._entry(key, ref, group)
         self._local.remove(entry.lookup_key, entry, subscriber)
@@ -168,7 +168,7 @@ def is_forwarding_ref(recipient: Recipient) -> bool:
 
 
 def topic_subscriber(ref: ActorRef[Any]) -> ActorRef[Any]:
-    """The ref that gets the messages of a topic: for an entity or a singleton, that of the actor that runs now."""
+    """The ref to subscribe to a topic. The ref of an entity or a singleton is replaced by its current actor."""
     return bound_to(registered_actor(ref)) if isinstance(ref, LastingRef) else ref
 
 
@@ -176,5 +176,5 @@ def topic_key(topic: Topic[Any] | str) -> str:
     """The key of a topic inside the cluster: its name."""
     name = topic_name(topic)
     if name.startswith(RESERVED):
-        refuse("topic", name, f"a name that does not begin with {RESERVED}")
+        refuse("topic", name, f"a name that does not start with {RESERVED}")
     return name

@@ -177,7 +177,7 @@ class TopicService(PubSub):
 
     # --- Messages -----------------------------------------------------------------------------------------------------
 
-    def publish(self, topic: Topic[Any] | str, message: Any) -> int:
+    def publish(self, topic: Topic[Any] | str, message: object) -> int:
         name = topic_key(topic)
         recipients, copies = self._prepare(name, message)
         with leaving_methods_immediately():
@@ -185,7 +185,7 @@ class TopicService(PubSub):
             self.followed.publish(name, message)
         return copies
 
-    def _prepare(self, topic: str, message: Any) -> tuple[list[Recipient], int]:
+    def _prepare(self, topic: str, message: object) -> tuple[list[Recipient], int]:
         """Check a publication, and return its recipients and the number of its copies. Without any, it is a dead letter."""
         check_usable(self.cluster.runtime)
         self.followed.check(topic, message)
@@ -195,13 +195,13 @@ class TopicService(PubSub):
             self._delivery.dead_letter(message, topic_path(topic), "nobody has subscribed")
         return recipients, copies
 
-    def send(self, path: str, message: Any, *, local_affinity: bool = False) -> bool:
+    def send(self, path: str, message: object, *, local_affinity: bool = False) -> bool:
         check_flag("local_affinity", local_affinity)
         path = actor_path(path)
         recipients = self.subscriptions.one_of(self.subscriptions.at_path(path_key(path)), local_affinity=local_affinity)
         return bool(self._delivery.deliver(message, recipients, path, "nobody was put at this path"))
 
-    def send_to_all(self, path: str, message: Any, *, exclude_self: bool = False) -> int:
+    def send_to_all(self, path: str, message: object, *, exclude_self: bool = False) -> int:
         check_flag("exclude_self", exclude_self)
         path = actor_path(path)
         found = self.subscriptions.at_path(path_key(path))
@@ -212,7 +212,7 @@ class TopicService(PubSub):
 
     # --- Confirmed publications ---------------------------------------------------------------------------------------
 
-    async def publish_confirmed(self, topic: Topic[Any] | str, message: Any, *, timeout: float = ASK_TIMEOUT) -> Delivery:
+    async def publish_confirmed(self, topic: Topic[Any] | str, message: object, *, timeout: float = ASK_TIMEOUT) -> Delivery:
         check_seconds("timeout", timeout)
         check_usable(self.cluster.runtime)
         name = topic_key(topic)
@@ -227,6 +227,7 @@ class TopicService(PubSub):
                 pending.delivered += sum(self._delivery.tell(ref, self.cluster.node.check.copy(message)) for ref in local)
                 pending.delivered += self.followed.has_followers(name)
                 pending.missing.update(self.followed.publish(name, message, number))
+            # Shielded, because the message is sent: if no node has to confirm it, the caller gets the result.
             await cancel_shielded_checkpoint()
             with anyio.move_on_after(timeout):
                 if pending.missing:
@@ -236,7 +237,7 @@ class TopicService(PubSub):
             del self._pending[number]
 
     def _send_to_nodes(
-        self, number: int, pending: PendingConfirmation, message: Any, remote: dict[int, list[ActorAddress]]
+        self, number: int, pending: PendingConfirmation, message: object, remote: dict[int, list[ActorAddress]]
     ) -> None:
         name, body = self.cluster.node.codec.encode(message, self.cluster.node.peers.write_ref) if remote else ("", b"")
         for uid, addresses in remote.items():

@@ -7,7 +7,7 @@ It runs on the oldest member that is up and has the type's role; `CoordinatorSer
 3. assigns shards, and moves them when members change.
 
 Only the coordinator changes the phase of a shard (`AssignmentPhase`). A shard gets a new owner only when it is certain that
-no other node hosts it: the owner has said so, or was removed from the cluster.
+no other node hosts it: the owner has reported that, or was removed from the cluster.
 
 A new coordinator derives the first phases from the reports. A shard is HOSTED if a member hosts it. It is RETURNING if a
 member has handed it off, and no other one hosts it yet. All others are UNASSIGNED.
@@ -86,7 +86,7 @@ def can_host(member: Member, role: str) -> bool:
 
 
 class MoveStarted(msgspec.Struct, frozen=True):
-    """A shard begins to move."""
+    """A shard starts to move."""
 
     shard: int
     owner: int
@@ -94,7 +94,7 @@ class MoveStarted(msgspec.Struct, frozen=True):
 
 
 class MoveEnded(msgspec.Struct, frozen=True):
-    """A move has ended. `owner` is the uid of the present owner: the target, if the shard has moved; 0 for none."""
+    """A move has ended. `owner` is the uid of the current owner: the target, if the shard has moved; 0 for none."""
 
     shard: int
     owner: int
@@ -128,21 +128,21 @@ class RebalanceThrottle:
     entities were busy, because each attempt delays some of its messages.
 
     Parameters:
-        least: the seconds for which a shard has to stay after the first attempt to move it.
-        most: the longest time that it has to stay, if that is more.
+        min_stay: the seconds for which a shard has to stay after the first attempt to move it.
+        max_stay: the longest time that it has to stay, if that is more.
     """
 
-    def __init__(self, least: float, most: float) -> None:
-        self._least = least
-        self._most = max(least, most)
-        self._attempts: RecentCounter[int] = RecentCounter(FORGET_FACTOR * self._most)
+    def __init__(self, min_stay: float, max_stay: float) -> None:
+        self._min_stay = min_stay
+        self._max_stay = max(min_stay, max_stay)
+        self._attempts: RecentCounter[int] = RecentCounter(FORGET_FACTOR * self._max_stay)
 
     def clear(self) -> None:
-        """The hosts or the allocation strategy have changed: all shards may move at once."""
+        """Let all shards move immediately. Called when the hosts or the allocation strategy have changed."""
         self._attempts.clear()
 
     def move_ended(self, now: float, shard: int) -> None:
-        """An attempt to move a shard has ended."""
+        """Count an attempt to move a shard, successful or not. Each attempt doubles the wait before the next one."""
         self._attempts.happened(now, shard)
 
     def may_leave_at(self, shard: int) -> float:
@@ -152,11 +152,11 @@ class RebalanceThrottle:
     def movable_at(self, shard: int) -> float:
         """The time from which a shard may move; minus infinity if it has not tried to."""
         times, last = self._attempts.of(shard)
-        return last + min(self._least * 2.0 ** min(times - 1, 30), self._most)
+        return last + min(self._min_stay * 2.0 ** min(times - 1, 30), self._max_stay)
 
 
 class AllocationStability:
-    """Knows whether the allocation is final, and which used shards may move.
+    """Tracks whether the allocation is final, and which used shards may move. A shard is used from its first entity on.
 
     The two facts change independently:
 
@@ -184,7 +184,7 @@ class AllocationStability:
         self.changed_at: float = -math.inf
 
     def reset(self, now: float) -> None:
-        """All used shards may move until the strategy wants no more moves. The table of the class says when it is called."""
+        """Let all used shards move until the strategy wants no more moves. Called when members or hosts change."""
         self.is_final, self.movable_before, self.changed_at = False, math.inf, now
 
     def has_waited(self, now: float) -> bool:
@@ -195,7 +195,10 @@ class AllocationStability:
         return now >= self.changed_at + self._settings.rebalance_interval
 
     def rebalanced(self, now: float, strategy: AllocationStrategy, *, wants_more: bool) -> None:
-        """No shard is moving. `wants_more` says whether the strategy wants moves that have to wait."""
+        """Decide whether the allocation is final, after a rebalance that has left no shard moving.
+
+        ``wants_more`` is True if the strategy wants moves that have to wait.
+        """
         final_by = self.changed_at + self._settings.hand_off_timeout
         # A strategy of the program may want moves for ever, so `is_final` does not wait for the end of its moves.
         self.is_final = not wants_more or not is_deterministic(strategy) or now >= final_by
@@ -207,12 +210,12 @@ class AllocationStability:
 
 
 def rejection(num_shards: int, role: str) -> RejectRegion:
-    """The message to regions that do not have this configuration."""
+    """The message that rejects regions with another number of shards or another role than these."""
     return RejectRegion(f"others have it with {describe_config(num_shards, role)}, and so has its coordinator")
 
 
 def describe_config(num_shards: int, role: str) -> str:
-    """A configuration, for error messages."""
+    """Describe the number of shards and the role of a type, for error messages."""
     return f"{num_shards} shards and {f'the role {role!r}' if role else 'no role'}"
 
 
@@ -220,11 +223,11 @@ def describe_config(num_shards: int, role: str) -> str:
 
 
 class RegisteredRegion(msgspec.Struct):
-    """The region of a member that sends messages to shards, and has reported to the present term.
+    """The region of a member that sends messages to shards, and has reported to the current term.
 
     Attributes:
         report: its last report.
-        since: the time when it began to host or to forward.
+        since: the time when it started to host or to forward.
         acked: the last assignment that it has confirmed.
         sent: the last assignment that was sent to it; 0 to have a message sent even if there is no new assignment.
     """
@@ -239,7 +242,7 @@ class ShardCoordinator:
     """The coordinator of one type.
 
     Other members may have spawned the type with another configuration: another number of shards or another role. While the
-    coordinator is not active, a configuration that is in use wins. If none is, and two coordinators start at once, the role
+    coordinator is not active, a configuration that is in use wins. If none is, and two coordinators start together, the role
     decides: the first in alphabetical order wins, and no role comes before all others. Regions with the losing configuration
     are rejected. The coordinator becomes active only after they have confirmed it.
 
@@ -256,7 +259,7 @@ class ShardCoordinator:
         term: the term of this coordinator.
         assignments: the state of each shard, in the order of the numbers; empty until the coordinator is active.
         next_wakeup: the time at which `tick` is due.
-        rejection: the answer to all regions, if another configuration has won. Then the coordinator never becomes active.
+        rejection: the reply to all regions, if another configuration has won. Then the coordinator never becomes active.
     """
 
     def __init__(
@@ -277,14 +280,14 @@ class ShardCoordinator:
         self._members: dict[int, Member] = {}
         self._unreachable: bool = False
         self._effects: list[CoordinatorEffect] = []
-        self._begin_term(after + 1)
+        self._start_term(after + 1)
 
-    def _begin_term(self, number: int) -> None:
+    def _start_term(self, number: int) -> None:
         self.term: Term = (number, self._me)
         self.active: bool = False
         self.assignments: dict[int, Assignment] = {}
         self.next_wakeup: float = math.inf
-        self._answered: set[int] = set()  # members that have reported to this term, and so know the type
+        self._reported: set[int] = set()  # members that have reported to this term, and so have a region for the type
         self._registrations: dict[int, bool] = {}  # by member with this configuration: whether the member uses it already
         self._regions: dict[int, RegisteredRegion] = {}
         self._number = 0  # of the last assignment
@@ -311,7 +314,7 @@ class ShardCoordinator:
 
     @property
     def is_in_use(self) -> bool:
-        """Whether the type is in use with this configuration, as far as is known."""
+        """Whether the type is in use with this coordinator's number of shards and role, according to the reports so far."""
         has_shards = any(region.report.hosted or region.report.handed_off for region in self._regions.values())
         return self.active or any(self._registrations.values()) or has_shards
 
@@ -323,7 +326,7 @@ class ShardCoordinator:
     @property
     def missing_reports(self) -> int:
         """Number of members that have not reported yet; 0 if the coordinator is active."""
-        return 0 if self.active else sum(uid not in self._answered for uid in self._members)
+        return 0 if self.active else sum(uid not in self._reported for uid in self._members)
 
     # --- Events -------------------------------------------------------------------------------------------------------
 
@@ -340,7 +343,7 @@ class ShardCoordinator:
             self._unreachable, self._must_rebalance = unreachable, self.active
         for uid in before:
             if uid not in self._members:
-                self._answered.discard(uid)
+                self._reported.discard(uid)
                 self._drop_region(now, uid)
         for uid in self._members:
             if uid not in before:
@@ -367,15 +370,16 @@ class ShardCoordinator:
         return self._take_effects(now)
 
     def tick(self, now: float) -> list[CoordinatorEffect]:
-        """Repeat unanswered messages, cancel moves that take too long, and rebalance."""
+        """Repeat unacknowledged messages, cancel moves that take too long, and rebalance."""
         if now >= self._retry_at:
             self._retry_at = now + self._settings.retry
             self._prepare_retry()
         for shard, since in list(self._held_since.items()):
             old = self.assignments[shard]
             may_stay = old.owner not in self._regions or self._regions[old.owner].report.hosts
+            # A slow move, for example with a missing flush marker, is never forced: messages may still be on their way.
             if may_stay and now >= since + self._settings.hand_off_timeout:
-                self._call_off(now, old)
+                self._cancel_move(now, old)
         if now >= self._rebalance_at:
             self._rebalance_at = now + self._settings.rebalance_interval
             self._is_new_type = False
@@ -398,7 +402,7 @@ class ShardCoordinator:
                 return
             self._send(sender, rejection(self._num_shards, self._role))
             if not self.active:
-                self._answered.discard(sender)
+                self._reported.discard(sender)
                 self._request_report(sender)  # it confirms the rejection
             return
         if self.is_abandoned and self.rejection is None:  # its reports are old: another configuration may be in use by now
@@ -412,14 +416,17 @@ class ShardCoordinator:
             self._request_report(sender)
 
     def _yield_to(self, message: RegisterRegion) -> None:
-        """Another configuration wins: reject the regions with the losing one. Regions that use it already ignore that."""
+        """Give way to the number of shards and the role in a registration, and reject all regions registered so far.
+
+        A region whose configuration a coordinator has accepted before ignores the rejection.
+        """
         self.rejection = rejection(message.num_shards, message.role)
         for uid in {**self._registrations, **self._regions}:
             self._send(uid, self.rejection)
 
     def _restart(self, number: int) -> None:
-        """Ask all members again, in a term above this number."""
-        self._begin_term(number + 1)
+        """Start a term above ``number``, and request new reports from all members."""
+        self._start_term(number + 1)
         for uid in self._members:
             self._request_report(uid)
 
@@ -428,7 +435,7 @@ class ShardCoordinator:
             self._restart(message.term[0])
         if message.term != self.term:
             return
-        self._answered.add(sender)
+        self._reported.add(sender)
         region = self._regions.get(sender)
         if region is not None and message.serial < region.report.serial:
             return
@@ -456,14 +463,14 @@ class ShardCoordinator:
             self._stability.is_final, self._must_rebalance = False, self.active
 
     def _mark_used(self, now: float, sender: int, shards: Iterable[int]) -> None:
-        """Entities of these shards have started at a member."""
+        """Record that a member has started entities in these shards, so that a move would lose their state."""
         for shard in shards:
             is_new = shard < self._num_shards and shard not in self._used
             if is_new and (not self.active or self.assignments[shard].owner == sender):
                 self._used[shard] = now if self.active else -math.inf
 
     def _drop_region(self, now: float, uid: int) -> None:
-        """A member was removed, or has no region of this configuration any more. This counts as a report without shards."""
+        """Forget the region of a member, and treat its shards as if it had reported that it has none."""
         self._regions.pop(uid, None)
         self._registrations.pop(uid, None)
         for assignment in list(self.assignments.values()):
@@ -526,26 +533,31 @@ class ShardCoordinator:
         self._throttle.move_ended(now, shard)
         self._effects.append(MoveEnded(shard, owner, target, now - since))
 
-    def _call_off(self, now: float, old: Assignment) -> None:
-        """End a move, unless that has begun already."""
+    def _cancel_move(self, now: float, old: Assignment) -> None:
+        """Cancel the move of a shard, unless it is being cancelled already."""
         if old.phase == AssignmentPhase.PREPARING:
             self._assign(now, old.shard, AssignmentPhase.HOSTED, old.owner)
         elif old.phase == AssignmentPhase.MOVING:
+            # The target must first take the shard or refuse it for good. Only then may RETURNING give it back. So the owner
+            # is certain even if one of the two nodes crashes.
             self._assign(now, old.shard, AssignmentPhase.CANCELLING, old.owner, old.target)
 
     def _hand_off(self, now: float, old: Assignment) -> None:
-        """The entities of a shard are at rest. Its target may have left since it was chosen."""
+        """Advance a shard from PREPARING to MOVING. If its target has left, choose another one, or cancel the move."""
         target, hosts = old.target, self._possible_hosts
         if target not in hosts and hosts:
             target = self._choose(old.shard, self._hosts(now))
         if target not in hosts or target == old.owner:
-            self._call_off(now, old)
+            self._cancel_move(now, old)
         else:
             self._moves[old.shard] = target, self._moves[old.shard][1]
             self._assign(now, old.shard, AssignmentPhase.MOVING, old.owner, target)
 
     def _return_shard(self, now: float, shard: int, owner: int, target: int = 0) -> None:
-        """The target does not take the shard: return it to its owner. `target` is given if it may have hosted the shard."""
+        """Give a shard back to its owner after a failed move, or leave it unassigned if ``owner`` is 0.
+
+        ``target`` is given if that node may have hosted the shard in the meantime.
+        """
         if owner:
             self._assign(now, shard, AssignmentPhase.RETURNING, owner, target)
         else:
@@ -564,7 +576,7 @@ class ShardCoordinator:
             if sender == old.expected_host:
                 self._reconcile(now, sender, old, hosted=shard in hosting, handed_off=False)
             elif sender == old.owner and shard in message.busy:
-                self._call_off(now, old)
+                self._cancel_move(now, old)
             elif sender == old.owner and shard in message.ready and old.phase == AssignmentPhase.PREPARING:
                 self._hand_off(now, old)
         self._mark_used(now, sender, message.used)
@@ -572,7 +584,10 @@ class ShardCoordinator:
     def _reconcile(  # noqa: C901 - a case for each phase
         self, now: float, sender: int, old: Assignment, *, hosted: bool, handed_off: bool
     ) -> None:
-        """Compare an assignment with the report of a region that has applied it: the report is right about its own node."""
+        """Change the phase of a shard according to a region's report of whether it hosts it, or has handed it off.
+
+        The region must have applied the assignment ``old``. Its report counts only for its own node.
+        """
         shard, owner, target = old.shard, old.owner, old.target
         match old.phase:
             case AssignmentPhase.UNASSIGNED if hosted:
@@ -665,7 +680,7 @@ class ShardCoordinator:
         hosts = self._hosts(now)
         if not hosts:  # the last hosts leave, and their entities handle their messages themselves
             for old in [each for each in self.assignments.values() if each.phase == AssignmentPhase.PREPARING]:
-                self._call_off(now, old)
+                self._cancel_move(now, old)
         if not self.active or self._unreachable or not hosts:
             return
         hosting = frozenset(host.uid for host in hosts)
@@ -703,8 +718,11 @@ class ShardCoordinator:
         return wants_more
 
     def _is_worth_moving(self, shard: int, target: int) -> bool:
-        """Whether a shard may lose its state for a move. A strategy of the program may also move used shards later, among
-        the hosts that were there when the shard came into use."""
+        """Whether a shard may move to a target, although its entities would lose their state in memory.
+
+        Unused shards always may, and used ones after a change of the members. A strategy of the program may also move used
+        shards later, among the hosts that were there when the shard came into use.
+        """
         since = self._used.get(shard)
         if since is None or since < self._stability.movable_before:
             return True
@@ -728,9 +746,9 @@ class ShardCoordinator:
     # --- Messages to regions ------------------------------------------------------------------------------------------
 
     def _prepare_retry(self) -> None:
-        """Have `_send_assignments` repeat what was not answered."""
+        """Request missing reports again, and mark unconfirmed assignments as unsent."""
         for uid in self._members:
-            if uid not in self._answered:
+            if uid not in self._reported:
                 self._request_report(uid)
         for region in self._regions.values():
             region.sent = region.acked
@@ -740,12 +758,12 @@ class ShardCoordinator:
                 waited_for.sent = 0
 
     def _send_assignments(self) -> None:
-        """Send each region the assignments that it does not know. If anything else has changed, all get a message."""
+        """Send each region its new assignments. All regions get a message if the members, hosts or stability changed."""
         regions = tuple(self._regions)
         others = tuple(uid for uid in self._members if uid not in self._regions)
         has_hosts = bool(self._possible_hosts)
-        all_know = all(region.acked >= self._number for region in self._regions.values())
-        settled = max(member.up_number for member in self._members.values()) if self._stability.is_final and all_know else 0
+        all_acked = all(region.acked >= self._number for region in self._regions.values())
+        settled = max(member.up_number for member in self._members.values()) if self._stability.is_final and all_acked else 0
         status = regions, has_hosts, settled, others
         changed, self._sent_status = status != self._sent_status, status
         for uid, region in self._regions.items():
@@ -756,6 +774,7 @@ class ShardCoordinator:
                     last_report=region.report.serial,
                     base=region.acked,
                     up_to=self._number,
+                    # All unconfirmed ones: this makes up for a lost message, and a duplicate changes nothing.
                     assignments=self._assignments_after(region.acked),
                     regions=regions,
                     has_hosts=has_hosts,
@@ -784,7 +803,7 @@ class ShardCoordinator:
 
     def _schedule(self, now: float) -> None:
         unconfirmed = any(region.acked < self._number for region in self._regions.values())
-        waits = not self._answered.issuperset(self._members) or bool(self._pending) or unconfirmed
+        waits = not self._reported.issuperset(self._members) or bool(self._pending) or unconfirmed
         # A retry that is due stays due. Otherwise, a region that repeats its report at the same rate would prevent it.
         self._retry_at = min(self._retry_at, now + self._settings.retry) if waits else math.inf
         self.next_wakeup = min(self._retry_at, self._rebalance_at if self.active else math.inf)

@@ -52,7 +52,7 @@ class CoordinatorService:
     # --- Events -------------------------------------------------------------------------------------------------------
 
     def members_changed(self) -> None:
-        """The members of the cluster have changed."""
+        """Pass the current members to the state machine, and whether any of them is unreachable or down."""
         state, owners = self._node.cluster.state, self._node.possible_owners(self._name).values()
         unreachable = bool(state.unreachable) or any(member.status == MemberStatus.DOWN for member in state.members)
         self._perform(self.machine.set_members(self._node.now(), owners, unreachable=unreachable))
@@ -62,11 +62,11 @@ class CoordinatorService:
         self._perform(self.machine.receive(self._node.now(), sender, message))
 
     def set_strategy(self, allocation: AllocationStrategy) -> None:
-        """The type was spawned on this node: use its allocation strategy."""
+        """Use another allocation strategy. Called when the type is spawned on this node."""
         self._perform(self.machine.set_strategy(self._node.now(), allocation))
 
     def tick(self, now: float) -> None:
-        """Repeat unanswered messages, and move shards."""
+        """Repeat unacknowledged messages, and move shards."""
         self._perform(self.machine.tick(now))
 
     # --- Effects ------------------------------------------------------------------------------------------------------
@@ -80,7 +80,7 @@ class CoordinatorService:
         self._node.notify()
 
     def _log_owners(self) -> None:
-        """Log how many shards each member has, if that has changed. At the beginning of a term, they are not known."""
+        """Log how many shards each member has, if that has changed. At the start of a term, they are not known."""
         owners = Counter(assignment.owner for assignment in self.machine.assignments.values())
         if owners and owners != self._logged_owners:
             self._logged_owners, members = owners, self._node.cluster.members
@@ -182,4 +182,6 @@ class LocalCoordinators:
         if table is not None:
             return table.version * TERMS_PER_GENERATION + sum(row.counter for row in table.rows)
         generation = view.generation if view is not None else 0
+        # The time alone is not enough: after a coordinator whose clock was a year ahead, the store would refuse all owners
+        # for a year.
         return generation * TERMS_PER_GENERATION + int(self._node.runtime.env.wall_time())

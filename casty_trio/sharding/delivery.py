@@ -46,7 +46,7 @@ class EntityDelivery:
 
     @property
     def current(self) -> EntityDelivery:
-        """The region that takes messages now. It is another one if the type has ended here, or was spawned again."""
+        """The delivery that takes the type's messages now: another one if the type has ended here, or was spawned again."""
         return (self._find_current() or self) if self.router.has_ended else self
 
     def open_envelope(self, message: Any) -> tuple[Any, Any]:
@@ -75,7 +75,7 @@ class EntityDelivery:
             return entity_id, message
         return entity_id, _extract(path, "extract_message", behavior.extract_message, message)
 
-    def deliver(self, entity_id: str, message: Any, slot: ReplySlot | None) -> None:
+    def deliver(self, entity_id: str, message: object, slot: ReplySlot | None) -> None:
         """Send a message of a local caller to its entity, on this or another node."""
         if self.node.remote.check.enabled:
             check_entity_message(self.shard_type, entity_id, message)
@@ -91,7 +91,7 @@ class EntityDelivery:
         else:
             target.deliver(message, slot)
 
-    def _route(self, entity_id: str, message: Any, slot: ReplySlot | None) -> None:
+    def _route(self, entity_id: str, message: object, slot: ReplySlot | None) -> None:
         check_entity_message(self.shard_type, entity_id, message)
         entity = None if isinstance(message, ShardQuery) else self.entities.running(entity_id)
         if slot is not None and entity is not None:  # the message may be held until the actor has ended
@@ -102,7 +102,7 @@ class EntityDelivery:
             self.node.runtime.check_thread()
             self.router.route((entity_id, message, slot))
 
-    async def send(self, entity_id: Any, message: Any) -> None:
+    async def send(self, entity_id: str, message: object) -> None:
         """Like `deliver`, but wait for room in the entity's mailbox, and on the way there."""
         self.node.runtime.check_thread()
         await checkpoint()
@@ -111,7 +111,7 @@ class EntityDelivery:
         await self._wait_for_credit(entity_id, message)
         await self._send_accepted(entity_id, AcceptedMessage(message))
 
-    async def _wait_for_credit(self, entity_id: str, message: Any) -> None:
+    async def _wait_for_credit(self, entity_id: str, message: object) -> None:
         """Wait until the entity's mailbox allows a message; see `sharding.send_windows`.
 
         Raises:
@@ -127,7 +127,7 @@ class EntityDelivery:
                 return
             try:
                 entity.ref.refuse_circular_ask()
-            except CircularAskError:  # a query would not be answered
+            except CircularAskError:  # a query would get no reply
                 if has_room:
                     return
                 raise
@@ -146,7 +146,7 @@ class EntityDelivery:
             else:
                 await self.current._send_accepted(entity_id, accepted)
 
-    def deliver_remote(self, entity_id: str, message: Any, slot: ReplySlot | None, *, from_client: bool) -> None:
+    def deliver_remote(self, entity_id: str, message: object, slot: ReplySlot | None, *, from_client: bool) -> None:
         """Deliver a message from another node, which regards this one as the owner, or from a client."""
         target = None if isinstance(message, ShardQuery) else self._find_direct(entity_id)
         if target is None and from_client:

@@ -119,7 +119,7 @@ class HostedEntityContext(Context[Any]):
 
 
 class HostedEntity(HostedActor):
-    """The present actor of one entity.
+    """The current actor of one entity.
 
     Attributes:
         entities: the entities of the same type on this node.
@@ -172,11 +172,11 @@ class HostedEntity(HostedActor):
 
     @property
     def has_failed(self) -> bool:
-        """Whether it has ended with a failure, or because its changes could not be stored."""
+        """Whether the actor has ended with a failure, or because its changes could not be stored."""
         return self._lost_changes or self.cell.last_failure is not None
 
     def take_result(self, message: object) -> None:
-        """Queue a message that its open work has sent. It is not deferred."""
+        """Queue a message from one of the entity's own tasks or children. A move of the shard does not defer it."""
         if self.deferred is None:
             self.ref.tell(message)
         else:
@@ -201,7 +201,10 @@ class HostedEntity(HostedActor):
     # --- The planned stop ---------------------------------------------------------------------------------------------
 
     def has_open_work(self, waited: float) -> bool:
-        """If the entity need not stop, unfinished messages count, too. After them, the time limits begin again."""
+        """Whether a planned stop that has waited ``waited`` seconds must still wait for tasks or pending replies.
+
+        If the stop is optional, unfinished messages count, too. After them, the time limits start again.
+        """
         is_optional = self.paused is not None and self.paused.can_continue and not self.paused.requested
         now = current_time()
         if is_optional and self.has_unfinished_messages():
@@ -210,7 +213,7 @@ class HostedEntity(HostedActor):
         return self.work.exists(min(waited, now - self._in_use_at))
 
     def waits_longer(self, request: StopAfterQueue, waited: float) -> bool:
-        """If messages have come for the entity meanwhile, this actor may cancel its stop and handle them."""
+        """Whether the actor must not stop yet. If new messages have arrived, it may cancel its stop and handle them."""
         waits, cell = super().waits_longer(request, waited), self.cell
         is_idle = not (self.mailbox.items or cell.extras.is_storing) and cell.busy_since is None  # else it may reply soon
         if self.paused is not None and self.paused.has_messages and (is_idle or not waits):
@@ -229,7 +232,7 @@ class HostedEntity(HostedActor):
     def on_ignored_stop(self) -> None:
         name = self.entities.router.shard_type
         text = "entities of %r do not stop soon after their stop message: have them return stopped() when they get it"
-        self.entities.node.throttled_log.warning(("deaf", name), text, name)
+        self.entities.node.throttled_log.warning(("ignored stop", name), text, name)
         super().on_ignored_stop()
 
     def stop_without_store(self, abandon: Callable[[HostedActor], None]) -> None:
@@ -245,7 +248,7 @@ class HostedEntity(HostedActor):
         return self.entities.behavior.handler_timeout
 
     async def load(self, load_state: Callable[[], Awaitable[Behavior[Any]]]) -> Behavior[Any]:
-        """Claim the row with the fencing token of the shard, and with a higher one if the store refuses that."""
+        """Load the stored state under the shard's fencing token, and retry with a higher token if the store refuses it."""
 
         async def attempt(token: tuple[int, int]) -> Behavior[Any]:
             self.fencing_token = token
@@ -258,14 +261,17 @@ class HostedEntity(HostedActor):
         return await self.entities.router.claim(self.shard, self.fencing_token, attempt)
 
     def check_start(self) -> Awaitable[None] | None:
-        """Fail if the entity has a stored state: its type is durable in the version of other nodes, and not in this one."""
+        """Return a check that fails if the entity has a stored state, but is not durable in this node's program.
+
+        Returns None unless the type is durable on other nodes only, which run another version.
+        """
         persistence = self.entities.node.runtime.persistence
         if persistence is None or not self.entities.only_others_are_durable:
             return None
         return persistence.check_not_stored(self.cell)
 
     def screen(self, item: object) -> object | None:
-        """Decode a message that has come while the mailbox had no room."""
+        """Decode a mailbox item that was kept encoded because the mailbox was full. Returns None to skip the item."""
         if type(item) is not EncodedMessage:
             return super().screen(item)
         try:
@@ -298,7 +304,10 @@ class HostedEntity(HostedActor):
             self._leave_to_next_owner(self.cell.current.slot, failure)
 
     def blames_owner_change(self, failure: Exception) -> bool:
-        """While a member is lost, a method may wait in vain for the entities that it calls."""
+        """Whether a handler's failure is caused by a change of shard owners, and not by its message.
+
+        This includes a nested call without a reply while a member is unreachable or down.
+        """
         if not isinstance(failure, NO_REPLY) or not self.cell.is_durable:
             return isinstance(failure, StaleOwnerError)
         cluster = self.entities.node.cluster
@@ -306,18 +315,21 @@ class HostedEntity(HostedActor):
         return has_down or bool(cluster.state.unreachable) or not cluster.members or cluster.is_unconfirmed()
 
     def _leave_to_next_owner(self, slot: ReplySlot | None, failure: Exception | None) -> None:
-        """Let an unhandled ask of this node be repeated, unless the actor ends by itself."""
+        """Allow an unhandled ask to be sent again, if the actor was told to stop or its shard has a newer owner."""
         if slot is not None and (self.told_to_stop or isinstance(failure, StaleOwnerError)):
             slot.allow_repetition()
 
     def takes_over(self, item: object, failure: Exception | None) -> bool:
-        """Keep a message for the next actor, unless this one ends by itself without handling any: the next would, too."""
+        """Keep an unhandled message for the entity's next actor. Returns False if the caller has to discard it.
+
+        Nothing is kept if the actor has ended by itself before its first message, because the next actor would do so, too.
+        """
         message, slot = content_of(item)
         self._leave_to_next_owner(slot, failure)
         if not (self.cell.handled or self.told_to_stop or self.cancelled or self.entities.is_draining(self.shard)):
             if failure is not None or not self.cell.life.is_stopping:
                 return False
-            self.ref.discard(item, "its factory has stopped it at once", UnknownActorError)
+            self.ref.discard(item, "its factory has stopped it immediately", UnknownActorError)
             return True
         if self.paused is None or type(message) is AdaptedMessage:  # an adapter ends with its actor
             return False
@@ -349,18 +361,18 @@ class PausedEntity:
 
     @property
     def has_messages(self) -> bool:
-        """Whether messages have come for the entity since its actor began to stop."""
+        """Whether messages have come for the entity since its actor started to stop."""
         return bool(self._queued)
 
     @property
     def can_continue(self) -> bool:
-        """Whether the entity could continue here."""
+        """Whether the entity may stay on this node: its shard does not leave, and its messages are not refused."""
         return self.refusal is None and not self.entity.entities.is_draining(self.entity.shard)
 
-    def tell(self, message: Any) -> None:
+    def tell(self, message: object) -> None:
         self.deliver(message, None)
 
-    def deliver(self, message: Any, slot: ReplySlot | None) -> None:
+    def deliver(self, message: object, slot: ReplySlot | None) -> None:
         if slot is not None:
             self.entity.ref.refuse_circular_ask()
             slot.held_by = self.entity.ref
@@ -476,7 +488,7 @@ class EntityChildren(Children[ActorCell[Any]]):
         if self.remembering is None or entity_id in self.targets or self.stopping:
             return False
         shard = self.router.shard_of(entity_id)
-        return not (self.is_draining(shard) or self.remembering.knows(shard, entity_id))
+        return not (self.is_draining(shard) or self.remembering.is_stored(shard, entity_id))
 
     def running(self, entity_id: str) -> HostedEntity | None:
         """The actor of an entity on this node, even if it is stopping; None if there is none."""
@@ -499,7 +511,7 @@ class EntityChildren(Children[ActorCell[Any]]):
         entity = self.running(entity_id)
         return entity is not None and entity.mailbox.has_room
 
-    def deliver(self, entity_id: str, message: Any, slot: ReplySlot | None) -> None:
+    def deliver(self, entity_id: str, message: object, slot: ReplySlot | None) -> None:
         target = self.targets.get(entity_id)
         if target is None:
             self._deliver_first(entity_id, message, slot)
@@ -510,12 +522,12 @@ class EntityChildren(Children[ActorCell[Any]]):
             slot.may_call = False  # the ask passes the mailbox, because the actor may have to defer it
         target.deliver(message, slot)
 
-    def deliver_accepted(self, entity_id: str, message: Any, slot: ReplySlot | None, *, has_moved: bool = True) -> None:
+    def deliver_accepted(self, entity_id: str, message: object, slot: ReplySlot | None, *, has_moved: bool = True) -> None:
         """Deliver a message that an earlier actor of the entity has left. A full mailbox does not refuse it."""
         is_exempt = isinstance(message, MessagesWaiting | RoomQuery)
         self.deliver(entity_id, message if is_exempt else AcceptedMessage(unwrapped(message), has_moved), slot)
 
-    def _deliver_first(self, entity_id: str, message: Any, slot: ReplySlot | None) -> None:
+    def _deliver_first(self, entity_id: str, message: object, slot: ReplySlot | None) -> None:
         """Deliver a message to an entity that has no actor."""
         shard = self.router.shard_of(entity_id)
         if self.stopping:
@@ -528,7 +540,7 @@ class EntityChildren(Children[ActorCell[Any]]):
             ids = f"daemon_id(index, {self.behavior.num_shards}) gives the ids of all workers"
             why = f"{self.router.shard_type!r} has no worker {entity_id!r:.100}: {ids}"
             self.lose(entity_id, message, slot, UnknownActorError(why))
-        elif self.remembering is not None and not self.remembering.knows(shard, entity_id):
+        elif self.remembering is not None and not self.remembering.is_stored(shard, entity_id):
             if entity_id not in self._unstored:
                 self.remembering.remember(shard, entity_id)  # `on_stored` follows
             self._unstored.setdefault(entity_id, []).append((entity_id, message, slot))
@@ -542,13 +554,13 @@ class EntityChildren(Children[ActorCell[Any]]):
             else:
                 self.deliver(entity_id, message, slot)
 
-    def lose(self, entity_id: str, message: Any, slot: ReplySlot | None, error: Exception) -> None:
+    def lose(self, entity_id: str, message: object, slot: ReplySlot | None, error: Exception) -> None:
         if slot is not None:
             slot.fail(cast("AskError", error))  # or a `ShardCountError`, which says more
         self.node.runtime.dead_letter(unwrapped(message), self.entity_ref(entity_id), str(error))
 
-    def _refuse(self, entity_id: str, message: Any, slot: ReplySlot | None, reason: str | None = None) -> None:
-        """Give up a message that no actor has handled."""
+    def _refuse(self, entity_id: str, message: object, slot: ReplySlot | None, reason: str | None = None) -> None:
+        """Turn an unhandled message into a dead letter, unless it is an ask that can be sent again."""
         if slot is not None:
             slot.allow_repetition()
         self.router.repeat_or_lose((entity_id, message, slot), ActorStoppedError(reason or self.why_stopping))
@@ -610,12 +622,13 @@ class EntityChildren(Children[ActorCell[Any]]):
             self.deliver(*message)
 
     def refuse_unstored(self, reason: str, shard: int | None = None) -> None:
-        """The ids of entities that wait to be stored, in one shard or in all, will not be. Refuse their messages."""
+        """Refuse the messages that wait until the ids of remembered entities are stored, in one shard or in all."""
         for message in self.take_unstored(self.unstored_ids(shard)):
             self._refuse(*message, reason)
         self.bind_watches()
 
     def unstored_ids(self, shard: int | None) -> list[str]:
+        """The ids of remembered entities whose messages wait until the id is stored, in one shard or in all."""
         return [entity_id for entity_id in self._unstored if shard in (None, self.router.shard_of(entity_id))]
 
     def take_unstored(self, entity_ids: Iterable[str]) -> list[EntityMessage]:
@@ -639,7 +652,7 @@ class EntityChildren(Children[ActorCell[Any]]):
             entity.leave_queued_messages()
 
     def forget_deleted(self, entity_id: str, has_new_state: bool) -> None:
-        """An operator has deleted an entity, with its remembered id. Stop its actor, unless that has stored a new state."""
+        """Stop and forget an entity that an operator has deleted, unless its actor has stored a new state since."""
         shard, target = self.router.shard_of(entity_id), self.targets.get(entity_id)
         if isinstance(self.behavior, Daemons) or entity_id in self._unstored:
             return
@@ -652,7 +665,7 @@ class EntityChildren(Children[ActorCell[Any]]):
             entity.cell.stop(self.node.runtime.settings.grace)
 
     def pause(self, entity: HostedEntity) -> PausedEntity:
-        """Keep the messages of an actor that stops for the next one."""
+        """Divert new messages for a stopping actor into a `PausedEntity`, which keeps them for the next actor."""
         entity.paused = paused = PausedEntity(entity)
         self._set_target(entity, paused)
         self._passivator.remove(entity)
@@ -664,10 +677,10 @@ class EntityChildren(Children[ActorCell[Any]]):
             self.direct[entity.entity_id] = target
 
     def use_again(self, paused: PausedEntity) -> None:
-        """Messages have come for an actor that is about to stop. If possible, this actor handles them.
+        """Cancel the stop of an actor for which new messages have arrived, if it may continue on this node.
 
         An actor that has called `passivate` may have saved its state already, so the messages wait for the next one,
-        unless the actor may need them to answer an ask.
+        unless the actor may need them to reply to an ask.
         """
         if paused.can_continue and (paused.entity.work.needs_messages or not paused.requested):
             self.resume(paused)
@@ -687,7 +700,7 @@ class EntityChildren(Children[ActorCell[Any]]):
             entity.cell.context.passivate()  # which remembers that the actor has requested it
 
     def forget(self, cell: ActorCell[Any]) -> None:
-        """An actor has ended. If it was paused, its messages go to the next actor, or to the new owner of the shard."""
+        """Remove an actor that has ended. Messages kept for it go to the next actor, or to the new owner of the shard."""
         super().forget(cell)
         entity = cell.policy
         assert isinstance(entity, HostedEntity)  # there are no other children
@@ -717,7 +730,7 @@ class EntityChildren(Children[ActorCell[Any]]):
             self.on_shard_stopped(shard)
 
     def _update_remembered(self, entity: HostedEntity, remembering: RememberedEntities) -> None:
-        """An entity has ended, and no other actor follows now. Forget its id, or start it again later.
+        """Forget the id of a remembered entity that has ended, or start the entity again, depending on why it ended.
 
         The reason for the end is known only now: a stopping actor may fail, and its shard may stay after all.
         """
@@ -739,11 +752,11 @@ class EntityChildren(Children[ActorCell[Any]]):
         return self.router.shard_type in self.node.durable_types and not self.has_durable
 
     def is_draining(self, shard: int) -> bool:
-        """Whether messages that the entities of a shard leave go to another node."""
+        """Whether the entities of a shard are stopping because the shard moves to another node."""
         return shard in self.draining
 
     def end_drain(self, shard: int) -> list[PausedEntity]:
-        """The entities of a shard have stopped, or need not stop. Returns those that stop only because it was to leave."""
+        """End the draining and the preparation of a shard. Returns the entities that were stopped only for its move."""
         stopping = self.draining.pop(shard, [])
         if shard in self.preparations:
             self.preparations.pop(shard).end()

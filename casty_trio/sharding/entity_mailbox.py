@@ -4,7 +4,7 @@
 | --- | --- |
 | `tell`, ask | the overflow rule decides, unless the message may exceed the bound |
 | `AcceptedMessage` | it may exceed the bound |
-| `RoomQuery` | it is answered when there is room; see `sharding.send_windows` |
+| `RoomQuery` | it gets its reply when there is room; see `sharding.send_windows` |
 | timer, result of `pipe_to_self`, stored message, stop message | it is taken, and needs no room |
 
 A message may exceed the bound, up to a hard limit, if it does not show that the entity is too slow; see
@@ -55,22 +55,22 @@ def entity_bound(mailbox: Mailbox | None) -> Mailbox:
 
 
 class EntityActorRef(LocalRef[Any]):
-    """The ref to the present actor of an entity. The router passes the entity's messages to it."""
+    """The ref to the current actor of an entity. The router passes the entity's messages to it."""
 
     __slots__ = ()
     _mailbox: EntityMailbox  # pyright: ignore[reportIncompatibleVariableOverride] # only the constructor sets it
     sent: int
 
     def deliver(self, message: Any, slot: ReplySlot | None) -> None:
-        """As for any ref, but ``overflow="reject"`` raises nothing: the caller may be a connection."""
+        """Put a message into the mailbox. Overflow of a tell raises nothing, because the caller may be a connection."""
         kind: object = type(message)  # pyright: ignore[reportUnknownVariableType] # a message may be anything
         if slot is None or kind is AcceptedMessage or kind is RoomQuery:
             self.admit(message, slot, self._mailbox.put)
         else:
             super().deliver(message, slot)
 
-    def admit(self, message: Any, slot: ReplySlot | None, put: Callable[[Any], None]) -> None:
-        """Apply the table of this module to a message. If it is taken, ``put`` gets it as an item of a mailbox."""
+    def admit(self, message: object, slot: ReplySlot | None, put: Callable[[object], None]) -> None:
+        """Call ``put`` with a message if the bound of the mailbox allows it. The mailbox itself replies to a `RoomQuery`."""
         if slot is not None:
             slot.held_by = self
         if type(message) is RoomQuery:
@@ -89,7 +89,7 @@ class EntityActorRef(LocalRef[Any]):
 
 
 class EntityMailbox(MailboxChannel[Any]):
-    """The mailbox of the present actor of an entity.
+    """The mailbox of the current actor of an entity.
 
     Parameters:
         entity: the actor.
@@ -116,8 +116,8 @@ class EntityMailbox(MailboxChannel[Any]):
 
     # --- Messages -----------------------------------------------------------------------------------------------------
 
-    def admit(self, message: Any, slot: ReplySlot | None, put: Callable[[Any], None]) -> None:
-        """Count a message. Pass it to ``put``, as an item of a mailbox, or drop a message. Raises nothing."""
+    def admit(self, message: object, slot: ReplySlot | None, put: Callable[[object], None]) -> None:
+        """Call ``put`` with a message if there is room, and otherwise apply the overflow rule. Raises nothing."""
         self.sent += 1
         if type(message) is not AcceptedMessage:
             item = message if slot is None else AskedMessage(message, slot)
@@ -195,7 +195,7 @@ class EntityMailbox(MailboxChannel[Any]):
         return super()._may_drop(item) and id(item) not in (self._stored or ())
 
     def _take_oldest(self) -> list[object]:
-        """Deferred messages are older than the queued ones, and those for the next actor are younger."""
+        """Remove the oldest message for ``drop_oldest``: a deferred one, else a queued one, else one for the next actor."""
         deferred = self._entity.deferred
         oldest: list[object] = [] if deferred is None else deferred.take_oldest(self._may_drop)
         if not oldest and (queued := super()._take_oldest()):
@@ -214,11 +214,11 @@ class EntityMailbox(MailboxChannel[Any]):
 
     @property
     def has_urgent_query(self) -> bool:
-        """Whether the move of a shard waits for a sender that waits here."""
+        """Whether a sender that waits for room in this mailbox delays the move of a shard."""
         return any(slot.is_urgent for slot in self._queries.values())
 
     def add_query(self, slot: ReplySlot | None) -> None:
-        """Answer a `RoomQuery` with credit, now or when there is room."""
+        """Reply to a `RoomQuery` with the number of messages that its sender may send, now or when there is room."""
         if slot is None or slot.closed:
             return
         if self.has_room:
@@ -228,11 +228,11 @@ class EntityMailbox(MailboxChannel[Any]):
             self._queries[id(slot)] = slot
 
     def ask_ended(self, slot: ReplySlot) -> None:
-        """Forget a query that is over."""
+        """Forget a `RoomQuery` whose sender does not wait any more."""
         self._queries.pop(id(slot), None)
 
     def release(self, item: object) -> None:
-        """Give the free place to the sender that has waited longest. An empty mailbox lets no sender wait."""
+        """Free the room of an item, and give credit to the oldest waiting sender; to all if the mailbox is empty."""
         if type(item) in UNCOUNTED:
             return
         super().release(item)
@@ -248,11 +248,11 @@ class EntityMailbox(MailboxChannel[Any]):
                 self._queries.pop(next(iter(self._queries))).tell(credit)
 
     def _credit(self) -> int:
-        """The share of one sender in the free places."""
+        """The number of messages that one waiting sender may send: its share of the free room, up to `MAX_CREDIT`."""
         share = (self.load.capacity - self.load.count) / max(1, len(self._queries))
         return math.ceil(min(share, MAX_CREDIT))
 
     def dismiss_senders(self) -> None:
-        """The actor has ended. The senders that wait ask again, and so find the next actor, on this or another node."""
+        """Reply 0 to all senders that wait for credit, so that they ask again and reach the entity's next actor."""
         for slot in list(self._queries.values()):
             slot.tell(0)

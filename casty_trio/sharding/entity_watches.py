@@ -42,8 +42,8 @@ class EntityWatches:
     def instance_of(self, entity_id: str) -> WatchableRef[Any]:
         """The running actor of an entity, on this or another node. It never starts one.
 
-        A watch of the result ends at once if no actor is running. If messages for the entity are held, the watch waits for
-        the actor that they start.
+        A watch of the result ends immediately if no actor is running. If messages for the entity are held, the watch waits
+        for the actor that they start.
         """
         expected = self.expected.get(entity_id)
         if expected is None:
@@ -61,13 +61,13 @@ class EntityWatches:
         address = instance.address
         return self._node.remote.peers.ref(replace(address, path=f"{address.path}{ADAPTER}"), dial=True)
 
-    def take_over(self, former: EntityWatches) -> None:
-        """Take over the watches that wait for an actor."""
-        self.expected, former.expected = former.expected, {}
+    def take_over(self, previous: EntityWatches) -> None:
+        """Take over the waiting watches of the type's previous region, after the type was spawned again."""
+        self.expected, previous.expected = previous.expected, {}
         self.bind()
 
     def bind(self) -> None:
-        """Bind watches that wait for an actor, if it is running now."""
+        """Attach each waiting watch to the actor of its entity, unless the messages for the entity are still held."""
         for entity_id, expected in list(self.expected.items()):
             instance = self._running_instance(entity_id)
             if instance is not None:
@@ -75,7 +75,7 @@ class EntityWatches:
                 expected.found([instance])
 
     def _running_instance(self, entity_id: str) -> WatchableRef[Any] | None:
-        """None while messages for the entity are held."""
+        """A watchable ref to an entity's actor on the owner of its shard; None while the entity's messages are held."""
         entity = self._running(entity_id)
         if entity is not None:
             ref: WatchableRef[Any] = entity.cell.ref

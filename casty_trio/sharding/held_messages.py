@@ -68,8 +68,8 @@ def content_of(item: Any) -> tuple[Any, ReplySlot | None]:
     return (item.message, item.slot) if type(item) is AskedMessage else (item, None)
 
 
-def mailbox_item(message: Any, slot: ReplySlot | None) -> Any:
-    """The reverse of `content_of`."""
+def mailbox_item(message: object, slot: ReplySlot | None) -> object:
+    """The mailbox item for a message: an `AskedMessage` if it has a reply slot, and otherwise the message itself."""
     return message if slot is None else AskedMessage(message, slot)
 
 
@@ -188,7 +188,7 @@ class ShardMessageBuffer:
         return [message for shard in self for message in self.take(shard, until)]
 
     def discard_ended_asks(self) -> None:
-        """Make room for other messages."""
+        """Drop the held asks whose callers do not wait any more, to make room for other messages."""
         self.take_all(until=-math.inf)
 
     def messages(self) -> list[EntityMessage]:
@@ -235,7 +235,7 @@ class IncomingHandOff:
         self._received: dict[int, tuple[Epoch, list[EntityMessage | None]]] = {}
 
     def add(self, frame: ForwardedMessage, message: EntityMessage | None) -> None:
-        """Add a message if it is the next one. None stands for a message that could not be decoded, and is only counted."""
+        """Add a forwarded message if its index is the next one. None stands for a message that could not be decoded."""
         epoch, messages = self._received.get(frame.shard, (frame.epoch, []))
         if frame.index == 0 or epoch != frame.epoch:
             messages = []
@@ -245,7 +245,7 @@ class IncomingHandOff:
             self._received[frame.shard] = frame.epoch, messages
 
     def is_complete(self, frame: HandOffComplete) -> bool:
-        """Whether all messages have arrived. If not, the shard does not start here, and the former owner keeps them."""
+        """Whether all messages have arrived. If not, the shard does not start here, and the old owner keeps them."""
         epoch, messages = self._received.get(frame.shard, (frame.epoch, []))
         return not frame.count or (epoch == frame.epoch and len(messages) == frame.count)
 
@@ -272,7 +272,7 @@ class OutgoingHandOff:
     """
 
     def __init__(
-        self, cluster: ClusterService, shard_type: str, lose: Callable[[str, Any, ReplySlot | None, Exception], object]
+        self, cluster: ClusterService, shard_type: str, lose: Callable[[str, object, ReplySlot | None, Exception], object]
     ) -> None:
         self._cluster = cluster
         self._shard_type = shard_type

@@ -12,7 +12,7 @@ from casty_trio.sharding.node_context import NodeContext
 from casty_trio.sharding.region import Region, wait_shards_moved
 
 ABANDONED_INTERVAL: Final = 0.1
-"""Seconds between two searches of a leaving node for asks that no node can answer."""
+"""Seconds between two searches of a leaving node for asks that no node can serve."""
 
 MOVE_RESERVE: Final = 5.0
 """The last seconds of `leave_timeout`. Entities that still work use half of them to stop, and the rest is for the move."""
@@ -45,7 +45,7 @@ class ShardHandOver:
     async def hand_over(self, until: float) -> None:
         """Wait until the shards of this node have moved, or until a point in scheduler time, and stop all entities."""
         self.stop_hosting(until)
-        began = current_time()
+        started = current_time()
         await wait_shards_moved(self._node, self._running(), until)
         if late := [repr(region.shard_type) for region in self._running() if region.must_hand_off]:
             text = "the shards of %s have not moved in time, so messages to them may be lost: raise %s"
@@ -54,19 +54,19 @@ class ShardHandOver:
             region.entities.is_ending = True
         async with open_nursery() as nursery:
             nursery.start_soon(self._fail_abandoned_asks)
-            await self._wait_for_tasks(began, until - _reserve(until - began))
+            await self._wait_for_tasks(started, until - _reserve(until - started))
             await self._finish_entities()
             await self._stop_entities()
             nursery.cancel_scope.cancel()
 
-    async def _wait_for_tasks(self, began: float, until: float) -> None:
-        """Let entities that no other member takes finish the tasks that they have begun before a point in time."""
+    async def _wait_for_tasks(self, started: float, until: float) -> None:
+        """Wait for the background tasks that remaining entities had started before the hand-over, up to ``until``."""
         with anyio.CancelScope(deadline=until):
-            while any(region.shards.has_tasks(began) for region in self._running()):  # noqa: ASYNC110 - no end is announced
+            while any(region.shards.has_tasks(started) for region in self._running()):  # noqa: ASYNC110 - there is no event
                 await anyio.sleep(ABANDONED_INTERVAL)
 
     async def _fail_abandoned_asks(self) -> None:
-        """Fail asks that no node can answer, because this node waits for the handlers that have sent them."""
+        """Keep failing asks for shards that no node can take. Otherwise, the asking handlers would delay the leave."""
         while True:
             for region in self._running():
                 region.router.fail_abandoned_asks()

@@ -29,7 +29,7 @@ class LocalShards:
 
     @property
     def has_lost_store(self) -> bool:
-        """Whether the entities or their ids are stored, and only other nodes that may host them reach the store."""
+        """Whether the type needs the store, and this node cannot reach it while other possible hosts can."""
         name, node = self._router.shard_type, self._node
         is_stored = name in node.durable_types or name in node.remembered_types
         return is_stored and node.cluster.store.has_lost_store(self._router.role)
@@ -57,13 +57,16 @@ class LocalShards:
     # --- Moves --------------------------------------------------------------------------------------------------------
 
     def prepare_shard(self, shard: int) -> None:
-        """Let the entities of a shard come to rest; see `ShardPreparation`."""
+        """Let the entities of a shard finish their work before it moves; see `ShardPreparation`."""
         self.stop_direct_delivery(shard)  # `Region` has to find the results of their tasks among the messages
         actors = self._entities.by_shard.get(shard, {}).values()
         self._entities.preparations[shard] = ShardPreparation(actors, self._node.remote.circular_asks.hurry)
 
     def drain_shard(self, shard: int) -> None:
-        """Let the entities of a shard stop, and leave their queued messages. `on_shard_stopped` follows, perhaps at once."""
+        """Stop the entities of a leaving shard, and collect their queued messages for the new owner.
+
+        `EntityChildren.on_shard_stopped` is called after the last entity, perhaps before this method returns.
+        """
         if self._entities.is_draining(shard):
             return
         if shard in self._entities.preparations:
@@ -123,7 +126,7 @@ class LocalShards:
             entity.stop_without_store(self._node.runtime.abandon_changes)
 
     def abort_shard(self, shard: int) -> None:
-        """Stop the entities of a shard that another node has."""
+        """Stop the entities of a shard that another node owns now, and release its remembered ids."""
         self._entities.end_drain(shard)
         self.stop_shard(shard, self._node.runtime.settings.grace)
         self.release_remembered_ids(shard)
@@ -131,7 +134,7 @@ class LocalShards:
     # --- The end of the type ------------------------------------------------------------------------------------------
 
     def has_tasks(self, before: float) -> bool:
-        """Whether a task of `pipe_to_self` or `start_soon` runs that is open work, and has begun before a point in time."""
+        """Whether an entity still runs a background task that delays its stop, and that started by the time ``before``."""
         tasks = (
             task
             for entity in self._entities.all_actors()
@@ -166,7 +169,7 @@ class LocalShards:
                 if entity.paused is not None:
                     entity.paused.refusal = self._entities.why_stopping
 
-    def stop_entities(self, reason: str, *, at_once: bool = False) -> None:
+    def stop_entities(self, reason: str, *, immediately: bool = False) -> None:
         """Stop all entities after the current message. Messages that wait for them become dead letters with the reason."""
         grace = self._node.runtime.settings.grace
         self._entities.direct.clear()
@@ -177,7 +180,7 @@ class LocalShards:
         ]:
             if entity.paused is not None:
                 entity.paused.refusal = reason
-            if at_once:
+            if immediately:
                 entity.stop_before_successor()
             else:
                 entity.cell.stop(grace)

@@ -2,7 +2,7 @@
 
 The coordinator numbers its `Assignment`s upwards within a *term*, and a later assignment of a shard replaces an earlier
 one. A region obeys only the highest term to which it has reported. The *epoch* of a shard is its fencing token: the term and
-the number of the assignment that made the present owner its owner.
+the number of the assignment that made the current owner its owner.
 
 | Message | From | To |
 | --- | --- | --- |
@@ -13,10 +13,10 @@ the number of the assignment that made the present owner its owner.
 | `ShardAssignments` | coordinator | region |
 | `AssignmentsAck` | region | coordinator |
 | `FlushMarker` | every region | owner of a shard that moves |
-| `ForwardedMessage`, `HandOffComplete` | former owner | new owner |
+| `ForwardedMessage`, `HandOffComplete` | old owner | new owner |
 
-All of these may be lost with a connection. The sender repeats them until they are answered, and the last three as long as
-the shard is MOVING. The order of fields is the wire format: add new fields at the end, with a default.
+All of these may be lost with a connection. The sender repeats them until they are acknowledged, and the last three as long
+as the shard is MOVING. The order of fields is the wire format: add new fields at the end, with a default.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class AssignmentPhase(IntEnum):
         HOSTED: the owner hosts the shard.
         PREPARING: the owner hosts the shard, and brings its entities to rest, because it is to move to the target.
         MOVING: the owner is to hand the shard off to the target. All regions hold messages for it.
-        CANCELLING: the move is cancelled. The target says whether it has taken the shard already.
+        CANCELLING: the move is cancelled. The target reports whether it has taken the shard already.
         RETURNING: the target does not have the shard, or has returned it, so the owner is to host it again.
     """
 
@@ -94,10 +94,10 @@ class Assignment(msgspec.Struct, array_like=True, frozen=True):
 class RegisterRegion(msgspec.Struct, array_like=True, frozen=True, tag="h"):
     """A region has no coordinator and looks for one.
 
-    It is also the answer to a `RequestReport` with another configuration.
+    It is also the reply to a `RequestReport` with another configuration.
 
     Attributes:
-        term: the highest term that the sender knows.
+        term: the highest term that the sender has seen.
         num_shards: the number of shards that the sender expects.
         role: the role of the members that host the type; "" for all members.
         in_use: whether the type is in use with this configuration.
@@ -128,8 +128,8 @@ class RegionReport(msgspec.Struct, array_like=True, frozen=True, tag="r"):
         hosts: whether the region may be given shards.
         hosted: the shards that run here, with their epochs.
         handed_off: the shards that the region has handed off or is draining, with the uid of the target and the epoch. The
-            region does not know whether they run there. The target is 0 if the shard ended with the type, which was spawned
-            again since.
+            region has no confirmation that they run there. The target is 0 if the shard ended with the type, which was
+            spawned again since.
         ended: whether the type was stopped on this node, so that it does not take over any shard.
         used: the shards of which an entity has started here.
     """
@@ -178,7 +178,7 @@ class ShardAssignments(msgspec.Struct, array_like=True, frozen=True, tag="p"):
 
 
 class AssignmentsAck(msgspec.Struct, array_like=True, frozen=True, tag="a"):
-    """The answer to `ShardAssignments`. A region sends it again when one of the lists has changed.
+    """The reply to `ShardAssignments`. A region sends it again when one of the lists has changed.
 
     Attributes:
         term: the term of the coordinator.
@@ -186,7 +186,7 @@ class AssignmentsAck(msgspec.Struct, array_like=True, frozen=True, tag="a"):
         hosting: the shards that are to start here, or to return here, and run here now.
         busy: the shards that cannot leave now, because their entities work, or because the move was for an unused shard that
             is now in use.
-        used: the shards whose first entity has started since the last answer.
+        used: the shards whose first entity has started since the last reply.
         ready: the shards that are PREPARING, and whose entities are at rest.
     """
 
@@ -215,7 +215,7 @@ class ShardTypeMessage(msgspec.Struct, array_like=True, frozen=True):
         shard_type: the name of the type.
         message: the message.
         remembers: whether the sender remembers the entities of the type.
-        durable: whether the sender knows that the entities are durable.
+        durable: whether the sender has found that the entities are durable.
     """
 
     shard_type: Name
@@ -239,7 +239,7 @@ class FlushMarker(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ForwardedMessage(msgspec.Struct, array_like=True, frozen=True):
-    """A message that the former owner of a shard has accepted but not handled.
+    """A message that the old owner of a shard has accepted but not handled.
 
     Attributes:
         shard_type: the name of the type.
@@ -275,7 +275,7 @@ class ForwardedMessage(msgspec.Struct, array_like=True, frozen=True):
 
 
 class HandOffComplete(msgspec.Struct, array_like=True, frozen=True):
-    """The former owner has stopped the shard and sent all its messages.
+    """The old owner has stopped the shard and sent all its messages.
 
     Attributes:
         shard_type: the name of the type.

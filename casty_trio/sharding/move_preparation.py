@@ -13,13 +13,13 @@ shard must not wait for it. So `ShardPreparation` alternates between two modes:
               SERVING
 ```
 
-In a pause, no entity begins new work, so short work ends. Each pause is twice as long as the last one.
+In a pause, no entity starts new work, so short work ends. Each pause is twice as long as the last one.
 
 The remaining work may wait for an ask that is deferred, perhaps through other actors and nodes. `hurry` finds these asks and
 marks them as urgent, like priority inheritance in a scheduler. `actors.deferred_messages` says which messages an
 entity handles in each mode.
 
-No entity stops during the preparation. So if the move is called off, all of them continue with their states.
+No entity stops during the preparation. So if the move is cancelled, all of them continue with their states.
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ HURRY_INTERVAL: Final = 0.05
 """Seconds between two searches for urgent asks. A search may send a message for each ask that the entities wait for."""
 
 SCAN_INTERVAL: Final = 0.5
-"""Seconds between two searches for entities that have begun long work. A shard may have thousands of entities."""
+"""Seconds between two searches for entities that have started long work. A shard may have thousands of entities."""
 
 
 class ShardPreparation:
-    """The entities of one shard that is to move. The region calls `check` at short intervals.
+    """Waits until no entity of a shard has work in progress, so that it can move. The region calls `check` often.
 
     Parameters:
         entities: the running entities.
@@ -73,31 +73,34 @@ class ShardPreparation:
         self._pause_ends = self._scan_at = current_time() + FIRST_PAUSE
 
     def add(self, entity: HostedActor) -> None:
-        """An entity starts. The work of its start delays no pause, because there may always be an entity that starts."""
+        """Include an entity that starts during the preparation.
+
+        The current pause does not wait for it, because there may always be an entity that starts.
+        """
         self._attach(entity)
         if self.rules.mode is Mode.PAUSED:
             self._starting.add(entity)
 
     def remove(self, entity: HostedActor) -> None:
-        """An entity has ended."""
+        """Stop tracking an entity that has ended."""
         del self._entities[entity]
 
     def check(self, *, must_move: bool) -> None:
-        """Look at the work of the entities, and change the mode if it is time."""
+        """Check which entities still work, and switch between PAUSED, SERVING and READY. ``must_move`` lifts `MAX_PAUSE`."""
         if self.rules.mode not in (Mode.SERVING, Mode.PAUSED):
             return
         if self.rules.is_short_of_time:
             self._end_backlogs(self._long_backlogs)
         self._working = [entity for entity in self._working if self._works(entity)]
         if self.rules.mode is Mode.SERVING and not self._working:
-            self._begin_pause(math.inf if must_move else MAX_PAUSE)
+            self._start_pause(math.inf if must_move else MAX_PAUSE)
         if self.rules.mode is Mode.PAUSED:
             self._check_pause()
         self._hurry_asks()
         self._review_watched()
 
     def end(self) -> None:
-        """The shard stays: its entities handle all messages again."""
+        """End the preparation: the entities get their deferred messages, and defer no more."""
         for entity, deferred in self._entities.items():
             deferred.put_back(force=True)
             entity.deferred = None
@@ -121,12 +124,12 @@ class ShardPreparation:
         deferred = self._entities.get(entity)
         if deferred is None or not entity.cell.has_handler:
             return False
-        deferred.observe(_handler_began(entity))
+        deferred.observe(_handler_started(entity))
         return entity.cell.handles_message or entity.work.exists() or deferred.has_admitted
 
-    def _begin_pause(self, longest: float) -> None:
+    def _start_pause(self, max_pause: float) -> None:
         self.rules.mode = Mode.PAUSED
-        self._pause = min(2 * self._pause, longest)
+        self._pause = min(2 * self._pause, max_pause)
         self._pause_ends = current_time() + self._pause
 
     def _check_pause(self) -> None:
@@ -139,7 +142,7 @@ class ShardPreparation:
             self._end_pause()
 
     def _hurry_asks(self) -> None:
-        """Mark the asks for which the remaining work waits."""
+        """Mark the asks for which the working entities wait as urgent, so that their receivers do not defer them."""
         if current_time() >= self._hurry_at:
             self._hurry_at = current_time() + HURRY_INTERVAL
             tasks = [task for entity in self._working for task in (entity.cell.task, *entity.work.tasks) if task is not None]
@@ -162,13 +165,13 @@ class ShardPreparation:
         for entity in watched:
             deferred = self._entities.get(entity)
             if deferred is not None:
-                deferred.observe(_handler_began(entity))
+                deferred.observe(_handler_started(entity))
                 deferred.review()
                 if deferred.needs_review:
                     self._watched[entity] = None
 
 
-def _handler_began(entity: HostedActor) -> float:
+def _handler_started(entity: HostedActor) -> float:
     """Since when an entity has been busy with handlers, in scheduler time; infinity if no handler is running."""
     cell = entity.cell
     return cell.busy_since if cell.busy_since is not None and cell.handles_message else math.inf

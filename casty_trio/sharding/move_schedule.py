@@ -2,8 +2,8 @@
 
 | The shard moves because | Its entities may work | Then |
 | --- | --- | --- |
-| of a rebalance, first attempt | for one short pause | the move is called off, so the strategy tries idle shards first |
-| of a rebalance, further attempts | for `drain_timeout` | the move is called off, and tried again later |
+| of a rebalance, first attempt | for one short pause | the move is cancelled, so the strategy tries idle shards first |
+| of a rebalance, further attempts | for `drain_timeout` | the move is cancelled, and tried again later |
 | its node leaves | until `leave_timeout` is nearly over | the work is cancelled |
 | its node has lost the store, and they are durable | not at all; `Region` does not ask | the work is cancelled |
 """
@@ -22,7 +22,7 @@ CHECK_INTERVAL: Final = 0.02
 FIRST_DRAIN: Final = 0.25
 """Seconds for which stopping entities may wait for others in the first attempt. The time doubles with each attempt."""
 
-LONGEST_DRAIN: Final = 2.0
+MAX_DRAIN: Final = 2.0
 """The longest such time. It is shorter than the default timeout of asks, because all messages for the shard are held."""
 
 FORGET_AFTER: Final = 60.0
@@ -39,7 +39,7 @@ class MoveSchedule:
     def __init__(self, settings: ShardingSettings) -> None:
         self._timeout = settings.drain_timeout
         self._attempts: RecentCounter[int] = RecentCounter(settings.max_stay + settings.drain_timeout + FORGET_AFTER)
-        self._limits: dict[int, float] = {}  # by moving shard: when it has waited long enough in its present stage
+        self._limits: dict[int, float] = {}  # by moving shard: when it has waited long enough in its current stage
         self._check_at = math.inf
         self._short_from = self._work_until = self._cancel_at = math.inf
 
@@ -56,7 +56,7 @@ class MoveSchedule:
         return list(self._limits)
 
     def leave(self, now: float, work_for: float, cancel_after: float) -> None:
-        """All shards have to leave this node.
+        """Set the deadlines by which all shards have to leave this node. Earlier deadlines stay.
 
         Parameters:
             now: the time.
@@ -67,19 +67,21 @@ class MoveSchedule:
         self._work_until = min(self._work_until, now + work_for)
         self._cancel_at = min(self._cancel_at, now + cancel_after)
 
-    def begin_preparation(self, now: float, shard: int) -> None:
-        """An attempt to move a shard begins."""
+    def start_preparation(self, now: float, shard: int) -> None:
+        """Count an attempt to move a shard, and set how long it waits for the work of the entities."""
         self._attempts.happened(now, shard)
+        # A first attempt gives up after one pause. The strategy then tries other shards (`ShardHost.staying`), so it finds
+        # the idle ones without any reports about work.
         self._watch(now, shard, self._timeout if self.is_retry(shard) else 0.0)
 
     def is_retry(self, shard: int) -> bool:
-        """Whether an earlier attempt to move a shard was called off recently."""
+        """Whether an earlier attempt to move a shard was cancelled recently."""
         return self._attempts.of(shard)[0] > 1
 
-    def begin_drain(self, now: float, shard: int) -> None:
-        """The entities of a shard begin to stop."""
+    def start_drain(self, now: float, shard: int) -> None:
+        """Set how long the entities of a shard may take to stop. The time doubles with each attempt, up to `MAX_DRAIN`."""
         attempt, _ = self._attempts.of(shard)
-        self._watch(now, shard, min(FIRST_DRAIN * 2.0 ** min(attempt - 1, 30), LONGEST_DRAIN))
+        self._watch(now, shard, min(FIRST_DRAIN * 2.0 ** min(attempt - 1, 30), MAX_DRAIN))
 
     def _watch(self, now: float, shard: int, patience: float) -> None:
         if not self._limits:
@@ -87,11 +89,11 @@ class MoveSchedule:
         self._limits[shard] = now + patience
 
     def end(self, shard: int) -> None:
-        """A shard does not move any more."""
+        """Stop checking a shard whose move is complete or cancelled."""
         self._limits.pop(shard, None)
 
     def stopped(self, shard: int) -> None:
-        """All entities of a shard have stopped. If it was to leave, its next move is a first attempt again."""
+        """Stop checking a moving shard whose entities have all stopped. Its next move counts as a first attempt."""
         if self._limits.pop(shard, None) is not None:
             self._attempts.forget(shard)
 
@@ -100,10 +102,10 @@ class MoveSchedule:
         return now >= self._limits[shard]
 
     def has_drained_long(self, now: float, shard: int) -> bool:
-        """Whether the entities of a shard have had their time to stop. Then the next check is as far away again."""
+        """Whether the time in which the entities of a shard should stop is over. If so, this time starts again."""
         if now < self._limits[shard]:
             return False
-        self.begin_drain(now, shard)
+        self.start_drain(now, shard)
         return True
 
     def is_short_of_time(self, now: float) -> bool:

@@ -20,8 +20,8 @@ from casty_trio.model.member import Member
 from casty_trio.remote.node import Node
 from casty_trio.settings import ShardingSettings
 from casty_trio.sharding.coordinator import can_host
+from casty_trio.sharding.entity_queries import ShardQueries
 from casty_trio.sharding.messages import AssignmentsAck, RegionMessage, ShardTypeMessage
-from casty_trio.sharding.queries import ShardQueries
 from casty_trio.sharding.send_windows import SendWindows
 from casty_trio.transport import messages as wire
 from casty_trio.transport.frames import FrameKind
@@ -52,7 +52,7 @@ class NodeContext:
         durable_types: the types whose entities are durable. The node that starts the first one informs all members.
         remembered_types: the types that were spawned here with ``remember_entities=True``.
         nursery: runs the tasks of all sharded types.
-        queries: answers the queries for shards of this node.
+        queries: serves the queries for shards of this node.
         timer: calls `tick`. Call its method `wake` if the next tick may be due earlier.
     """
 
@@ -113,7 +113,7 @@ class NodeContext:
         return {uid: member for uid, member in self.members.items() if not self.cluster.has_ended(member)}
 
     def add_durable_type(self, shard_type: str) -> None:
-        """The entities of a type are durable. If this is new, inform all members, because any may coordinate the type."""
+        """Record that a type is durable. If this is new, inform all members, because any may coordinate the type."""
         if shard_type not in self.durable_types:
             self.durable_types.add(shard_type)
             for uid in self.members:

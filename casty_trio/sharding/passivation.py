@@ -93,7 +93,7 @@ class Passivator(Generic[E]):
         self.needs_idle_checks = True
 
     def add(self, entity: E) -> None:
-        """An actor runs from now on. If there are too many, passivate the least recently used one."""
+        """Count an entity that starts or resumes. If there are too many, passivate the least recently used one."""
         if self.has_limit:
             self._recent[entity.entity_id] = entity
             if len(self._recent) > self._limit:
@@ -106,5 +106,6 @@ class Passivator(Generic[E]):
             del self._recent[entity.entity_id]
 
     def touch(self, entity_id: str) -> None:
+        """Mark an entity as the most recently used one."""
         if entity_id in self._recent:
             self._recent.move_to_end(entity_id)

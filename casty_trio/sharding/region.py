@@ -12,7 +12,7 @@
 | `MoveSchedule` | how long a moving shard waits for its entities |
 
 No move of a shard loses a message while the nodes stay connected and their buffers have room. New messages wait on the nodes
-of their senders (`ShardRouter.held`). Messages that the entities have not handled go from the former owner to the new one
+of their senders (`ShardRouter.held`). Messages that the entities have not handled go from the old owner to the new one
 (`OutgoingHandOff`, `IncomingHandOff`). Only a node that leaves cancels work, when its time is over, and a node that has
 lost the store. `region_assignments` describes the steps of a move.
 
@@ -106,7 +106,7 @@ class RegionPolicy(ActorPolicy):
         await self.region.shards.finish(until)
 
     async def after_close(self) -> None:
-        """Wait, for a limited time, until other members have the remaining messages and know that the type has ended here.
+        """Wait briefly until other members have the remaining messages, and the report that the type has ended here.
 
         So messages that they send after the type was stopped do not come here any more.
         """
@@ -127,7 +127,7 @@ class Region:
     """One sharded type on this node.
 
     It runs the state machine `RegionAssignments`: it passes in messages of the coordinator and events of this node, and
-    performs the effects at once, without a checkpoint. The docstring of `region_assignments` has the steps of a move.
+    performs the effects immediately, without a checkpoint. The docstring of `region_assignments` has the steps of a move.
 
     Parameters:
         node: members and connections.
@@ -140,7 +140,7 @@ class Region:
         shard_type: the name of the type.
         entities: the entities on this node.
         router: sends messages to the owners of shards.
-        incoming: messages that former owners forward for shards which start here soon.
+        incoming: messages that old owners forward for shards which start here soon.
         shards: drains and stops the entities of whole shards.
         delivery: takes the messages for entities.
     """
@@ -185,13 +185,16 @@ class Region:
     # --- Members and coordinator --------------------------------------------------------------------------------------
 
     def members_changed(self) -> None:
-        """The members have changed, or a rejected type has to register again. This node is a member of the cluster."""
+        """Pass the current members and coordinator to the state machine. A rejected type registers again.
+
+        Call it only while this node is a member of the cluster.
+        """
         node, router, now = self.node, self.router, self.node.now()
         self._retry_at = math.inf
         if isinstance(router.rejection, ShardCountError):
             router.rejection, router.assignments = None, RegionAssignments(0, *self.config)
         if router.assignments.me != node.runtime.uid:  # it is a new member, perhaps of another cluster than before
-            hosts = self._may_host and self.entities.empty  # entities of the former member end first
+            hosts = self._may_host and self.entities.empty  # entities of the previous member end first
             retry = node.settings.retry
             router.assignments = RegionAssignments(node.runtime.uid, *self.config, hosts=hosts, retry=retry)
             if self.router.has_ended or router.forwards:
@@ -207,18 +210,18 @@ class Region:
         self._perform(router.assignments.set_members(now, owners, coordinator))
         self.review_hosting()
 
-    def take_over(self, former: Region) -> None:
-        """The type was spawned again: take over the assignments and the held messages of its last region."""
-        former.router.has_ended = True
-        router, last = self.router, former.router
+    def take_over(self, previous: Region) -> None:
+        """Take over the assignments and held messages of the type's previous region, after the type was spawned again."""
+        previous.router.has_ended = True
+        router, last = self.router, previous.router
         is_current = last.assignments.me == self.node.runtime.uid and not last.assignments.is_rejected
-        if is_current and former.config == self.config:
-            router.assignments, self._published_owners = last.assignments, former._published_owners
+        if is_current and previous.config == self.config:
+            router.assignments, self._published_owners = last.assignments, previous._published_owners
             if not router.forwards:
                 self._perform(router.assignments.reopen(self.node.now(), hosts=self._may_host))
         last.successor = router
         router.hold_again(last.held.take_all())
-        self.entities.watches.take_over(former.entities.watches)
+        self.entities.watches.take_over(previous.entities.watches)
 
     def receive(self, sender: int, message: RegionMessage | FlushMarker | HandOffComplete) -> None:
         """Handle a message of a coordinator or another region."""
@@ -237,7 +240,7 @@ class Region:
         return min(router.assignments.next_wakeup, router.check_hosts_at, self._moves.next_wakeup, self._retry_at)
 
     def tick(self, now: float) -> None:
-        """Repeat unanswered messages, and check moving shards and held messages."""
+        """Repeat unacknowledged messages, and check moving shards and held messages."""
         for shard in self._moves.due(now):
             if self.entities.is_draining(shard):
                 self._check_drain(now, shard)
@@ -252,7 +255,10 @@ class Region:
         self._perform(self.router.assignments.tick(now))
 
     def _check_preparation(self, now: float, shard: int) -> None:
-        """Let a shard move if its entities are at rest, or if this node cannot wait for them. Otherwise, it may stay."""
+        """Report a shard as ready to move if its entities are at rest, or if this node cannot wait for them.
+
+        In a rebalance, postpone the move if the entities work for too long.
+        """
         preparation, moves = self.entities.preparations[shard], self._moves
         preparation.rules.is_short_of_time = moves.is_short_of_time(now)
         preparation.check(must_move=self._leaving)
@@ -267,7 +273,7 @@ class Region:
             self._perform(self.router.assignments.postpone_move(now, shard))
 
     def _check_drain(self, now: float, shard: int) -> None:
-        """The entities of a shard have not stopped yet. Their stop messages may wait for messages that the move holds."""
+        """Enforce the time limits for the stopping entities of a shard: cancel their work, or postpone the move."""
         if self._cannot_commit:
             self.shards.stop_without_store(shard)
         elif self._moves.must_cancel(now):
@@ -275,6 +281,7 @@ class Region:
         elif self._moves.is_work_over(now):
             self.shards.end_work(shard)
         elif self._moves.has_drained_long(now, shard) and self.shards.is_busy(shard):
+            # The handler of a stop message may ask an entity whose messages this move holds.
             self._perform(self.router.assignments.postpone_move(now, shard))
 
     # --- Effects ------------------------------------------------------------------------------------------------------
@@ -301,12 +308,12 @@ class Region:
                 if source == MessageSource.RECEIVED:
                     self._publish_step(shard, "started", epoch)
             case PrepareShard(shard):
-                self._moves.begin_preparation(self.node.now(), shard)
+                self._moves.start_preparation(self.node.now(), shard)
                 self.shards.prepare_shard(shard)
                 self._check_preparation(self.node.now(), shard)
             case DrainShard(shard):
                 self.node.runtime.publish(HandOffAdvanced, shard_type, shard, "flushed")
-                self._moves.begin_drain(self.node.now(), shard)
+                self._moves.start_drain(self.node.now(), shard)
                 self.shards.drain_shard(shard)
             case ResumeShard(shard):
                 self._moves.end(shard)
@@ -338,7 +345,7 @@ class Region:
         if self._published_owners[shard] != uid:
             self._published_owners[shard] = uid
             self.node.runtime.publish(ShardHomeChanged, self.shard_type, shard, self.node.members.get(uid))
-        self.incoming.take(shard)  # drops messages of a cancelled move: the former owner has kept them
+        self.incoming.take(shard)  # drops messages of a cancelled move: the old owner has kept them
         self.router.send_held(shard)
         self.node.routes_changed = True
 
@@ -355,11 +362,11 @@ class Region:
                 self.router.repeat_or_lose(message, OutcomeUnknownError(MAY_HAVE_RUN))
 
     def _on_shard_stopped(self, shard: int) -> None:
-        """The last entity of a shard has stopped."""
+        """Tell the state machine that the last entity of a shard has stopped, so that a hand-off can continue."""
         if shard not in self.entities.preparations:  # else the shard is not draining yet
             self._moves.stopped(shard)
         self._perform(self.router.assignments.on_drained(self.node.now(), shard))
-        self.review_hosting()  # the entities of the former membership may have ended: see `members_changed`
+        self.review_hosting()  # the entities of the removed membership may have ended: see `members_changed`
 
     @property
     def _may_host(self) -> bool:
@@ -370,7 +377,7 @@ class Region:
         return self.entities.has_durable and self.shards.has_lost_store
 
     def review_hosting(self) -> None:
-        """Change whether this node may be given shards, if the reason has changed."""
+        """Tell the coordinator if this node can take shards again, or no longer, for example after it has lost the store."""
         may_host, assignments = self._may_host, self.router.assignments
         if may_host == assignments.hosts or (may_host and not self.entities.empty and not self._waits_for_store):
             return
@@ -384,7 +391,7 @@ class Region:
     # --- Rejection ----------------------------------------------------------------------------------------------------
 
     def _reject(self, reason: str) -> None:
-        """The other nodes have the type with another configuration."""
+        """Refuse all messages, because other nodes have another number of shards or another role. Register again later."""
         if self.router.rejection is None:
             shard_type, units = self.shard_type, "workers" if isinstance(self.entities.behavior, Daemons) else "shards"
             config, reason = (each.replace("shards", units, 1) for each in (describe_config(*self.config), reason))
@@ -407,12 +414,12 @@ class Region:
 
     @property
     def has_routes(self) -> bool:
-        """Whether this node knows the owners of shards. It may do so after the type has ended here."""
+        """Whether this node tracks the owners of the shards. It may do so after the type has ended here."""
         return not (self.router.has_ended or self.is_unknown) or any(self.router.assignments.routes)
 
     @property
     def forgets(self) -> bool:
-        """Whether the entities of shards that move here start only with a message."""
+        """Whether this node can host the type, but has spawned it without remembering its entities."""
         return self._can_host and self.entities.remembering is None
 
     def problem(self, num_shards: int) -> Exception | None:
@@ -446,14 +453,14 @@ class Region:
         return router.held.count > 0 or (self._can_host and not assignments.can_leave)
 
     def close(self) -> None:
-        """The type has ended here: refuse held messages, and later ones of other nodes."""
+        """End the type on this node: report it to the coordinator, and refuse held and later messages."""
         if not self.router.has_ended:
             self.router.has_ended = True
             self._perform(self.router.assignments.close(self.node.now()))
             self._refuse_all(ActorStoppedError(f"{self.shard_type} is stopping on {self.node.runtime.node_id}"))
 
     def on_end(self) -> None:
-        """The region's actor has ended."""
+        """Close the region, and wake the tasks and watches that wait for it. Called when the region's actor has ended."""
         self.close()
         self.node.routes_changed = True
         self.node.notify()
@@ -469,20 +476,20 @@ class Region:
         self._lose_remaining(error)
 
     def _lose_remaining(self, error: Exception) -> None:
-        """Messages that were to move with a shard are lost. Those that were sent may be handled by the new owner."""
+        """Give up the messages that were to move with a shard. If one was sent already, its outcome is unknown."""
         for message, was_sent in self.entities.outgoing.take_all():
             self.router.repeat_or_lose(message, OutcomeUnknownError(FORWARDED) if was_sent else error)
 
     def node_left(self, reason: str) -> None:
-        """This node has left the cluster for good."""
+        """Stop the entities and refuse all messages, because this node has left the cluster for good."""
         self._refuse_all(ActorStoppedError(reason))
         self._can_host = False
         self._forget_members()
 
     def node_downed(self) -> None:
-        """This node was removed from the cluster, and will join again as a new member. Others soon host its shards."""
+        """Stop the entities immediately and forget the shards, because this node was removed. It will join again."""
         reason = f"{self.node.runtime.node_id} is no member of the cluster any more"
-        self.shards.stop_entities(reason, at_once=True)
+        self.shards.stop_entities(reason, immediately=True)
         self._lose_remaining(ActorStoppedError(reason))
         self._forget_members()
 

@@ -5,12 +5,12 @@ each method returns (`Region._perform_one`). The machine does no input or output
 
 How a shard moves from node A to node B (`coordinator` describes the same from its side):
 
-1. A receives the assignment PREPARING, and brings the entities to rest (`PrepareShard`, answered by `on_prepared` or
+1. A receives the assignment PREPARING, and brings the entities to rest (`PrepareShard`, followed by `on_prepared` or
    `postpone_move`). All regions go on sending messages to A. A shard without entities skips this step.
 2. Every region receives the assignment MOVING. It closes its route (`_close_route`), so that `ShardRouter` holds new
    messages, and sends a flush marker to A, on the connection that its earlier messages took (`SendFlushMarker`).
 3. When A has the markers of all regions, no message for the shard is on its way any more. A stops the entities
-   (`DrainShard`, answered by `on_drained`).
+   (`DrainShard`, followed by `on_drained`).
 4. A sends the messages that they have not handled to B, and then `HandOffComplete` (`SendRemaining`).
 5. B starts the shard, with these messages first (`StartShard`), and confirms it to the coordinator.
 6. Every region receives the assignment HOSTED and sends the messages that it holds to B (`RouteTo`). A forgets the messages
@@ -34,7 +34,7 @@ The stages of a shard on its owner:
 | HANDED_OFF | the assignment HOSTED, with another owner | removed |
 | | the assignment RETURNING: the shard starts here again | HOSTING |
 
-Messages of the coordinator may be lost, so everything that was not answered is repeated.
+Messages of the coordinator may be lost, so everything that was not acknowledged is repeated.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class MessageSource(Enum):
         NONE: the shard starts without messages. Those that this node has kept become dead letters, because another node may
             have handled them.
         KEPT_HERE: the shard returns, and its entities had left messages here.
-        RECEIVED: the former owner has forwarded them.
+        RECEIVED: the old owner has forwarded them.
     """
 
     NONE = "none"
@@ -106,19 +106,19 @@ class StartShard(msgspec.Struct, frozen=True):
 
 
 class PrepareShard(msgspec.Struct, frozen=True):
-    """Bring the entities of a shard to rest. `on_prepared` or `postpone_move` is the answer."""
+    """Bring the entities of a shard to rest. `on_prepared` or `postpone_move` is the reply."""
 
     shard: int
 
 
 class DrainShard(msgspec.Struct, frozen=True):
-    """Stop the entities of a shard. `on_drained` is the answer."""
+    """Stop the entities of a shard. `on_drained` is the reply."""
 
     shard: int
 
 
 class ResumeShard(msgspec.Struct, frozen=True):
-    """The shard stays, although its move has begun. Its entities continue."""
+    """The shard stays, although its move has started. Its entities continue."""
 
     shard: int
 
@@ -132,8 +132,9 @@ class SendRemaining(msgspec.Struct, frozen=True):
 
 
 class ForgetShard(msgspec.Struct, frozen=True):
-    """Another node has the shard. If it was handed off, all messages of `SendRemaining` have arrived; otherwise, stop its
-    entities at once.
+    """Drop a shard that another node owns now.
+
+    After a hand-off, all messages of `SendRemaining` have arrived. Otherwise, stop its entities immediately.
     """
 
     shard: int
@@ -208,21 +209,21 @@ class OwnedShard(msgspec.Struct):
 
 
 class RegionAssignments:
-    """The assignments of one type's shards, as one node knows them.
+    """One node's view of the assignments of a type's shards.
 
     Parameters:
         me: the uid of this node.
         num_shards: the number of shards of the type.
         role: the role of members that host the type; "" for all members.
         hosts: whether this node may be given shards.
-        retry: the seconds after which an unanswered message is repeated.
+        retry: the seconds after which an unacknowledged message is repeated.
 
     Attributes:
         me: the uid of this node; 0 while it is no member.
         hosts: whether this node may be given shards.
         routes: for each shard, the uid of the node that gets its messages; 0 while messages are held.
         term: the highest term to which this region has reported.
-        has_assignments: whether the present coordinator has sent assignments.
+        has_assignments: whether the current coordinator has sent assignments.
         has_hosts: whether any region may be given shards, according to the coordinator.
         is_rejected: whether the coordinator has another configuration.
         settled: 0 while shards may move; later the up number of the youngest member that was taken into account.
@@ -311,7 +312,7 @@ class RegionAssignments:
 
     @property
     def can_leave(self) -> bool:
-        """Whether this node has no shards and will get none, because its coordinator knows that it hosts none."""
+        """Whether this node has no shards and will get none, because the coordinator has its report that it takes none."""
         expected = any(self.me in (assignment.owner, assignment.target) for assignment in self._pending.values())
         return not self.hosts and self._is_up_to_date and not self._owned and not expected
 
@@ -338,7 +339,7 @@ class RegionAssignments:
         return self._take_effects(now)
 
     def close(self, now: float) -> list[RegionEffect]:
-        """The type has stopped on this node. The region still sends flush markers behind its earlier messages."""
+        """Give up all shards, and report that the type has stopped on this node. The region still sends flush markers."""
         self._open = self.hosts = self._in_use = False
         self._stopped |= {shard: own.epoch for shard, own in self._owned.items()}
         self._owned.clear()
@@ -350,7 +351,7 @@ class RegionAssignments:
         return self._take_effects(now)
 
     def reopen(self, now: float, *, hosts: bool) -> list[RegionEffect]:
-        """The type starts again on this node.
+        """Register with the coordinator again, because the type was spawned again on this node.
 
         Messages wait until the coordinator has sent all assignments again. The type may have stopped on other nodes, too,
         which have not informed this one.
@@ -377,7 +378,7 @@ class RegionAssignments:
                 self._drain_if_flushed(shard)
             case HandOffComplete(shard=shard, epoch=epoch) if self._open and shard in self._pending:
                 number = self._pending[shard].number
-                if epoch == self._epoch(number):  # the former owner has stopped the shard, to move it here
+                if epoch == self._epoch(number):  # the old owner has stopped the shard, to move it here
                     if shard not in self._owned:
                         self._start(shard, number, MessageSource.RECEIVED)
                     self._acknowledge()
@@ -391,7 +392,7 @@ class RegionAssignments:
         return self._take_effects(now)
 
     def mark_used(self, shard: int) -> None:
-        """An entity of the shard starts here, so a move would lose state from now on. The next `tick` reports that."""
+        """Record that an entity of a shard starts here, so a move would lose state. The next `tick` reports it."""
         own = self._owned.get(shard)
         if own is not None and not own.used and own.stage <= ShardStage.FLUSHING:
             own.used = True
@@ -401,7 +402,7 @@ class RegionAssignments:
             self._newly_used[shard] = None
 
     def on_prepared(self, now: float, shard: int) -> list[RegionEffect]:
-        """The entities of the shard are at rest, or must not be waited for any longer."""
+        """Report a shard as ready to move: its entities are at rest, or this node cannot wait for them any longer."""
         own = self._owned.get(shard)
         if own is not None and own.stage == ShardStage.PREPARING:
             own.stage = ShardStage.READY
@@ -409,7 +410,7 @@ class RegionAssignments:
         return self._take_effects(now)
 
     def on_drained(self, now: float, shard: int) -> list[RegionEffect]:
-        """The entities of the shard have stopped."""
+        """Hand a draining shard off to its target, now that its entities have stopped."""
         own = self._owned.get(shard)
         if own is not None and own.stage == ShardStage.DRAINING:
             own.stage = ShardStage.HANDED_OFF
@@ -432,15 +433,15 @@ class RegionAssignments:
         return -math.inf if self._newly_used else self._retry_at
 
     def tick(self, now: float) -> list[RegionEffect]:
-        """Report shards that are newly in use, and repeat what was not answered."""
+        """Report shards that are newly in use, and repeat unacknowledged messages."""
         if self._newly_used:
             self._acknowledge()
         if now >= self._retry_at:
             self._retry_at = math.inf
-            self._repeat_unanswered()
+            self._repeat_unacknowledged()
         return self._take_effects(now)
 
-    def _repeat_unanswered(self) -> None:
+    def _repeat_unacknowledged(self) -> None:
         if self._confirmed_report < self._last_report:
             self._send_report()
         self._register()
@@ -455,7 +456,7 @@ class RegionAssignments:
 
     @property
     def _awaits_decision(self) -> bool:
-        """Whether a shard is ready to move or refuses to, and the coordinator has not answered that."""
+        """Whether a shard is ready to move or refuses to, and the coordinator has not sent its next assignment."""
         return any(own.refuses_move or own.stage == ShardStage.READY for own in self._owned.values())
 
     # --- Terms and reports --------------------------------------------------------------------------------------------
@@ -524,7 +525,7 @@ class RegionAssignments:
         if message.term != self.term or sender != self.term[1]:
             return
         if message.last_report < self._first_report:
-            return  # the coordinator sent it before it knew that the type was spawned again here
+            return  # the coordinator sent it before it got the report that the type was spawned again here
         self.has_assignments = self.has_assignments or sender == self._coordinator
         self._in_use = self._in_use or self._open
         self.has_hosts = message.has_hosts
@@ -565,7 +566,7 @@ class RegionAssignments:
                 if self._open:
                     self._start(shard, assignment.number, MessageSource.NONE)
             case AssignmentPhase.MOVING if own is not None:
-                self._begin_move(own, assignment)
+                self._start_move(own, assignment)
             case AssignmentPhase.HOSTED | AssignmentPhase.CANCELLING if ours and own is not None:
                 self._cancel_move(shard, own)
             case AssignmentPhase.RETURNING if ours and own is not None:
@@ -580,7 +581,9 @@ class RegionAssignments:
             own.token = self.term[0], assignment.number
 
     def _prepare(self, assignment: Assignment) -> None:
-        """The shard is still hosted by its owner, which brings the entities to rest."""
+        """Apply the assignment PREPARING: messages still go to the owner, which lets the entities finish their work."""
+        # The route stays open. If messages were held already, one long call would freeze the whole shard, and entities that
+        # ask each other would wait for held messages.
         self._apply(replace(assignment, phase=AssignmentPhase.HOSTED, target=0))
         own = self._owned.get(assignment.shard)
         if own is not None and own.stage == ShardStage.HOSTING:
@@ -593,13 +596,13 @@ class RegionAssignments:
         self._effects.append(StartShard(shard, epoch, source))
 
     def _give_up_shard(self, shard: int, own: OwnedShard | None) -> None:
-        """Another node has the shard: after a hand-off, forget what was forwarded; otherwise, stop its entities."""
+        """Drop this node's ownership of a shard, if it has one, because the shard was assigned anew."""
         if own is not None:
             del self._owned[shard]
             self._markers.pop(shard, None)
             self._effects.append(ForgetShard(shard, own.stage == ShardStage.HANDED_OFF))
 
-    def _begin_move(self, own: OwnedShard, assignment: Assignment) -> None:
+    def _start_move(self, own: OwnedShard, assignment: Assignment) -> None:
         if assignment.only_unused:  # the assignment that has ended an earlier move may have been left out
             self._cancel_move(assignment.shard, own)
         own.number, own.target = assignment.number, assignment.target
@@ -625,7 +628,7 @@ class RegionAssignments:
             own.stage = ShardStage.HOSTING
 
     def _take_back(self, shard: int, own: OwnedShard, assignment: Assignment) -> None:
-        """The move was cancelled, and the target does not have the shard any more, if it ever had it."""
+        """Host a shard again after a cancelled move. Its kept messages are delivered unless the target may have run them."""
         self._cancel_move(shard, own)
         if own.stage == ShardStage.HANDED_OFF:
             may_have_run = own.target == assignment.target  # RETURNING names the target only if it may have hosted the shard
@@ -651,8 +654,8 @@ class RegionAssignments:
 
         Messages may wait here for a connection to an owner that has crashed. The coordinator may remove this owner earlier
         than this node does. Then the route stays closed until this node has removed the owner, too, and has got these
-        messages back. If the coordinator still has the last owner as a member, the route opens at once. Messages that come
-        back later are lost, if they `may_be_overtaken`.
+        messages back. If the coordinator still has the last owner as a member, the route opens immediately. Messages that
+        come back later are lost, if they `may_be_overtaken`.
         """
         for assignment in [each for each in self._pending.values() if each.phase == AssignmentPhase.HOSTED]:
             shard, owner = assignment.shard, assignment.owner
@@ -672,9 +675,9 @@ class RegionAssignments:
 
     def _take_effects(self, now: float) -> list[RegionEffect]:
         unregistered = self._open and not self.has_assignments and self._coordinator != 0
-        unanswered = unregistered or (self._confirmed_report < self._last_report and self.term[1] in self._members)
+        unacknowledged = unregistered or (self._confirmed_report < self._last_report and self.term[1] in self._members)
         is_moving = any(each.phase == AssignmentPhase.MOVING for each in self._pending.values())
-        if unanswered or is_moving or self._awaits_decision:
+        if unacknowledged or is_moving or self._awaits_decision:
             self._retry_at = min(self._retry_at, now + self._retry)
         effects, self._effects = self._effects, []
         return effects

@@ -57,7 +57,7 @@ class DelayedRestarts:
         self._waiting: dict[str, ScheduledCall] = {}
 
     def failed(self, entity_id: str) -> None:
-        """An entity has failed."""
+        """Count a failure of an entity, and schedule its restart with exponential backoff."""
         times = self._failures.happened(current_time(), entity_id)
         self.start_later(entity_id, self._backoff.delay(times, self._runtime.env.rng))
 
@@ -65,7 +65,7 @@ class DelayedRestarts:
         """Start an entity after some seconds; infinity means never. This replaces an earlier delay."""
         self._cancel(entity_id)
         if delay < math.inf:
-            due = self._waiting[entity_id] = ScheduledCall(current_time() + delay, lambda: self._begin(entity_id))
+            due = self._waiting[entity_id] = ScheduledCall(current_time() + delay, lambda: self._on_due(entity_id))
             self._runtime.watch_deadline(due)
 
     def forget(self, entity_id: str) -> None:
@@ -77,7 +77,7 @@ class DelayedRestarts:
         if (due := self._waiting.pop(entity_id, None)) is not None:
             due.close()
 
-    def _begin(self, entity_id: str) -> None:
+    def _on_due(self, entity_id: str) -> None:
         del self._waiting[entity_id]
         self._start(entity_id)
 
@@ -123,7 +123,7 @@ class RememberedEntities:
 
     Parameters:
         node: has the settings, the log and the tasks.
-        router: knows the shards and the entities of this node.
+        router: has the shards and the entities of this node.
         store: the store.
         keep_alive: the seconds after which an entity that has stopped by itself starts again. None if it is forgotten.
     """
@@ -142,7 +142,7 @@ class RememberedEntities:
         self._restarts = DelayedRestarts(self._runtime, self.revive)
 
     def close(self) -> None:
-        """The type has stopped on this node."""
+        """Make no more calls to the store, because the type has stopped on this node."""
         self._closed = True
 
     @property
@@ -153,14 +153,14 @@ class RememberedEntities:
     # --- Shards -------------------------------------------------------------------------------------------------------
 
     def claim(self, shard: int) -> None:
-        """This node owns a shard from now on."""
+        """Claim the stored ids of a shard that this node owns from now on, and start these entities, in the background."""
         self.release(shard)  # of an earlier ownership
         token = self._router.assignments.fencing_token(shard)
         self._owned[shard] = _StoredIds(ShardClaim(shard, self._node.cluster.state.cluster, token, self._node.runtime.uid))
         self._call_store(shard)
 
     def release(self, shard: int) -> None:
-        """This node does not own a shard any more."""
+        """Drop the ids of a shard from memory and cancel their restarts, because this node does not own it any more."""
         ids = self._owned.pop(shard, None)
         for entity_id in ids.stored if ids is not None else ():
             self._restarts.forget(entity_id)
@@ -173,14 +173,14 @@ class RememberedEntities:
             self._call_store(shard)
 
     def revive_shard(self, shard: int) -> None:
-        """A shard stays here after all: start the entities that have stopped."""
+        """Start the stopped entities of a shard again, after its move was cancelled."""
         if shard in self._owned:
             self._start_gradually(self._owned[shard].stored)
             self._call_store(shard)  # for changes that were not stored in the meantime
 
     # --- Entities -----------------------------------------------------------------------------------------------------
 
-    def knows(self, shard: int, entity_id: str) -> bool:
+    def is_stored(self, shard: int, entity_id: str) -> bool:
         """Whether the id of an entity is stored, so that it may start."""
         return shard in self._owned and entity_id in self._owned[shard].stored
 
@@ -189,7 +189,7 @@ class RememberedEntities:
         self._change(shard, entity_id, runs=True)
 
     def stopped(self, shard: int, entity_id: str) -> None:
-        """An entity was passivated or has stopped by itself."""
+        """Delete the id of an entity that was passivated or has stopped by itself. A daemon starts again later instead."""
         if self._keep_alive is not None:
             self._restarts.start_later(entity_id, self._keep_alive)
         else:
@@ -206,13 +206,13 @@ class RememberedEntities:
         self._call_store(shard)
 
     def failed(self, entity_id: str) -> None:
-        """An entity has failed. It starts again after a delay, or with the next message."""
+        """Schedule the restart of a failed entity. A message starts it earlier."""
         self._restarts.failed(entity_id)
 
     def revive(self, entity_id: str) -> bool:
         """Start a remembered entity, if it may run here and does not. Returns whether it was started."""
         shard = self._router.shard_of(entity_id)
-        may_run = self._runtime.running and self._router.assignments.accepts(shard) and self.knows(shard, entity_id)
+        may_run = self._runtime.running and self._router.assignments.accepts(shard) and self.is_stored(shard, entity_id)
         return may_run and self._entities.start_absent(entity_id)
 
     def _start_gradually(self, entity_ids: Iterable[str]) -> None:
@@ -231,7 +231,7 @@ class RememberedEntities:
     # --- The store ----------------------------------------------------------------------------------------------------
 
     def _call_store(self, shard: int) -> None:
-        """Have the store called for a shard, unless the task that does it is running."""
+        """Start the task that claims a shard and stores its changed ids, unless the task is running."""
         if shard not in self._calling and not self._closed:
             self._calling.add(shard)
             name = f"stores the entities of {self._router.shard_type}, shard {shard}"

@@ -95,21 +95,21 @@ class LocalEntities(Protocol):
         """Whether a message for an entity has to wait until the id of the entity is stored."""
         ...
 
-    def deliver(self, entity_id: str, message: Any, slot: ReplySlot | None) -> None:
+    def deliver(self, entity_id: str, message: object, slot: ReplySlot | None) -> None:
         """Pass a message to an entity of this node, and start the entity if necessary."""
 
-    def lose(self, entity_id: str, message: Any, slot: ReplySlot | None, error: Exception) -> None:
+    def lose(self, entity_id: str, message: object, slot: ReplySlot | None, error: Exception) -> None:
         """Turn a message into a dead letter, and fail its ask with the error."""
 
     def bind_watches(self) -> None:
-        """No messages of a shard are held any more: bind watches that have waited for that."""
+        """Attach waiting watches to the actors of their entities. Called after held messages were sent."""
 
     def start_absent(self, entity_id: str) -> bool:
         """Start an entity without a message, unless it is there or has to stop. Returns whether it was started."""
         ...
 
     def on_stored(self, entity_ids: Iterable[str]) -> None:
-        """The ids of these entities are stored, so they may start."""
+        """Deliver the messages that have waited until the ids of these remembered entities were stored."""
 
     def refuse_unstored(self, reason: str, shard: int) -> None:
         """The ids of some entities of a shard cannot be stored: refuse the messages that wait for these entities."""
@@ -159,7 +159,7 @@ class SentEntityAsk(msgspec.Struct):
         if not may_be_repeated(error, slot.repeated, watched=slot.watched):
             return False
         if slot.repeated and router.entities.stopping and router.assignments.has_no_hosts:
-            return False  # no node will answer it, and this node cannot leave while one of its handlers waits
+            return False  # no node will reply to it, and this node cannot leave while one of its handlers waits
         runtime = router.node.runtime
         left = self.time_left
         if left <= 0:
@@ -205,7 +205,7 @@ class ShardRouter:
         dropped: the number of messages for which the buffer had no room.
         sent: the number of messages that were sent to other nodes.
         strays: the number of messages that came from other nodes for shards that are not here.
-        lost_owners: the uids of members that are down, if the entities are durable: others start them at once.
+        lost_owners: the uids of members that are down, if the entities are durable: others start them immediately.
         successor: the router of the region that has replaced this one, for asks that are repeated later.
     """
 
@@ -269,8 +269,8 @@ class ShardRouter:
     def request_higher_token(self, shard: int, refused: tuple[int, int]) -> None:
         """Ask the coordinator for a higher term, if a store has refused the token by which this node owns a shard.
 
-        Both sides of a partition may have continued, and the side that has ended may have had the higher terms. A former
-        owner gains nothing by this request: a term begins only when all members have reported to it.
+        Both sides of a partition may have continued, and the side that has ended may have had the higher terms. An old
+        owner gains nothing by this request: a term starts only when all members have reported to it.
         """
         term, coordinator = refused[0] + TERM_LEAP, self.assignments.term[1]
         if self.assignments.accepts(shard) and self.assignments.fencing_token(shard) == refused and term < LAST_TERM:
@@ -317,7 +317,7 @@ class ShardRouter:
             self.entities.lose(*message, AskError(str(error)))
 
     def as_sent_ask(self, message: EntityMessage) -> SentEntityAsk | None:
-        """See `AskableRef.as_sent_ask`. While the type stops on this node, no other attempt could succeed."""
+        """A record with which a local ask can be sent again. None if the type is not durable, or stops on this node."""
         if self.shard_type not in self.node.durable_types or self.entities.stopping or self.rejection is not None:
             return None
         return SentEntityAsk(self, message, self.node.runtime.uid, 0, self.node.now())
@@ -339,7 +339,7 @@ class ShardRouter:
         else:
             self.hold_again([message])
 
-    async def send(self, entity_id: str, message: Any) -> bool:
+    async def send(self, entity_id: str, message: object) -> bool:
         """Wait for room on the way to another node, and send the message there.
 
         Returns False if the entity is on this node, or its owner is still unknown. Then the caller has to deliver it.
@@ -398,7 +398,7 @@ class ShardRouter:
             self.repeat_or_lose(message, RequestRefusedError(str(error)))
 
     def _end_if_too_old(self, slot: ReplySlot) -> bool:
-        """Fail an ask that may not be repeated any more, because this machine was suspended. Returns whether it did."""
+        """Fail an ask whose time for repetitions is over, as after a suspend of this machine. Returns whether it did."""
         sent: SentEntityAsk | None = getattr(slot, "sent", None)
         if sent is None or sent.time_left > 0:
             return False
@@ -426,8 +426,8 @@ class ShardRouter:
             packed = wire.pack_entity(*head, entity_id, name, body, slot.ask_id, repeated=repeated, nested=nested)
             if slot.watched:
                 packed = wire.with_fields(FrameKind.ENTITY, packed, watch=True)
-            former: SentEntityAsk | None = getattr(slot, "sent", None)
-            since = former.since if former is not None else self.node.runtime.env.now()
+            previous: SentEntityAsk | None = getattr(slot, "sent", None)
+            since = previous.since if previous is not None else self.node.runtime.env.now()
             slot.sent = SentEntityAsk(self, message, uid, number, since)
         try:
             peer.write(FrameKind.ENTITY, packed, uid, number)
@@ -513,7 +513,7 @@ class ShardRouter:
             self.node.nursery.start_soon(continue_later, "held messages")
 
     async def _send_held_later(self, shard: int, uid: int, unsent: bytes) -> None:
-        """Continue when the connection has room for the next message."""
+        """Wait until the connection has room for the frame ``unsent``, and then send the shard's held messages."""
         peer = self.node.cluster.connections.peer_of(uid)
         if peer is not None:
             await peer.wait_for_room(FrameKind.ENTITY, unsent, uid)
@@ -527,7 +527,7 @@ class ShardRouter:
             self.repeat_or_lose(message, error)
 
     def fail_abandoned_asks(self) -> None:
-        """Fail the held asks that no node can answer. Other messages still wait for a new host."""
+        """Fail the held asks for shards that no node has or can take. Other messages still wait for a new host."""
         error = ActorStoppedError(f"{self.shard_type} has stopped on all nodes")
         for shard in self.held:
             if self.assignments.is_abandoned(shard):
@@ -535,7 +535,7 @@ class ShardRouter:
                     slot.fail(error)
 
     def check_hosts(self, now: float) -> None:
-        """Messages wait for an owner. If no member hosts the type, log that once, and let them wait.
+        """Log one warning if messages are held because no member hosts the type. The messages keep waiting.
 
         But if no program has spawned the type here (`forwards`), refuse those that have waited for `UNKNOWN_TYPE_TIMEOUT`.
         """

@@ -1,7 +1,7 @@
 """Flow control for `send` to entities, at the sender. Nodes and clients use it; `sharding.entity_mailbox` is the other end.
 
 A sender has credit for each entity: a number of messages and of bytes. When it is used up, the sender asks the entity's
-mailbox for more with a `RoomQuery`, and the mailbox answers when it has room. This is credit-based flow control, as for the
+mailbox for more with a `RoomQuery`, and the mailbox replies when it has room. This is credit-based flow control, as for the
 streams of HTTP/2: a full mailbox stops its own senders, and the connection continues.
 
 The query is an ordinary ask. So it follows the earlier messages through a contact, waits with them while their shard moves,
@@ -23,7 +23,7 @@ FIRST_CREDIT: Final = 16
 """The number of messages that a sender may send to an entity before its first query."""
 
 MAX_CREDIT: Final = 256
-"""The largest number of messages that one answer allows."""
+"""The largest number of messages that one reply allows."""
 
 CREDIT_BYTES: Final = 256 * 1024
 """The bytes after which a sender has to ask again, whatever the number of messages."""

@@ -37,6 +37,7 @@ from casty_trio.serialization import refs
 from casty_trio.sharding.coordinator_service import LocalCoordinators
 from casty_trio.sharding.delivery import EntityDelivery
 from casty_trio.sharding.entity_frames import EntityFrameReceiver
+from casty_trio.sharding.entity_queries import ShardQueries
 from casty_trio.sharding.entity_refs import DaemonRef, EntityRef, RegionRef
 from casty_trio.sharding.held_messages import fail_if_not_joined
 from casty_trio.sharding.leaving import ShardHandOver
@@ -49,7 +50,6 @@ from casty_trio.sharding.messages import (
     ShardTypeMessage,
 )
 from casty_trio.sharding.node_context import NodeContext
-from casty_trio.sharding.queries import ShardQueries
 from casty_trio.sharding.region import Region, RegionPolicy
 from casty_trio.sharding.remembered_entities import DaemonIds
 from casty_trio.sharding.routing import UNKNOWN_TYPE_TIMEOUT, unknown_type_error
@@ -73,7 +73,7 @@ class ShardingService:
 
     Attributes:
         topology: sends the members, the types and the owners of shards to clients.
-        queries: answers the queries for shards of this node.
+        queries: serves the queries for shards of this node.
         frames: receives the messages for entities.
         leaving: hands the shards over before the node leaves.
     """
@@ -142,11 +142,11 @@ class ShardingService:
         return cell.ref
 
     def _add_region(self, region: Region) -> None:
-        """Replace the region of a type, if there is one."""
-        former = self._regions.get(region.shard_type)
-        self._regions[region.shard_type] = region  # first, because this node handles its messages to itself at once
-        if former is not None:
-            region.take_over(former)
+        """Register the region of a type. It takes over from the previous one, if there is one."""
+        previous = self._regions.get(region.shard_type)
+        self._regions[region.shard_type] = region  # first, because this node handles its messages to itself immediately
+        if previous is not None:
+            region.take_over(previous)
         if self._node.members:
             region.members_changed()
 
@@ -225,7 +225,7 @@ class ShardingService:
         return EntityRef(region.delivery, entity_id)
 
     def wake_entity(self, shard_type: str, entity_id: str) -> bool:
-        """Messages wait in the store for an entity. Ask it to take them, and return True, if this node owns its shard."""
+        """Tell an entity to read its messages from the store. Returns False if this node does not own its shard."""
         region = self.spawned_region(shard_type)
         if region is None or not is_entity_id(entity_id) or not region.delivery.is_here(entity_id):
             return False
@@ -233,7 +233,7 @@ class ShardingService:
         return True
 
     def forget_entity(self, shard_type: str, entity_id: str, has_new_state: bool) -> bool:
-        """An operator has deleted an entity. Let it stop, and return True, if this node owns its shard."""
+        """Stop an entity that an operator has deleted. Returns False if this node does not own its shard."""
         region = self.spawned_region(shard_type)
         if region is None or not is_entity_id(entity_id) or not region.delivery.is_here(entity_id):
             return False
@@ -261,13 +261,16 @@ class ShardingService:
                     fail_if_not_joined(self._cluster, message)
             return
         node.members = {m.uid: m for m in sorted(members, key=lambda member: member.age)}
-        # Regions come first, because a coordinator may assign the shards of removed members to others at once.
+        # Regions come first, because a coordinator may assign the shards of removed members to others immediately.
         for region in list(self._regions.values()):  # one may be added, for a ref in a message that comes back
             region.members_changed()
         self._coordinators.members_changed()
 
     def _on_durable_type(self) -> None:
-        """A type is durable: its shards need not wait for members whose process has ended, and clients may repeat asks."""
+        """Update regions, coordinators and clients after a type has turned out to be durable.
+
+        Its shards need not wait for members whose process has ended, and clients may repeat its asks.
+        """
         self.cluster_changed()
         self.topology.changed()
 
@@ -330,7 +333,7 @@ class ShardingService:
             region.receive(sender, message)
 
     def _add_remote_type(self, name: str, request: RequestReport) -> None:
-        """A coordinator requests a report. If the type does not run here, follow its shards, to forward messages."""
+        """Create a forwarding region for a type that a coordinator has announced, unless the type runs here."""
         region, config = self._regions.get(name), (request.num_shards, request.role)
         if region is None or (region.config != config and self.spawned_region(name) is None):
             self._add_region(self._forwarding_region(name, *config))

@@ -87,7 +87,7 @@ class SingletonRef(LocalRef[M], LastingRef[M]):
         return self.manager.router.instance()
 
     def subscriber(self) -> ActorRef[Any]:
-        """The actor, if it runs on this node. Otherwise this ref, so that the subscription ends with the ref."""
+        """The ref for subscriptions: the actor if it runs on this node, and otherwise this ref, with which they end."""
         instance = self.instance()
         return bound_to(instance) if isinstance(instance, LocalRef) else self
 
@@ -231,7 +231,9 @@ async def stop_in_steps(instance: SingletonInstance, patience: float) -> None:
 
 
 class SingletonManager:
-    """One singleton on one node that has spawned it. It also tells the actor whether it may run (`MembershipStatusView`).
+    """Starts and stops the actor of one singleton on this node, as its `SingletonState` and its lease require.
+
+    It also tells the actor whether it may run (`MembershipStatusView`).
 
     Parameters:
         cluster: the membership of this node.
@@ -303,21 +305,21 @@ class SingletonManager:
     # --- Events -------------------------------------------------------------------------------------------------------
 
     def on_parent_ended(self) -> None:
-        """The singleton was stopped on this node."""
+        """Refuse all messages and give up hosting, after the singleton was stopped on this node."""
         self.router.refuse_all(f"{self.name} was stopped on {self._runtime.node_id}")
-        # Forget the claims that wait for an answer, and never answer them later: the singleton may be spawned here again.
+        # Forget the claims that wait for a reply, and never reply to them later: the singleton may be spawned here again.
         self._state = self._new_state()
         self.retire()
         self._end_if_unused()
 
     def _end_if_unused(self) -> None:
-        """If the singleton was stopped here and has no lease any more, forget this object. The service then answers."""
+        """Remove this manager from the service, once the singleton was stopped here and its lease is released."""
         if self.cell.ended and self._lease is None:
             self._alarm.close()
             self._on_ended(self)
 
     def retire(self) -> None:
-        """This node must not run the actor any more."""
+        """Give up hosting for good. If the actor runs on this node, it moves to another one."""
         self._perform(self._state.retire(current_time()))
 
     @property
@@ -339,14 +341,14 @@ class SingletonManager:
                 await self._changed.wait()
 
     def set_members(self, members: Iterable[Member], unreachable: Iterable[int], margin: float) -> None:
-        """The members of the cluster have changed. If this node is a new member, it starts with a new state."""
+        """Pass the current members to the state machine. If this node has joined again, it gets a new state machine."""
         if self._runtime.uid != self._state.me:
             self._state = self._new_state()
         self._review_store()
         self._perform(self._state.set_members(current_time(), members, unreachable, margin))
 
     def require_store(self) -> None:
-        """The actor uses the store, so it moves if this node loses the store."""
+        """Record that the actor uses the store, so that it moves if this node loses the store."""
         self._needs_store = True
         self._review_store()
 
@@ -362,7 +364,7 @@ class SingletonManager:
         self._perform(self._state.receive(current_time(), sender, message))
 
     def node_removed(self, reason: str | None = None) -> None:
-        """This node is no member any more. With a reason, it will not be one again, and all messages are refused."""
+        """Stop hosting, because this node is no member any more. With a reason, all messages are refused for good."""
         if reason is not None:
             self.router.refuse_all(reason)
         self._perform(self._state.set_members(current_time(), ()))
@@ -379,7 +381,7 @@ class SingletonManager:
         why = "no node runs it. Is it spawned on every node, or on each with its role, and is its lease free?"
         if self._state.awaited:
             names = ", ".join(self._state.members[uid].node_id for uid in self._state.awaited)
-            why = f"it can start here after answers of {names}, or their removal from the cluster"
+            why = f"it can start here after replies from {names}, or their removal from the cluster"
         self._node.throttled_log.warning(("waiting", self.name), "messages for the singleton %r wait: %s", self.name, why)
 
     # --- Phases -------------------------------------------------------------------------------------------------------
@@ -391,7 +393,10 @@ class SingletonManager:
         self.update()
 
     def update(self) -> None:
-        """Do what the phase requires, as far as possible now. Called after each event, also of the actor and its lease."""
+        """Start or stop the actor, or release the singleton, as the phase requires. Then send held messages.
+
+        Called after each event of the state machine, the actor or the lease.
+        """
         self.router.find_host()
         if self._state.phase is SingletonPhase.STARTING:
             self._start()
@@ -430,7 +435,7 @@ class SingletonManager:
         self._perform(self._state.started(current_time()))
 
     def _stop(self, instance: SingletonInstance) -> None:
-        """Let the actor finish its work, and keep the messages that it leaves. If this node was removed, stop it at once."""
+        """Let the actor finish its work, and keep its unhandled messages. If this node was removed, stop it immediately."""
         if self._state.me not in self._state.members:
             instance.keeps_messages = False
             instance.stop_before_successor()
@@ -472,7 +477,7 @@ class SingletonManager:
             await self._changed.wait()
 
     def on_actor_ended(self) -> None:
-        """Release a lost lease, even if the actor is to start again here. Then continue."""
+        """Release a lost lease, continue a move, and warn if the actor has failed and will not start again."""
         if self._lease is not None and not self._lease.is_held:
             self._lease.release()
         self.update()
@@ -485,7 +490,7 @@ class SingletonManager:
             )
 
     def _on_lease_changed(self) -> None:
-        """The lease was acquired, lost or released."""
+        """Start the actor if the lease was acquired, stop it if the lease was lost, and forget a released lease."""
         assert self._lease is not None  # it calls this method
         if self._lease.closed:
             self._lease = None
@@ -495,7 +500,7 @@ class SingletonManager:
         self._end_if_unused()
 
     def _stop_without_lease(self) -> None:
-        """Stop the actor at once. The singleton moves, to this node again if there is no other."""
+        """Stop the actor immediately. The singleton moves, to this node again if there is no other."""
         assert self._instance is not None  # the lease was lost while it ran
         if not self._instance.cell.has_to_stop:  # else it ends by itself, or the singleton moves already
             self._instance.keeps_messages = True

@@ -26,7 +26,7 @@ class LeaseHolder:
     """Acquires a lease, and renews it until `release`. It runs in one task.
 
     The lease counts as lost when the store refuses it, or when no renewal was confirmed for
-    `SingletonSettings.lease_lost_after` seconds. This time begins when the last successful renewal was requested, and ends
+    `SingletonSettings.lease_lost_after` seconds. This time starts when the last successful renewal was requested, and ends
     even if the program's functions do not return. No call takes longer than `SingletonSettings.lease_timeout`. A lost lease
     is still renewed, if possible, because the actor needs some time to stop.
 

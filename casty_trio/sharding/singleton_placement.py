@@ -1,7 +1,7 @@
 """State machine of a singleton on one node: which member runs the actor, and how it moves.
 
 Each node that has spawned the singleton has a `SingletonState`. Its `SingletonManager` sends the messages, and starts and
-stops the actor as the phase requires. The other nodes answer with `answer_without_singleton`.
+stops the actor as the phase requires. The other nodes reply with `reply_without_singleton`.
 
 The oldest member that is up, has the role and has spawned the singleton hosts it, until this member leaves, crashes, or
 loses the lease or a store that the actor needs. An older member that spawns the singleton later does not take it over,
@@ -16,14 +16,14 @@ because a move loses the actor's state.
      +------------------ stopped ------------------------- STOPPING <-----------+
 ```
 
-Before a node hosts the singleton, it *claims* it, and waits for the answers of all other members. With its answer, a member
+Before a node hosts the singleton, it *claims* it, and waits for the replies of all other members. With its reply, a member
 confirms that it does not host the singleton, and will not host it without a claim of its own. So two members never host it
-at the same time. Some members do not answer:
+at the same time. Some members do not reply:
 
-- An older node that may host the singleton claims it, too, and the younger node answers that claim.
+- An older node that may host the singleton claims it, too, and the younger node replies to that claim.
 - The claim does not wait for an unreachable member without the role.
 - The claim does not wait for removed members. A member that was declared down is removed after `removal_margin` seconds, in
-  which it stops its actor. If a member leaves in another way, but without an answer, the claim waits for the same time.
+  which it stops its actor. If a member leaves in another way, but without a reply, the claim waits for the same time.
 
 After a network split or a long pause, a removed node may still have its actor. `HostedActor` suspends this actor while the
 membership of the node is unconfirmed. A lease is a further protection against a second running actor.
@@ -31,7 +31,7 @@ membership of the node is unconfirmed. A lease is a further protection against a
 A planned move loses no message and keeps the order:
 
 1. The host tells all members to hold their messages (`HoldSingletonMessages`).
-2. Each member answers on the connection that its messages took (`SingletonFlushed`). So its earlier messages have arrived.
+2. Each member replies on the connection that its messages took (`SingletonFlushed`). So its earlier messages have arrived.
 3. Meanwhile, the host's actor handles its queue for up to `SingletonSettings.stop_timeout` seconds, and stops.
 4. All messages that are left go to the oldest claiming node (`successor`), followed by `SingletonReleased`.
 5. The claiming node starts its actor and informs all members (`SingletonHosted`).
@@ -69,9 +69,9 @@ class ClaimSingleton(msgspec.Struct, array_like=True, frozen=True, tag="c"):
 
 
 class SingletonReleased(msgspec.Struct, array_like=True, frozen=True, tag="d"):
-    """The answer to a claim: the sender does not host the singleton, and will not without a claim of its own.
+    """The reply to a claim: the sender does not host the singleton, and will not without a claim of its own.
 
-    `epoch` is the highest epoch that the sender knows.
+    `epoch` is the highest epoch that the sender has seen.
     """
 
     name: Name
@@ -94,16 +94,16 @@ class HoldSingletonMessages(msgspec.Struct, array_like=True, frozen=True, tag="o
 
 
 class SingletonFlushed(msgspec.Struct, array_like=True, frozen=True, tag="f"):
-    """The answer to `HoldSingletonMessages`. It follows all messages that were sent before."""
+    """The reply to `HoldSingletonMessages`. It follows all messages that were sent before."""
 
     name: Name
     epoch: Natural
 
 
 class FindSingletonHost(msgspec.Struct, array_like=True, frozen=True, tag="w"):
-    """The sender looks for the host. The host answers with `SingletonHosted`.
+    """The sender looks for the host. The host replies with `SingletonHosted`.
 
-    With `expected`, the sender takes the receiver for the host. Then a receiver that is not the host answers, too, with
+    With `expected`, the sender takes the receiver for the host. Then a receiver that is not the host replies, too, with
     `HoldSingletonMessages`.
     """
 
@@ -132,7 +132,7 @@ class SingletonPhase(Enum):
 
     Attributes:
         IDLE: this node does not host the singleton. Another one does, or this one must not.
-        CLAIMING: this node wants to host it, and waits for the answers of others.
+        CLAIMING: this node wants to host it, and waits for the replies of others.
         STARTING: the actor has to start. Then call `started`.
         HOSTING: the actor runs.
         STOPPING: the actor has to stop, if it runs. Then call `stopped`, as soon as `may_release`.
@@ -153,14 +153,14 @@ class SendToMember(msgspec.Struct, frozen=True):
 
 
 class SingletonState:
-    """One singleton, as one node knows it. Each event returns the messages to send, in order.
+    """One node's view of a singleton. Each event returns the messages to send, in order.
 
     Parameters:
         name: the name of the singleton.
         me: the uid of this node.
         role: the role of the members that may host it; every member if it is None.
-        retry: the seconds after which an unanswered message is repeated.
-        number: higher than that of all claims of earlier objects on this node, whose answers may still arrive.
+        retry: the seconds after which an unacknowledged message is repeated.
+        number: higher than that of all claims of earlier objects on this node, whose replies may still arrive.
 
     Attributes:
         me: the uid of this node.
@@ -180,10 +180,10 @@ class SingletonState:
         self.host: int = 0
         self._epoch = 0
         self._number = number  # of the last claim
-        self._waiting: dict[int, None] = {}  # members whose answer is missing, for a claim or while STOPPING
+        self._waiting: dict[int, None] = {}  # members whose reply is missing, for a claim or while STOPPING
         self._claims: dict[int, int] = {}  # claims of others that wait until the actor has stopped
         self._free_at = -math.inf  # until then, a member that has left may still run the actor
-        self._asked_at = 0.0  # the time of the last messages that need an answer, or of the last message of the host
+        self._asked_at = 0.0  # the time of the last messages that need a reply, or of the last message of the host
         self._messages: list[SendToMember] = []
         self.phase: SingletonPhase = SingletonPhase.IDLE
 
@@ -207,7 +207,7 @@ class SingletonState:
 
     @property
     def awaited(self) -> list[int]:
-        """The members that may run the singleton, because they have not answered the claim of this node."""
+        """The members that may run the singleton, because they have not replied to the claim of this node."""
         if self.phase is not SingletonPhase.CLAIMING:
             return []
         return [uid for uid in self._waiting if uid not in self._unreachable or self._has_role(self.members[uid])]
@@ -225,17 +225,17 @@ class SingletonState:
     # --- Events -------------------------------------------------------------------------------------------------------
 
     def retire(self, now: float) -> list[SendToMember]:
-        """This node must not host the actor any more. Others may."""
+        """Give up hosting for good, so that another member can claim the singleton."""
         self._retired = True
         return self._advance(now)
 
     def set_lacks_store(self, now: float, *, lacks_store: bool) -> list[SendToMember]:
-        """While this node lacks a store that the actor needs, it must not host the actor."""
+        """Set whether this node lacks a store that the actor needs. While it does, it does not host the actor."""
         self._lacks_store = lacks_store
         return self._advance(now)
 
     def give_up(self, now: float) -> list[SendToMember]:
-        """The actor is stopping, because its lease is lost. The singleton moves, to this node again if there is no other."""
+        """Start a move because the lease is lost. The singleton returns to this node if there is no other host."""
         if self.phase is SingletonPhase.HOSTING:
             self._give_up(now)
         return self._advance(now)
@@ -243,7 +243,7 @@ class SingletonState:
     def set_members(
         self, now: float, members: Iterable[Member], unreachable: Iterable[int] = (), margin: float = 0.0
     ) -> list[SendToMember]:
-        """The members of the cluster have changed.
+        """Update the members: stop waiting for removed ones and, on the host, announce the singleton to new ones.
 
         Parameters:
             now: the time.
@@ -283,7 +283,7 @@ class SingletonState:
         return self._advance(now)
 
     def started(self, now: float) -> list[SendToMember]:
-        """The actor runs."""
+        """Go to HOSTING with a new epoch, and inform all members. Call it when the actor has started."""
         if self.phase is SingletonPhase.STARTING:
             self.phase = SingletonPhase.HOSTING
             self._epoch += 1
@@ -292,7 +292,7 @@ class SingletonState:
         return self._advance(now)
 
     def stopped(self, now: float) -> list[SendToMember]:
-        """The actor has stopped, or was not started. The successor has its messages."""
+        """Go to IDLE, and grant the waiting claims. Call it when no actor runs, and the successor has the messages."""
         if self.phase is SingletonPhase.STOPPING:
             self.phase = SingletonPhase.IDLE
             claims, self._claims = self._claims, {}
@@ -322,7 +322,7 @@ class SingletonState:
             case SingletonPhase.IDLE | SingletonPhase.CLAIMING:
                 if not (self._eligible and self._is_older(self.me, sender)):
                     self._release_to(sender, number)
-                    self._waiting[sender] = None  # it may be the host from now on, so an own claim needs another answer
+                    self._waiting[sender] = None  # it may be the host from now on, so an own claim needs another reply
             case SingletonPhase.HOSTING:
                 self._send([sender], self._hosted)
             case SingletonPhase.STARTING:
@@ -419,7 +419,7 @@ class SingletonState:
         self._send([uid], SingletonReleased(self._name, number, self._epoch))
 
     def _forget_host(self, uid: int) -> None:
-        """A node does not host the singleton any more. No effect if another one is known as the host."""
+        """Mark the host as unknown, if it is the node with this uid."""
         if uid == self.host:
             self.host = 0
 
@@ -427,10 +427,10 @@ class SingletonState:
         self._messages.extend(SendToMember(uid, message) for uid in uids)
 
 
-def answer_without_singleton(
+def reply_without_singleton(
     me: int, members: Iterable[Member], sender: int, message: SingletonMessage
 ) -> list[SendToMember]:
-    """The answers of a node that has not spawned the singleton: the same as from a node that must not host it."""
+    """The replies of a node that has not spawned the singleton: the same as from a node that must not host it."""
     state = SingletonState(message.name, me)
     state.retire(0.0)
     state.set_members(0.0, members)

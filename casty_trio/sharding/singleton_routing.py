@@ -75,7 +75,7 @@ class SingletonRouter:
         self._waits_for_room = False  # whether a connection has no room for the next message of a buffer
 
     def _new_buffer(self, capacity: int) -> ShardMessageBuffer:
-        """A buffer for messages, which has only one shard here."""
+        """Create a buffer for held messages. A singleton has no shards, so all its messages use shard 0."""
         return ShardMessageBuffer(
             capacity, current_time, lambda each, reason: self._refuse(*each[1:], reason), {}, lambda shard: NO_HOST
         )
@@ -84,16 +84,16 @@ class SingletonRouter:
 
     @property
     def _is_routed(self) -> bool:
-        """Whether messages go to the host at once: it is known, and no earlier ones wait here."""
+        """Whether messages go to the host immediately: it is known, and no earlier ones wait here."""
         return self.host != 0 and not self._remaining.count and not self._held.count
 
     @property
     def _direct_target(self) -> LocalRef[Any] | None:
-        """The actor, if it runs on this node and gets all messages at once."""
+        """The actor, if it runs on this node and gets all messages immediately."""
         is_here = self._is_routed and self.host == self._runtime.uid
         return self.actor.cell.ref if self.actor is not None and is_here else None
 
-    def deliver(self, message: Any, slot: ReplySlot | None) -> None:
+    def deliver(self, message: object, slot: ReplySlot | None) -> None:
         """Send a message of this node to the actor, or hold it.
 
         Raises:
@@ -115,7 +115,7 @@ class SingletonRouter:
             self._hold(message, slot)
             self._continue_later(self.host, unsent)
 
-    async def send(self, message: Any) -> None:
+    async def send(self, message: object) -> None:
         """Like `deliver`, but wait for room in the buffer of this node, or in the mailbox of an actor on this node."""
         self._runtime.check_thread()
         if not self._takes_messages:
@@ -126,7 +126,7 @@ class SingletonRouter:
         else:
             self.deliver(message, None)
 
-    def keep(self, message: Any, slot: ReplySlot | None) -> None:
+    def keep(self, message: object, slot: ReplySlot | None) -> None:
         """Take a message that an actor has left, here or on another node. It goes ahead of those that were sent since."""
         if self._refusal is not None:
             self._refuse(message, slot, self._refusal)
@@ -137,7 +137,7 @@ class SingletonRouter:
             self.send_held()
 
     def find_host(self) -> None:
-        """Send messages to the host, or hold them if its process has ended: another host follows."""
+        """Update `host` from the state machine. It becomes 0, so that messages are held, if the host's process has ended."""
         host = self._state().host
         peer = self._cluster.connections.peer_of(host)
         is_gone = host not in self._cluster.by_uid or (peer is not None and peer.is_gone(host))
@@ -152,7 +152,9 @@ class SingletonRouter:
         except DecodeError as error:
             self._refuse(encoded, slot, str(error))
 
-    def _refuse(self, message: Any, slot: ReplySlot | None, reason: str, error: type[AskError] = ActorStoppedError) -> None:
+    def _refuse(
+        self, message: object, slot: ReplySlot | None, reason: str, error: type[AskError] = ActorStoppedError
+    ) -> None:
         if slot is not None:
             slot.fail(error(reason))
         self._runtime.dead_letter(message, self._ref, reason)
@@ -179,7 +181,7 @@ class SingletonRouter:
         """
         return self._state().phase is SingletonPhase.STOPPING or self._is_routed or self._refusal is not None
 
-    def _hold(self, message: Any, slot: ReplySlot | None) -> None:
+    def _hold(self, message: object, slot: ReplySlot | None) -> None:
         """Hold a message until the host can get it, if there is room."""
         if fail_if_not_joined(self._cluster, ("", message, slot)):
             return
@@ -192,7 +194,7 @@ class SingletonRouter:
             self._refuse(message, slot, reason, MailboxFullError)
 
     def fail_asks_if_not_joined(self) -> None:
-        """Call `fail_if_not_joined` for the held messages."""
+        """Fail the held asks with `NotJoinedError` if this node cannot join a cluster."""
         for message in (*self._remaining.messages(), *self._held.messages()):
             fail_if_not_joined(self._cluster, message)
 
@@ -224,7 +226,7 @@ class SingletonRouter:
                 self._continue_later(uid, unsent)
         return not self._waits_for_room
 
-    def _write(self, uid: int, path: str, message: Any, slot: ReplySlot | None) -> bytes:
+    def _write(self, uid: int, path: str, message: object, slot: ReplySlot | None) -> bytes:
         """Send a message to the actor on this node, or to one on another node.
 
         If the connection has no room, return the encoded message.
@@ -256,7 +258,7 @@ class SingletonRouter:
         self._nursery.start_soon(partial(self._wait_for_room, uid, unsent), "held messages")
 
     async def _wait_for_room(self, uid: int, unsent: bytes) -> None:
-        """Continue when the connection has room for the next message."""
+        """Wait until the connection has room for the frame ``unsent``, and then resume sending held messages."""
         peer = self._cluster.connections.peer_of(uid)
         if peer is not None:
             await peer.wait_for_room(FrameKind.ACTOR, unsent, uid)

@@ -21,7 +21,7 @@ from casty_trio.remote.peers import Peer
 from casty_trio.serialization import refs
 from casty_trio.sharding.singleton import SingletonManager, SingletonParentPolicy, SingletonRef
 from casty_trio.sharding.singleton_lease import LEASE_MARGIN
-from casty_trio.sharding.singleton_placement import SingletonMessage, answer_without_singleton, unpack
+from casty_trio.sharding.singleton_placement import SingletonMessage, reply_without_singleton, unpack
 from casty_trio.sharding.singleton_routing import REMAINING
 from casty_trio.transport import messages as wire
 from casty_trio.transport.frames import FrameKind
@@ -57,9 +57,9 @@ class SingletonService:
         check_initial_behavior(collect_wrappers(singleton.behavior)[0])
         check_instance("mailbox", mailbox, Mailbox)
         if singleton.lease is not None:
-            least = self.cluster.runtime.all_settings.singletons.lease_lost_after + LEASE_MARGIN
-            reason = f"its former holder may run the actor for lease_lost_after + {LEASE_MARGIN:g} s"
-            check_ttl(repr(name), singleton.lease, least, reason)
+            min_ttl = self.cluster.runtime.all_settings.singletons.lease_lost_after + LEASE_MARGIN
+            reason = f"its previous holder may run the actor for lease_lost_after + {LEASE_MARGIN:g} s"
+            check_ttl(repr(name), singleton.lease, min_ttl, reason)
         self.cluster.node.codec.register_handled(singleton.message_types, f"the behaviour of {name!r}")
         cell = self.cluster.runtime.spawn_cell(
             Behaviors.ignore(), name, policy=SingletonParentPolicy(), new_ref=SingletonRef
@@ -117,6 +117,7 @@ class SingletonService:
     async def release_leases(self) -> None:
         """Release the leases of this node, also if its block is cancelled. Other nodes wait for them."""
         timeout = self.cluster.runtime.all_settings.singletons.lease_timeout
+        # Shielded, because the next host would otherwise wait until the lease expires. The deadline limits the delay.
         with anyio.CancelScope(shield=True, deadline=current_time() + timeout):
             async with open_nursery() as nursery:
                 for manager in self._managers.values():
@@ -152,5 +153,5 @@ class SingletonService:
         if manager is not None:
             manager.receive(sender, message)
         else:
-            for answer in answer_without_singleton(self.cluster.runtime.uid, self.cluster.members, sender, message):
-                self.send(answer.uid, answer.message)
+            for reply in reply_without_singleton(self.cluster.runtime.uid, self.cluster.members, sender, message):
+                self.send(reply.uid, reply.message)

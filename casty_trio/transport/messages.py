@@ -168,7 +168,7 @@ QUERY_PREFIX: Final = "casty_trio.query."
 
 
 class ShardQuery(msgspec.Struct, frozen=True):
-    """The base of asks to which the owner of a shard replies in place of an entity; see `sharding.queries`."""
+    """The base of asks to which the owner of a shard replies in place of an entity; see `sharding.entity_queries`."""
 
 
 class ActorFrame(msgspec.Struct, array_like=True, frozen=True):

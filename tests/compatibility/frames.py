@@ -197,11 +197,11 @@ KNOWN = Position(digest=99, last=(11, 2))
 add(
     "DATA",
     replica.Edits(edits=(replica.Edit(author=11, number=2, added=ENTRY, removed=((11, 1),)),), confirm=True),
-    replica.Versions(versions={11: 2}, answer=True, has_stored=False, unused={12: 3}),
+    replica.Versions(versions={11: 2}, wants_reply=True, has_stored=False, unused={12: 3}),
     replica.Missing(versions={11: 2}),
     replica.StatePart(number=1, index=0, entries=(((11, 2), ENTRY),), versions={11: 2}, removed=((12, 4),)),
     replica.ReadRequest(number=1),
-    replica.ReadAnswer(number=1, versions={11: 2}),
+    replica.ReadReply(number=1, versions={11: 2}),
     replica.StoreRequest(number=1, versions={11: 2}),
     decode=replica.unpack,
 )

@@ -74,7 +74,7 @@ def on_three_nodes(scenario: Callable[[Cluster, SharedData, SharedData, SharedDa
 
 
 def with_clusters(*scenarios: Callable[[Cluster], Awaitable[None]], store: MemoryStore | None = None) -> None:
-    """Simulate clusters of three nodes, one after the other, with the same store. All nodes of a cluster end at once."""
+    """Simulate clusters of three nodes, one after the other, with the same store. All nodes of a cluster end together."""
     store = store or MemoryStore()
 
     async def form(sim: Simulation) -> None:

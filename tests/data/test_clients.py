@@ -44,13 +44,13 @@ def test_client_changes_values_of_all_kinds() -> None:
         await data.map("scores").counter("ann").add(7)
         await data.map("scores").flag("bob").switch(True)
         await data.map("scores").remove("bob")
-        await data.register("former", User).set(User("ann"))
-        await data.register("former", User).delete()
-        await data.set("former users", User).add(User("ann"))
-        await data.set("former users", User).delete()
+        await data.register("old", User).set(User("ann"))
+        await data.register("old", User).delete()
+        await data.set("old users", User).add(User("ann"))
+        await data.set("old users", User).delete()
         await data.flag("done").switch(True, write="all")
-        assert node_data.register("former", User).value is None
-        assert not node_data.set("former users", User).value
+        assert node_data.register("old", User).value is None
+        assert not node_data.set("old users", User).value
         assert node_data.flag("on").value
         assert node_data.counter("count").value == await data.counter("count").read() == 5
         assert node_data.register("last", User).value == await data.register("last", User).read() == User("ann")
@@ -159,12 +159,12 @@ def test_node_encodes_no_value_while_another_one_waits_for_room(monkeypatch: pyt
                 waiting.append(connected.connections[0].link.statistics().waiting)
             return pack(value)
 
-        texts = [client.data.register(f"text {number}", str) for number in range(50)]
-        for text in texts:
+        strings = [client.data.register(f"text {number}", str) for number in range(50)]
+        for text in strings:
             await text.set("x" * 4_000)
         monkeypatch.setattr(messages, "pack", record)
         async with trio.open_nursery() as nursery:
-            for text in texts:
+            for text in strings:
                 nursery.start_soon(text.read, "local")
         assert waiting == [0] * 50
 
@@ -179,7 +179,7 @@ def test_client_of_a_minority_gets_an_error() -> None:
         users = client.data.set("users", str)
         with pytest.raises(NotEnoughNodesError, match="2 of 3 nodes are needed, and only 1 have the change in time"):
             await users.add("ann", write="majority", timeout=2.0)
-        with pytest.raises(NotEnoughNodesError, match="2 of 3 nodes are needed, and only 1 have answered in time"):
+        with pytest.raises(NotEnoughNodesError, match="2 of 3 nodes are needed, and only 1 have replied in time"):
             await users.read(timeout=2.0)
         assert await users.read("local") == {"ann"}
 
@@ -221,7 +221,7 @@ def test_change_that_was_not_sent_fails_with_not_connected_error() -> None:
     with_client(scenario)
 
 
-def test_read_without_an_answer_fails_at_its_timeout() -> None:
+def test_read_without_a_reply_fails_at_its_timeout() -> None:
     async def scenario(nodes: Cluster, client: ClusterClient) -> None:
         nodes.sim.host("n1").crash()
         with trio.fail_after(1.001), pytest.raises(NotEnoughNodesError):

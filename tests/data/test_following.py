@@ -99,17 +99,17 @@ def test_client_gets_nothing_of_the_other_values_in_a_map() -> None:
 
 def test_client_gets_a_value_that_is_larger_than_a_message() -> None:
     async def scenario(nodes: Cluster, client: ClusterClient) -> None:
-        texts = nodes.systems["n1"].data.set("texts", str)
+        strings = nodes.systems["n1"].data.set("strings", str)
         for number in range(100):
-            await texts.add(f"{number:01000}")
-        assert await client.data.set("texts", str).read("local") == texts.value
-        async with client.data.set("texts", str).changes() as values:
-            assert await anext(values) == texts.value
+            await strings.add(f"{number:01000}")
+        assert await client.data.set("strings", str).read("local") == strings.value
+        async with client.data.set("strings", str).changes() as values:
+            assert await anext(values) == strings.value
 
     with_client(scenario, link=small_link())
 
 
-def test_follower_that_is_behind_the_journal_gets_the_present_value() -> None:
+def test_follower_that_is_behind_the_journal_gets_the_current_value() -> None:
     async def scenario(data: SharedData) -> None:
         numbers = data.set("numbers", int)
         for number in range(20):

@@ -302,7 +302,7 @@ def test_cleared_replica_has_no_values() -> None:
 
 def test_changes_of_a_forgotten_author_are_ignored() -> None:
     replica, changed_names = changed_replica()
-    refused, accepted = Entry("former", "", "flag", b""), Entry("new", "", "flag", b"")
+    refused, accepted = Entry("old", "", "flag", b""), Entry("new", "", "flag", b"")
     replica.receive([Edit(2, 2, None, ((2, 1),))])
     changed_names.clear()
     replica.forget_authors([2])

@@ -88,7 +88,7 @@ def test_change_on_this_node_is_not_cancelled_after_it_has_taken_effect() -> Non
     on_one_node(scenario)
 
 
-def test_write_that_waits_for_no_other_node_is_sent_at_once() -> None:
+def test_write_that_waits_for_no_other_node_is_sent_immediately() -> None:
     async def scenario(nodes: Cluster, online: list[SharedSet[str]]) -> None:
         await online[0].add("ann", write=1)
         await trio.sleep(0.1)
@@ -116,7 +116,7 @@ def test_majority_read_sees_majority_writes_during_a_partition() -> None:
         assert "ann" in await online[4].read("majority")
         await online[4].add("bob", write="majority")
         assert await online[2].read("majority") == {"ann", "bob"}
-        with pytest.raises(NotEnoughNodesError, match="3 of 5 nodes are needed, and only 2 have answered in time"):
+        with pytest.raises(NotEnoughNodesError, match="3 of 5 nodes are needed, and only 2 have replied in time"):
             await online[0].read("majority", timeout=2.0)
         with pytest.raises(
             NotEnoughNodesError, match="3 of 5 nodes are needed, and only 2 have the change in time; the change stays"
@@ -254,7 +254,7 @@ def test_founder_reads_the_values_of_the_cluster_that_it_joins() -> None:
 
 
 def test_founder_removes_its_own_item_just_after_it_has_joined() -> None:
-    """V3: it may not answer reads yet, but the removal includes its own copy."""
+    """V3: it may not serve reads yet, but the removal includes its own copy."""
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, "n1", "n2") as nodes:
@@ -503,7 +503,7 @@ def test_joining_node_loads_the_values_from_one_node_only() -> None:
     run(scenario)
 
 
-def test_nodes_that_join_together_get_the_values_of_all_at_once() -> None:
+def test_nodes_that_join_together_get_the_values_of_all_immediately() -> None:
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, *FIVE) as nodes, trio.open_nursery() as nursery:
 
@@ -520,7 +520,7 @@ def test_nodes_that_join_together_get_the_values_of_all_at_once() -> None:
 
 
 @pytest.mark.long
-def test_joining_node_answers_asks_while_it_loads_many_values() -> None:
+def test_joining_node_replies_to_asks_while_it_loads_many_values() -> None:
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, "n1", "n2", "n3", messages=[Msg, str]) as nodes:
             one, *_ = await start_cluster(nodes, "n1", "n2", "n3")
@@ -635,15 +635,15 @@ def test_values_survive_when_all_nodes_rejoin_after_days(monkeypatch: pytest.Mon
     run(scenario)
 
 
-def test_former_member_is_forgotten_after_its_last_value_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_removed_member_is_forgotten_after_its_last_value_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replication, "FORGET_AFTER", 20.0)
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, "n1", "n2", "n3") as nodes:
-            one, other, former = await start_cluster(nodes, "n1", "n2", "n3")
-            uid = former.self_node.uid
-            await former.data.flag("on").switch(True, write="all")
-            await former.leave()
+            one, other, leaver = await start_cluster(nodes, "n1", "n2", "n3")
+            uid = leaver.self_node.uid
+            await leaver.data.flag("on").switch(True, write="all")
+            await leaver.leave()
             await trio.sleep(40)
             assert one.data.flag("on").value
             await one.data.flag("on").switch(False, write="all")
@@ -656,16 +656,16 @@ def test_former_member_is_forgotten_after_its_last_value_changes(monkeypatch: py
     run(scenario)
 
 
-def test_former_member_is_forgotten_although_all_nodes_are_replaced_earlier(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_removed_member_is_forgotten_although_all_nodes_are_replaced_earlier(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replication, "FORGET_AFTER", 100.0)
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, "n1") as nodes:
-            former, *_ = await start_cluster(nodes, "n1", "n2")
-            uid = former.self_node.uid
-            await former.data.flag("on").switch(True, write="all")
-            await former.data.flag("on").switch(False, write="all")
-            await former.leave()
+            leaver, *_ = await start_cluster(nodes, "n1", "n2")
+            uid = leaver.self_node.uid
+            await leaver.data.flag("on").switch(True, write="all")
+            await leaver.data.flag("on").switch(False, write="all")
+            await leaver.leave()
             for before, following in pairwise(["n2", "n3", "n4", "n5"]):
                 nodes.start(following, seed_nodes=[(before, PORT)])
                 await nodes.wait_formed(before, following)
@@ -789,7 +789,7 @@ def test_change_that_waits_for_others_fails_when_its_node_leaves_or_is_down(leav
 
 def test_memory_and_counters_have_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replica, "MAX_MEMORY", 100_000)
-    monkeypatch.setattr(replica, "LARGEST_COUNT", 100)
+    monkeypatch.setattr(replica, "MAX_COUNT", 100)
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, "n1") as nodes:
@@ -859,7 +859,7 @@ def test_addition_stays_if_its_node_cannot_ask_a_majority() -> None:
     on_three_nodes(scenario)
 
 
-def test_confirmed_writes_of_all_nodes_at_once_wait_for_no_repetition() -> None:
+def test_concurrent_confirmed_writes_of_all_nodes_wait_for_no_repetition() -> None:
     async def scenario(nodes: Cluster, online: list[SharedSet[str]]) -> None:
         async def count(data: SharedData) -> None:
             for _ in range(40):

@@ -106,7 +106,7 @@ def test_majority_read_waits_for_the_store() -> None:
     async def second(nodes: Cluster) -> None:
         for name in THREE:
             assert data(nodes, name).counter("count").value == 0
-            with pytest.raises(NotEnoughNodesError, match="only 0 have answered"):
+            with pytest.raises(NotEnoughNodesError, match="only 0 have replied"):
                 await data(nodes, name).counter("count").read(timeout=1.0)
         await data(nodes, "n2").counter("count").add(1)
         store.available = True
@@ -153,7 +153,7 @@ def test_damaged_values_stay_in_the_store(caplog: pytest.LogCaptureFixture) -> N
         row = await store.read(*key)
         assert row is not None
         assert row.state == b"\xc1"
-        with pytest.raises(NotEnoughNodesError, match="only 0 have answered in time"):
+        with pytest.raises(NotEnoughNodesError, match="only 0 have replied in time"):
             await data(nodes).flag("on").read()
         await store.delete(*key)  # as an operator would do
         assert await data(nodes).flag("on").read(timeout=2 * storage.RETRY)

@@ -11,7 +11,7 @@ from casty_trio.model.shared_views import ItemReader, View
 from tests.data.programs import on_one_node
 
 
-def view_of_texts(kind: Kind) -> View:
+def view_of_strings(kind: Kind) -> View:
     """Return a view that can use all payloads but ``b"number"``."""
     name = ValueName("x", "", kind, (str,))
     return View.create(
@@ -20,14 +20,14 @@ def view_of_texts(kind: Kind) -> View:
 
 
 def test_removal_of_an_ignored_item_leaves_a_set_as_it_is() -> None:
-    view = view_of_texts("set")
+    view = view_of_strings("set")
     view.apply({(1, 1): Entry("x", "", "set", b"a"), (1, 2): Entry("x", "", "set", b"number")})
     view.apply({}, [(1, 2)])
     assert view.value == {"a"}
 
 
 def test_register_has_the_latest_content_that_the_program_can_use() -> None:
-    view = view_of_texts("register")
+    view = view_of_strings("register")
     view.apply({(1, 1): Entry("x", "", "register", b"a", time=1), (2, 1): Entry("x", "", "register", b"number", time=2)})
     assert view.value == "a"
 

@@ -714,7 +714,7 @@ MUTANTS = [
     _mutant(
         "S2-overtake",
         "the ask of a handler overtakes its deferred messages",
-        "sharding/test_moves_with_work.py::test_working_entity_answers_a_handler_after_the_earlier_messages_of_that_handler",
+        "sharding/test_moves_with_work.py::test_working_entity_replies_to_a_handler_after_the_earlier_messages_of_that_handler",
         ("DeferredMessages.defers", "not self._has_tells", "True"),
     ),
     _mutant(
@@ -790,7 +790,7 @@ MUTANTS = [
     _mutant(
         "S9",
         "a sender does not wait for a full mailbox",
-        "sharding/test_bounded_entities.py::test_send_waits_for_a_full_mailbox_and_other_entities_answer",
+        "sharding/test_bounded_entities.py::test_send_waits_for_a_full_mailbox_and_other_entities_reply",
         ("EntityMailbox.add_query", "self.has_room", "True"),
     ),
     _mutant(

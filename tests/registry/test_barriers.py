@@ -167,7 +167,7 @@ def test_extra_parties_wait_for_the_next_round() -> None:
     run(scenario)
 
 
-def test_barrier_for_one_party_returns_at_once() -> None:
+def test_barrier_for_one_party_returns_immediately() -> None:
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim) as nodes:
             await form(nodes, "n1")
@@ -344,7 +344,7 @@ def test_parties_of_a_downed_or_leaving_node_end_with_an_error() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_party_of_a_downed_node_can_arrive_again_at_once(seed: int) -> None:
+def test_party_of_a_downed_node_can_arrive_again_immediately(seed: int) -> None:
     async def arrive(system: ClusteredActorSystem) -> None:
         with pytest.raises(NodeDownedError):
             await system.barrier("b", 2)
@@ -407,7 +407,7 @@ async def moving(sim: Simulation) -> AsyncIterator[tuple[Cluster, Parties]]:
 
 
 def test_parties_keep_waiting_while_their_nodes_move_to_another_cluster() -> None:
-    """One more arrives in the meantime, but n1 no longer coordinates the barriers of its former cluster."""
+    """One more arrives in the meantime, but n1 no longer coordinates the barriers of its previous cluster."""
 
     async def scenario(sim: Simulation) -> None:
         async with moving(sim) as (nodes, parties):

@@ -84,7 +84,7 @@ def test_message_reaches_every_member_once() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("block", range(4))
 def test_c7_messages_sent_after_wait_for_reach_all_members(block: int) -> None:
-    """C7: a node that has waited for five members and sends at once reaches all five, in order. Runs 200 seeds."""
+    """C7: a node that has waited for five members and sends immediately reaches all five, in order. Runs 200 seeds."""
     names = ("n1", "n2", "n3", "n4", "n5")
 
     async def program(system: ClusteredActorSystem, received: dict[str, tuple[int, ...]]) -> None:
@@ -163,7 +163,7 @@ def test_member_without_the_actor_reports_a_dead_letter() -> None:
             await wait_delivered()
             assert without_actor.report().dead_letters == before + 1
             with pytest.raises(
-                BroadcastAskError, match=r"2 of 3 members have answered /news: n3: .*no such actor"
+                BroadcastAskError, match=r"2 of 3 members have replied to /news: n3: .*no such actor"
             ) as caught:
                 await nodes.systems["n1"].ask(broadcast_ref(nodes, "n1"), Count)
             error = caught.value
@@ -296,7 +296,7 @@ def test_ask_error_names_a_restarted_member_once() -> None:
             nodes.start("n3")
             with pytest.raises(BroadcastAskError) as caught:
                 await nodes.systems["n1"].ask(broadcast_ref(nodes, "n1"), Count)
-            assert str(caught.value) == "2 of 3 members have answered /news: n3: it has started anew"
+            assert str(caught.value) == "2 of 3 members have replied to /news: n3: it has started anew"
 
     run(scenario)
 

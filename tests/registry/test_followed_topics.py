@@ -215,7 +215,7 @@ def test_iteration_ends_when_the_client_ends() -> None:
 
 def test_reserved_names_are_refused() -> None:
     async def program(nodes: Cluster, client: ClusterClient) -> None:
-        with pytest.raises(SettingsError, match="does not begin with"):
+        with pytest.raises(SettingsError, match="does not start with"):
             nodes.systems["n1"].client_receptionist().register_topic(Topic[Price]("$prices"))
 
     with_client(program)
@@ -240,7 +240,7 @@ async def can_follow(client: ClusterClient, name: str, receptionist: str = "rece
         return False
 
 
-def test_prefix_allows_exactly_the_topics_that_begin_with_it() -> None:
+def test_prefix_allows_exactly_the_topics_that_start_with_it() -> None:
     """K7."""
 
     async def program(nodes: Cluster, client: ClusterClient) -> None:
@@ -374,7 +374,7 @@ def test_cancelled_follow_leaves_no_subscription() -> None:
     async def program(nodes: Cluster, client: ClusterClient) -> None:
         with trio.move_on_after(0.000_01):
             async with client.follow(PRICES, Price):
-                pytest.fail("the contact cannot have answered")
+                pytest.fail("the contact cannot have replied")
         await trio.sleep(1)
         assert (client.statistics().topics, nodes.systems["n2"].pubsub.topics()) == (0, ())
 

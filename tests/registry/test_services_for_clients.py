@@ -121,8 +121,8 @@ def with_client(
     run(scenario)
 
 
-def test_client_finds_services_at_once_and_asks_them_directly() -> None:
-    """R1, K1: the client knows all services when its block begins, and connects to their nodes."""
+def test_client_finds_services_immediately_and_asks_them_directly() -> None:
+    """R1, K1: the client knows all services when its block starts, and connects to their nodes."""
 
     async def program(sim: Simulation, nodes: Cluster, client: ClusterClient) -> None:
         listing = client.lookup(ECHO)
@@ -361,7 +361,7 @@ ROW = ServiceRow("a", "n1", 1, 2, "/a", 3)
 
 
 def test_client_gets_more_services_than_fit_into_its_queue() -> None:
-    """R1, K1: the client is ready at once, and gets the services as fast as its link accepts them."""
+    """R1, K1: the client is ready immediately, and gets the services as fast as its link accepts them."""
     small = LinkSettings(max_frame=16_384, max_message=32_768, queue=32_768)
 
     def start(system: ClusteredActorSystem) -> None:

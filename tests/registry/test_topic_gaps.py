@@ -149,7 +149,7 @@ def test_long_gap_is_reported_at_its_start_and_at_its_end(cut_off: str) -> None:
     with_client(program, downing=None)
 
 
-def test_follower_that_enters_while_a_node_is_cut_off_learns_it_at_once() -> None:
+def test_follower_that_enters_while_a_node_is_cut_off_learns_it_immediately() -> None:
     async def program(nodes: Cluster, client: ClusterClient) -> None:
         nodes.split(["n1"], ["n2"])
         await trio.sleep(30)
@@ -161,7 +161,7 @@ def test_follower_that_enters_while_a_node_is_cut_off_learns_it_at_once() -> Non
 
 
 @pytest.mark.parametrize("end", ["healed", "downed"])
-def test_further_follower_begins_with_lagged_only_during_a_gap(end: str) -> None:
+def test_further_follower_starts_with_lagged_only_during_a_gap(end: str) -> None:
     async def program(nodes: Cluster, client: ClusterClient) -> None:
         async with client.follow(PRICES, Price) as first:
             nodes.split(["n1"], ["n2"])

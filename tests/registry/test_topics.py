@@ -639,15 +639,15 @@ def test_receiver_can_reply_to_a_ref_in_a_publication() -> None:
             one, two = nodes.systems["n1"], nodes.systems["n2"]
 
             def receive(ctx: ActorContext[Question], message: Question) -> None:
-                message.reply_to.tell("an answer")
+                message.reply_to.tell("a reply")
 
             two.pubsub.put(two.spawn(Behaviors.receive(receive), "service"))
             await trio.sleep(0.2)
-            answers: list[str] = []
-            inbox: ActorRef[str] = one.spawn(Behaviors.receive(lambda _, text: answers.append(text)), "inbox")
+            replies: list[str] = []
+            inbox: ActorRef[str] = one.spawn(Behaviors.receive(lambda _, text: replies.append(text)), "inbox")
             assert one.pubsub.send("/service", Question(inbox))
             await trio.sleep(0.5)
-            assert answers == ["an answer"]
+            assert replies == ["a reply"]
 
     run(scenario)
 

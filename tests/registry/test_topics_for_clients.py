@@ -257,7 +257,7 @@ def test_client_gets_the_errors_of_its_asks() -> None:
     with_client(program, names=("n1",))
 
 
-def test_client_events_start_with_the_present_clients() -> None:
+def test_client_events_start_with_the_current_clients() -> None:
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim) as nodes:
             await nodes.form("n1")
@@ -304,8 +304,8 @@ def test_reconnected_client_is_up_until_its_newest_connection_ends() -> None:
                 for link in (old, new):
                     link.write_control(FrameKind.SUBSCRIBE, b"")
                     await trio.sleep(1)
-                async with node.events(ClusterClientEvent) as present:
-                    assert await events_within_a_second(present) == [ClusterClientUp]
+                async with node.events(ClusterClientEvent) as current:
+                    assert await events_within_a_second(current) == [ClusterClientUp]
             assert await events_within_a_second(events) == [ClusterClientUp]
             new.close("the client leaves")
             assert await events_within_a_second(events) == [ClusterClientUnreachable]
@@ -368,9 +368,9 @@ def test_invalid_arguments_are_refused() -> None:
             one.pubsub.send_to_all("/service", Note(1), exclude_self=1)  # type: ignore[arg-type]
         with pytest.raises(SettingsError, match="what clients are to reach"):
             one.client_receptionist("x" * 200).register_subscriber("y" * 100, ref)
-        with pytest.raises(SettingsError, match="does not begin with"):
+        with pytest.raises(SettingsError, match="does not start with"):
             one.pubsub.subscribe("$11preceptionist/service", ref)
-        with pytest.raises(SettingsError, match="does not begin with"):
+        with pytest.raises(SettingsError, match="does not start with"):
             one.pubsub.publish("$11preceptionist/service", Note(1))
         with pytest.raises(UsageError, match="its own node"):
             one.client_receptionist().register_service(one.resolve("casty://shop@n9:2000/x"))

@@ -51,4 +51,4 @@ class AskLoad:
         except Exception as error:  # noqa: BLE001 - all failures are counted
             self.outcomes[f"{type(error).__name__}: {error}"] += 1
         else:
-            self.outcomes["answered" if reply == number else "wrong"] += 1
+            self.outcomes["replied" if reply == number else "wrong"] += 1

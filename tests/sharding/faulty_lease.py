@@ -22,7 +22,7 @@ class MemoryLease(Lease):
         hanging: whether calls take `HANG_SECONDS`.
         uncancellable: whether hanging calls ignore cancellation.
         crashed: ids of crashed nodes. Their calls fail, because the process of a crashed node could not make them.
-        holder: the present holder, or "".
+        holder: the current holder, or "".
         holders: the ids of all nodes that have held the lease, in order.
         calls: time, method and holder of each call.
     """

@@ -36,7 +36,7 @@ class Close:
 
 @dataclass(frozen=True)
 class GetActorNumber:
-    """Requests the number of the entity's present actor; the first one is 1."""
+    """Requests the number of the entity's current actor; the first one is 1."""
 
     reply_to: ActorRef[int]
     work: float = 0.0

@@ -39,7 +39,7 @@ def recording(log: Log, node: str, delay: float = 0.0) -> Callable[[str], Behavi
     """Return a factory of entities that record their messages and check that no entity runs twice."""
 
     def factory(entity_id: str) -> Behavior[Msg]:
-        def begin(ctx: ActorContext[Any]) -> Behavior[Any]:
+        def set_up(ctx: ActorContext[Any]) -> Behavior[Any]:
             log.live.setdefault(entity_id, []).append(node)
             if len(log.live[entity_id]) > 1:
                 pytest.fail(f"S1: {entity_id} runs on {log.live[entity_id]}")  # the actor does not handle this
@@ -58,7 +58,7 @@ def recording(log: Log, node: str, delay: float = 0.0) -> Callable[[str], Behavi
         def stopped() -> None:
             log.live[entity_id].remove(node)
 
-        return Behaviors.with_lifecycle(Behaviors.setup(begin), post_stop=lambda ctx: stopped())
+        return Behaviors.with_lifecycle(Behaviors.setup(set_up), post_stop=lambda ctx: stopped())
 
     return factory
 
@@ -100,7 +100,7 @@ def collect_events(system: ClusteredActorSystem, kind: type[Any]) -> list[Any]:
 def watcher(signals: list[Terminated], *refs: ActorRef[Any]) -> Behavior[ActorRef[Any]]:
     """Actor that watches these refs, and those that it receives, and records the signals."""
 
-    def begin(ctx: Ctx) -> Behavior[ActorRef[Any]]:
+    def set_up(ctx: Ctx) -> Behavior[ActorRef[Any]]:
         for ref in refs:
             ctx.watch(ref)
         return Behaviors.receive(receive, on_signal)
@@ -111,4 +111,4 @@ def watcher(signals: list[Terminated], *refs: ActorRef[Any]) -> Behavior[ActorRe
     def on_signal(ctx: Ctx, signal: Any) -> None:
         signals.append(signal)
 
-    return Behaviors.setup(begin)
+    return Behaviors.setup(set_up)

@@ -16,7 +16,7 @@ from casty_trio.sharding.singleton_placement import (
     SingletonPhase,
     SingletonReleased,
     SingletonState,
-    answer_without_singleton,
+    reply_without_singleton,
 )
 
 MARGIN = 5.0
@@ -47,8 +47,8 @@ class World:
 
     Attributes:
         nodes: the nodes, by uid.
-        members: the present members. Each node learns of changes separately.
-        now: the present time.
+        members: the current members. Each node learns of changes separately.
+        now: the current time.
         links: the messages in transit, by sender and receiver.
         broken: pairs of nodes that cannot reach each other.
     """
@@ -80,7 +80,7 @@ class World:
         self.members[uid] = Member(uid, "h", uid, f"n{uid}", member.roles, status, member.up_number)
 
     def update_members(self, uid: int) -> None:
-        """Tell a node the present members. The first call starts its state machine."""
+        """Tell a node the current members. The first call starts its state machine."""
         node = self.nodes[uid]
         node.view = dict(self.members)
         if node.state is not None:
@@ -95,7 +95,7 @@ class World:
         self.apply(uid, node.state.set_members(self.now, node.view.values(), (), MARGIN))
 
     def retire(self, uid: int) -> None:
-        """Begin to stop the singleton on a node."""
+        """Start to stop the singleton on a node."""
         state = self.nodes[uid].state
         if state is not None:
             self.apply(uid, state.retire(self.now))
@@ -147,7 +147,7 @@ class World:
             if node.state is not None:
                 self.apply(to, node.state.receive(self.now, source, message))
             else:
-                self.apply(to, answer_without_singleton(to, node.view.values(), source, message))
+                self.apply(to, reply_without_singleton(to, node.view.values(), source, message))
 
     def run_actor(self, uid: int) -> None:
         """Start or stop the actor of a node, if its state machine has requested that."""

@@ -128,7 +128,7 @@ def on_one_node(body: Callable[[Simulation, ClusteredActorSystem, Sink, ActorRef
 
 
 @pytest.mark.parametrize("origin", ORIGINS)
-def test_send_waits_for_a_full_mailbox_and_other_entities_answer(origin: str) -> None:
+def test_send_waits_for_a_full_mailbox_and_other_entities_reply(origin: str) -> None:
     """S9."""
 
     async def scenario(sim: Simulation) -> None:
@@ -304,7 +304,7 @@ def test_overflow_rule_decides_about_the_tells_of_a_client(overflow: Overflow, c
     assert ["/sink/hot drops messages" in line for line in caplog.messages] == [True]
 
 
-def test_full_mailbox_fails_an_ask_at_once_and_rejects_a_local_tell() -> None:
+def test_full_mailbox_fails_an_ask_immediately_and_rejects_a_local_tell() -> None:
     async def body(sim: Simulation, node: ClusteredActorSystem, sink: Sink, hot: ActorRef[Item]) -> None:
         await Producer(hot, range(3)).run()
         async with make_client(sim) as client:
@@ -341,9 +341,9 @@ def test_entity_that_is_being_passivated_has_the_same_bound(overflow: Overflow, 
         await trio.sleep(1)
         for number in range(10):
             hot.tell(Item(number))
-        began = trio.current_time()
+        started_at = trio.current_time()
         await hot.send(Item(10))
-        assert trio.current_time() - began == pytest.approx(2, abs=0.1)
+        assert trio.current_time() - started_at == pytest.approx(2, abs=0.1)
         await trio.sleep(1)
         assert (sink.handled, node.report().dead_letters) == ([*kept, 10], 7)
 

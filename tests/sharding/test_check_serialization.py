@@ -135,7 +135,7 @@ def test_real_systems_check_messages_only_on_request() -> None:
 
 @pytest.mark.parametrize("content", ["opaque", "large"])
 def test_entity_fails_when_its_reply_cannot_be_sent(content: str) -> None:
-    """W4, L5: the ask fails at once, not at its timeout."""
+    """W4, L5: the ask fails immediately, not at its timeout."""
 
     async def program(node: ClusteredActorSystem, carts: Carts) -> None:
         mirrors: ActorRef[ShardEnvelope[Mirrored]] = node.spawn(Behaviors.sharded(mirror), "mirror")

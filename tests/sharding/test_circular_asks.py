@@ -44,7 +44,7 @@ def visitor(entity_id: str = "") -> Behavior[Visit]:
 @message("fan-out")
 @dataclass(frozen=True)
 class FanOut:
-    """Asks all actors of the first level at once, and each of them asks the next level. The last level never replies."""
+    """Asks all actors of the first level concurrently, and each asks the next level. The last level never replies."""
 
     levels: tuple[tuple[ActorRef[Any], ...], ...]
     reply_to: ActorRef[str]
@@ -99,7 +99,7 @@ def entity_on(system: ClusteredActorSystem, node: str, suffix: str = "") -> Acto
 
 @pytest.mark.parametrize("size", [2, 3])
 def test_error_of_a_circular_ask_names_the_actors(size: int) -> None:
-    """L5: the ask fails at once, whatever the timeouts are."""
+    """L5: the ask fails immediately, whatever the timeouts are."""
 
     async def program(nodes: Cluster) -> None:
         names = [f"n{number}" for number in range(1, size + 1)]
@@ -195,8 +195,8 @@ def test_long_ask_of_an_entity_with_a_long_id_succeeds() -> None:
         system, other = nodes.systems["n1"], nodes.systems["n2"]
         sleeper = system.resolve(other.spawn(Behaviors.receive(reply_late)).address)
         entity = entity_on(system, "n1", "a" * 70_000)
-        answer: str = await system.ask(entity, lambda r: Visit((sleeper,), r), timeout=1000.0)
-        assert answer == "slept"
+        reply: str = await system.ask(entity, lambda r: Visit((sleeper,), r), timeout=1000.0)
+        assert reply == "slept"
 
     in_cluster(program)
 

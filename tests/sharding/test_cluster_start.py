@@ -42,11 +42,11 @@ class StartLog:
     def recording(self, name: str, node: str) -> Behavior[Msg]:
         """An actor that keeps the numbers it receives in memory."""
 
-        def begin(ctx: ActorContext[Msg]) -> Behavior[Msg]:
+        def set_up(ctx: ActorContext[Msg]) -> Behavior[Msg]:
             self.nodes.setdefault(name, []).append(node)
             return holding(())
 
-        return Behaviors.setup(begin)
+        return Behaviors.setup(set_up)
 
     def spawn(self, system: ClusteredActorSystem, **options: Any) -> None:
         """Spawn the sharded type on a node."""

@@ -193,7 +193,7 @@ def test_preparation_ends_when_no_host_is_left() -> None:
 
 
 def test_another_shard_moves_when_the_first_is_busy() -> None:
-    """S4: at once, before the busy shard may be tried again."""
+    """S4: immediately, before the busy shard may be tried again."""
     coordinator = active_coordinator(
         RegionReport(TERM, 1, 0, True, True, ((0, EPOCH), (1, EPOCH), (2, EPOCH)), used=(0, 1, 2)), idle_report(), shards=3
     )

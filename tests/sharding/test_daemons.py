@@ -81,7 +81,7 @@ class WorkerLog:
         def worker(index: int, count: int) -> Behavior[Msg]:
             assert count == COUNT
 
-            def begin(_: ActorContext[Any]) -> None:
+            def set_up(_: ActorContext[Any]) -> None:
                 self.running[index].append(node)
                 self.started.append((trio.current_time(), index, node))
                 if len(self.running[index]) > 1:
@@ -109,7 +109,7 @@ class WorkerLog:
                         return Behaviors.stopped()
                 return Behaviors.same()
 
-            return Behaviors.with_lifecycle(Behaviors.receive(receive), pre_start=begin, post_stop=end)
+            return Behaviors.with_lifecycle(Behaviors.receive(receive), pre_start=set_up, post_stop=end)
 
         return worker
 
@@ -148,8 +148,8 @@ async def daemon_cluster(
             assert_no_message_lost(system)
 
 
-async def assert_all_answer(nodes: Cluster, refs: Refs) -> None:
-    """Assert that each worker answers asks from each node."""
+async def assert_all_reply(nodes: Cluster, refs: Refs) -> None:
+    """Assert that each worker replies to asks from each node."""
     for name, system in nodes.systems.items():
         for index in range(COUNT):
             found, _ = await system.ask(refs[name].worker(index), GetWorker)
@@ -157,13 +157,13 @@ async def assert_all_answer(nodes: Cluster, refs: Refs) -> None:
 
 
 def test_daemons_are_spread_evenly_without_a_message() -> None:
-    """S1, S4: each worker runs once, and answers each node and a client."""
+    """S1, S4: each worker runs once, and replies to each node and a client."""
 
     async def scenario(sim: Simulation) -> None:
         log = WorkerLog()
         async with daemon_cluster(sim, log, *THREE) as (nodes, refs):
             assert log.worker_counts == {"n1": 2, "n2": 2, "n3": 2}
-            await assert_all_answer(nodes, refs)
+            await assert_all_reply(nodes, refs)
             system, ref = nodes.systems["n1"], refs["n3"]
             assert ref.count == COUNT
             assert system.entity_ref("workers", daemon_id(4, COUNT)) == refs["n1"].worker(4)
@@ -186,7 +186,7 @@ def test_single_node_runs_all_daemons() -> None:
         log = WorkerLog()
         async with daemon_cluster(sim, log, "n1") as (nodes, refs):
             assert log.worker_counts == {"n1": COUNT}
-            await assert_all_answer(nodes, refs)
+            await assert_all_reply(nodes, refs)
 
     run(scenario)
 
@@ -207,7 +207,7 @@ def test_daemons_of_a_crashed_node_start_on_others() -> None:
                 await nodes.wait_formed(*survivors)
                 await trio.sleep(10)
                 assert log.worker_counts == dict.fromkeys(survivors, 3)
-                await assert_all_answer(nodes, refs)
+                await assert_all_reply(nodes, refs)
 
         run(scenario, seed)
 
@@ -232,7 +232,7 @@ def test_daemons_move_in_a_rolling_restart() -> None:
                 await nodes.wait_formed(*THREE)
                 await trio.sleep(10)
                 assert log.worker_counts == {"n1": 2, "n2": 2, "n3": 2}
-            await assert_all_answer(nodes, refs)
+            await assert_all_reply(nodes, refs)
 
     run(scenario)
 
@@ -250,14 +250,14 @@ def test_daemons_survive_a_partition() -> None:
             await nodes.wait_formed(*THREE, within=60)
             await trio.sleep(10)
             assert log.worker_counts == {"n1": 2, "n2": 2, "n3": 2}
-            await assert_all_answer(nodes, refs)
+            await assert_all_reply(nodes, refs)
 
     run(scenario)
 
 
 def test_failed_daemon_restarts_with_growing_delay() -> None:
-    """The delay grows from `min_restart_delay` to `max_restart_delay` seconds, and starts again from `min_restart_delay` after a
-    long run.
+    """The delay grows from `min_restart_delay` to `max_restart_delay` seconds, and starts again from `min_restart_delay`
+    after a long run.
     """
     settings = Settings(entities=EntitySettings(min_restart_delay=2.0, max_restart_delay=5.0))
 
@@ -285,18 +285,18 @@ def test_stopped_daemon_restarts_after_keep_alive(pause: float) -> None:
     async def scenario(sim: Simulation) -> None:
         log = WorkerLog()
         async with daemon_cluster(sim, log, *THREE, daemons={"keep_alive": pause}) as (nodes, refs):
-            worker, begun, before = refs["n2"].worker(5), trio.current_time(), len(log.start_times(5))
+            worker, started_at, before = refs["n2"].worker(5), trio.current_time(), len(log.start_times(5))
             worker.tell(End())
             await trio.sleep(20)
             if pause < math.inf:
-                assert log.start_times(5)[before:] == pytest.approx([begun + pause], abs=0.1)
+                assert log.start_times(5)[before:] == pytest.approx([started_at + pause], abs=0.1)
             else:
                 assert log.running[5] == []
             worker.tell(End())
             await trio.sleep(0.5)
             starts = len(log.start_times(5))
             assert (await nodes.systems["n2"].ask(worker, GetWorker))[0] == 5
-            assert len(log.start_times(5)) == starts + 1, "a message starts the worker at once"
+            assert len(log.start_times(5)) == starts + 1, "a message starts the worker immediately"
             await trio.sleep(20)
             assert len(log.start_times(5)) == starts + 1, "the worker is not started twice"
 
@@ -351,7 +351,7 @@ def test_daemons_run_only_on_hosts_with_the_role() -> None:
             await nodes.wait_formed("n1", "n2", "n3", "n4")
             await trio.sleep(8)
             assert log.worker_counts == {"n2": 3, "n4": 3}
-            await assert_all_answer(nodes, refs)
+            await assert_all_reply(nodes, refs)
 
     run(scenario)
 
@@ -388,7 +388,7 @@ def test_daemons_move_when_a_node_stops_the_type() -> None:
             refs["n3"] = system.spawn(Behaviors.daemons(log.factory("n3"), COUNT), "workers")
             await trio.sleep(10)
             assert log.worker_counts == {"n1": 2, "n2": 2, "n3": 2}
-            await assert_all_answer(nodes, refs)
+            await assert_all_reply(nodes, refs)
 
     run(scenario)
 
@@ -423,11 +423,11 @@ def test_daemons_that_fetch_jobs_by_a_timer_move_without_losing_one() -> None:
     """S2: as the documentation recommends."""
     jobs, done = deque(range(200)), list[tuple[int, str]]()
 
-    def answer(_: object, message: TakeJob) -> None:
+    def reply(_: object, message: TakeJob) -> None:
         message.reply_to.tell(jobs.popleft() if jobs else None)
 
     def begin(system: ClusteredActorSystem) -> None:
-        queue = system.spawn(Behaviors.singleton(Behaviors.receive(answer)), "queue")
+        queue = system.spawn(Behaviors.singleton(Behaviors.receive(reply)), "queue")
 
         async def fetch(ctx: ActorContext[str], _: str) -> None:
             job: int | None = await ctx.ask(queue, TakeJob)

@@ -23,8 +23,8 @@ IDS = [f"user-{number}" for number in range(12)]
 NO_HOST = "no member hosts 'cart': its messages wait until one spawns it without proxy=True"
 
 
-async def all_answer(nodes: Cluster, refs: dict[str, Carts], name: str, timeout: float = 5.0) -> bool:
-    """Return whether all entities answer this node; False if the type is refused."""
+async def all_reply(nodes: Cluster, refs: dict[str, Carts], name: str, timeout: float = 5.0) -> bool:
+    """Return whether all entities reply to this node; False if the type is refused."""
     try:
         for entity in IDS:
             await nodes.systems[name].ask(refs[name], entity_request(entity, GetAll), timeout=timeout)
@@ -36,7 +36,7 @@ async def all_answer(nodes: Cluster, refs: dict[str, Carts], name: str, timeout:
 async def assert_times_out(nodes: Cluster, refs: dict[str, Carts]) -> None:
     """Assert that an ask waits for a host. The message stays in the buffer of the node."""
     with pytest.raises(AskTimeoutError):
-        await all_answer(nodes, refs, "n1", 1.0)
+        await all_reply(nodes, refs, "n1", 1.0)
 
 
 def opener_with(log: Log, refs: dict[str, Carts], settings_of: dict[str, dict[str, Any]]) -> Any:
@@ -70,13 +70,13 @@ def test_node_with_other_settings_is_refused(other_settings: dict[str, Any], cap
         nodes.start("n4", roles=("x",))
         await nodes.wait_formed("n1", "n2", "n3", "n4")
         await trio.sleep(5)
-        assert [await all_answer(nodes, refs, name) for name in ("n1", "n2", "n3")] == [True, False, True]
+        assert [await all_reply(nodes, refs, name) for name in ("n1", "n2", "n3")] == [True, False, True]
         nodes.sim.host("n1").terminate()
         await nodes.wait_ended("n1")
         await trio.sleep(10)
         spawn(nodes.systems["n4"])
         await trio.sleep(5)
-        assert [await all_answer(nodes, refs, name) for name in ("n2", "n3", "n4")] == [False, True, False]
+        assert [await all_reply(nodes, refs, name) for name in ("n2", "n3", "n4")] == [False, True, False]
 
     run(scenario)
     role = "the role 'x'" if "role" in other_settings else "no role"
@@ -115,37 +115,37 @@ def test_type_can_have_another_role_after_it_stopped_everywhere() -> None:
         log, refs = Log(), dict[str, Carts]()
         await nodes.form("n1", "n2", begin=opener_with(log, refs, {"n1": {}, "n2": {}}), roles=("x",))
         await trio.sleep(2)
-        assert await all_answer(nodes, refs, "n2")
+        assert await all_reply(nodes, refs, "n2")
         for name in ("n1", "n2"):
             await nodes.systems[name].stop(refs[name])
         await trio.sleep(10)
         role: dict[str, dict[str, Any]] = {"n1": {}, "n2": {"role": "x"}}
         opener_with(log, refs, role)(nodes.systems["n2"])
         await trio.sleep(5)
-        assert await all_answer(nodes, refs, "n2")
+        assert await all_reply(nodes, refs, "n2")
         opener_with(log, refs, role)(nodes.systems["n1"])
         await trio.sleep(5)
-        assert [await all_answer(nodes, refs, name) for name in ("n1", "n2")] == [False, True]
+        assert [await all_reply(nodes, refs, name) for name in ("n1", "n2")] == [False, True]
 
     run(scenario)
 
 
 @pytest.mark.parametrize("other_settings", [{"num_shards": 7}, {"role": "x"}])
 def test_shards_of_a_refused_node_take_messages_elsewhere(other_settings: dict[str, Any]) -> None:
-    """S3: the new owner starts them after the former owner has been refused."""
+    """S3: the new owner starts them after the previous owner has been refused."""
 
     async def scenario(nodes: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
         await nodes.form("n1", "n2", "n3", begin=recorded_carts(log, refs), roles=("x",))
         await trio.sleep(5)
-        assert await all_answer(nodes, refs, "n1")
+        assert await all_reply(nodes, refs, "n1")
         nodes.split(["n1"], ["n2"])
         await nodes.systems["n3"].stop(refs["n3"])
         opener_with(log, refs, {"n3": other_settings})(nodes.systems["n3"])
         await trio.sleep(0.5)
         nodes.heal(["n1"], ["n2"])
         await trio.sleep(5)
-        assert [await all_answer(nodes, refs, name) for name in ("n1", "n2", "n3")] == [True, True, False]
+        assert [await all_reply(nodes, refs, name) for name in ("n1", "n2", "n3")] == [True, True, False]
 
     run(scenario)
 
@@ -176,7 +176,7 @@ def test_missing_role_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
         assert "gone" not in caplog.text
         for _ in range(2):
             with pytest.raises(AskTimeoutError):
-                await all_answer(nodes, refs, "n1")
+                await all_reply(nodes, refs, "n1")
 
     run(scenario)
     logged = [each for each in caplog.messages if "no member with the role 'gone' of 'cart' is up" in each]
@@ -210,7 +210,7 @@ def test_type_without_a_host_is_logged_once(caplog: pytest.LogCaptureFixture) ->
         await nodes.systems["n2"].stop(refs["n2"])
         recorded_carts(log, refs)(nodes.systems["n2"])
         await trio.sleep(5)
-        assert await all_answer(nodes, refs, "n1")
+        assert await all_reply(nodes, refs, "n1")
 
     run(scenario)
 
@@ -225,7 +225,7 @@ def test_short_wait_for_a_host_is_not_logged(caplog: pytest.LogCaptureFixture) -
         await assert_times_out(nodes, refs)
         recorded_carts(log, refs)(nodes.systems["n2"])
         await trio.sleep(20)
-        assert await all_answer(nodes, refs, "n1")
+        assert await all_reply(nodes, refs, "n1")
 
     run(scenario)
     assert NO_HOST not in caplog.text
@@ -269,15 +269,15 @@ def test_different_settings_at_the_same_time_leave_one_owner(seed: int) -> None:
             for name in names
             if not (settings := chosen[name]).get("role") or settings["role"] in roles[name]
         }
-        answers = dict[str, bool]()
+        replies = dict[str, bool]()
         for name in names:  # asks wait if no node has the role, or no node hosts the type
             with suppress(AskTimeoutError):
-                answers[name] = await all_answer(nodes, refs, name)
-        accepted = {tuple(chosen[name].items()) for name, answered in answers.items() if answered}
+                replies[name] = await all_reply(nodes, refs, name)
+        accepted = {tuple(chosen[name].items()) for name, replied in replies.items() if replied}
         assert len(accepted) <= 1
         for name in names if accepted else ():
             role = chosen[name].get("role")
-            assert name in answers or (role and not any(role in roles[each] for each in names)), f"{name} is not refused"
+            assert name in replies or (role and not any(role in roles[each] for each in names)), f"{name} is not refused"
         assert accepted or crashes or len(hosted) < len({tuple(chosen[name].items()) for name in names})
         assert all(len(where) <= 1 for where in log.live.values())
 

@@ -104,7 +104,7 @@ def test_drained_entities_finish_their_current_messages() -> None:
     run(body)
 
 
-def test_drain_without_entities_finishes_at_once() -> None:
+def test_drain_without_entities_finishes_immediately() -> None:
     """S2."""
 
     async def body(system: ClusteredActorSystem, region: Region, children: EntityChildren, diary: Diary) -> None:

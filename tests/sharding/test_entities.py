@@ -361,7 +361,7 @@ def test_stopped_region_can_be_spawned_again(on_node: Runner) -> None:
 
 
 def test_type_can_restart_with_another_number_of_shards(caplog: pytest.LogCaptureFixture) -> None:
-    """S5: the coordinator ignores the former region of the same node."""
+    """S5: the coordinator ignores the previous region of the same node."""
 
     async def scenario(sim: Simulation) -> None:
         async with make_node(sim) as node:
@@ -447,7 +447,7 @@ def parent(entity_id: str) -> Behavior[SpawnChild | GetSelf | AskSelf | Repeat |
     async def receive(ctx: Ctx, message: SpawnChild | GetSelf | AskSelf | Repeat | Leave) -> Behavior[Any]:
         match message:
             case SpawnChild(name, reply_to):
-                child = ctx.spawn(Behaviors.receive(lambda ctx, answer: answer.tell(ctx.self.path)), name)
+                child = ctx.spawn(Behaviors.receive(lambda ctx, reply: reply.tell(ctx.self.path)), name)
                 child.tell(reply_to)
             case GetSelf(reply_to):
                 reply_to.tell(ctx.self)

@@ -52,10 +52,10 @@ def test_entities_that_ask_each_other_finish_before_their_node_leaves() -> None:
             nursery.start_soon(work, system, two, there[0], three)
             nursery.start_soon(work, system, four, there[1], two)
             await trio.sleep(0.5)
-            begun = trio.current_time()
+            started_at = trio.current_time()
             cluster.sim.host("n1").terminate()
             assert await cluster.wait_ended("n1") is None
-            assert trio.current_time() - begun < 5
+            assert trio.current_time() - started_at < 5
         assert {home.node_id for home in system.shard_homes("worker") if home is not None} == {"n2"}
 
     run_cluster(2, scenario)
@@ -123,7 +123,7 @@ def test_entity_that_waits_for_a_reply_keeps_its_shard() -> None:
     run_cluster(1, scenario)
 
 
-def test_leaving_entity_gets_the_message_that_it_needs_for_an_answer() -> None:
+def test_leaving_entity_gets_the_message_that_it_needs_for_a_reply() -> None:
     """S2: although it takes no other messages from outside."""
 
     def factory(entity_id: str) -> Behavior[ActorRef[str] | Note]:
@@ -158,7 +158,7 @@ def test_leaving_entity_gets_the_message_that_it_needs_for_an_answer() -> None:
 
 
 def test_leaving_node_lets_entities_load_their_state() -> None:
-    """S2: an entity needs the answer of another one in the same shard, which starts while the shard waits."""
+    """S2: an entity needs the reply of another one in the same shard, which starts while the shard waits."""
 
     def factory(entity_id: str) -> Behavior[Work | Note]:
         async def receive(ctx: ActorContext[Any], message: Work) -> None:
@@ -180,11 +180,11 @@ def test_leaving_node_lets_entities_load_their_state() -> None:
             ctx.stash.unstash_all()
             return Behaviors.receive(receive)
 
-        def begin(ctx: ActorContext[Any]) -> Behavior[Any]:
+        def set_up(ctx: ActorContext[Any]) -> Behavior[Any]:
             ctx.pipe_to_self(read_state())
             return Behaviors.receive(load)
 
-        return Behaviors.setup(begin)
+        return Behaviors.setup(set_up)
 
     async def scenario(cluster: Cluster) -> None:
         sharded = Behaviors.sharded(factory, num_shards=SHARDS)
@@ -238,7 +238,7 @@ def test_child_gets_the_reply_that_it_waits_for_before_its_node_leaves() -> None
 
 
 def test_leaving_node_lets_a_chain_of_entities_in_one_shard_finish() -> None:
-    """S2: each entity needs the answer of the next one, which starts while the shard waits."""
+    """S2: each entity needs the reply of the next one, which starts while the shard waits."""
 
     async def scenario(cluster: Cluster) -> None:
         settings = Settings(sharding=ShardingSettings(leave_timeout=60.0))
@@ -256,7 +256,7 @@ def test_leaving_node_lets_a_chain_of_entities_in_one_shard_finish() -> None:
 
 
 def test_self_ask_fails_while_the_shard_moves() -> None:
-    """L5: at once."""
+    """L5: immediately."""
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.form("n1", "n2", begin=opener({}))
@@ -504,7 +504,7 @@ def test_shards_move_while_callers_of_send_keep_a_connection_full() -> None:
 
 
 def test_held_messages_arrive_before_newer_ones() -> None:
-    """S2, L1: also if they do not fit into the connection at once."""
+    """S2, L1: also if they do not fit into the connection together."""
 
     async def scenario(cluster: Cluster) -> None:
         received: Received = {}
@@ -567,10 +567,10 @@ def test_node_leaves_in_time_although_its_entities_wait_for_replies() -> None:
             for entity in shards.values():
                 for number in range(5):
                     system.entity_ref("worker", entity).tell(Note(number))
-            begun = trio.current_time()
+            started_at = trio.current_time()
             cluster.sim.host("n1").terminate()
             assert await cluster.wait_ended("n1") is None
-            assert trio.current_time() - begun < 25
+            assert trio.current_time() - started_at < 25
         assert {entity: received[entity] for entity in shards.values()} == {
             entity: [("n2", number) for number in range(5)] for entity in shards.values()
         }

@@ -509,7 +509,7 @@ def test_no_ask_fails_while_slow_starting_nodes_restart(seed: int) -> None:
                 await restart(name)
             await trio.sleep(2)
             ask_load.stop()
-        assert ask_load.outcomes.pop("answered") > 500
+        assert ask_load.outcomes.pop("replied") > 500
         assert not ask_load.outcomes
 
     with_nodes(scenario, seed=seed)
@@ -598,7 +598,7 @@ def test_refused_daemons_start_when_conflicting_nodes_are_gone() -> None:
 
 @pytest.mark.parametrize("seed", long_after(1, range(1, 6)))
 def test_type_takes_messages_after_it_restarts_on_all_nodes(seed: int) -> None:
-    """At once, from each node and from clients."""
+    """Immediately, from each node and from clients."""
 
     async def scenario(sim: Simulation, nodes: Cluster) -> None:
         refs = dict[str, Carts]()
@@ -620,7 +620,7 @@ def test_type_takes_messages_after_it_restarts_on_all_nodes(seed: int) -> None:
 
 @dataclass(frozen=True)
 class Question:
-    """Gets its answer after a delay in seconds."""
+    """Gets its reply after a delay in seconds."""
 
     delay: float
     reply_to: ActorRef[str]
@@ -631,12 +631,12 @@ def test_nodes_keep_no_message_of_an_ended_ask(end: str) -> None:
     """Deadlines that are still an hour away, for example, keep only the reply refs."""
     delay, timeout = (0.0 if end == "reply" else 10.0), (4.0 if end == "timeout" else 3600.0)
 
-    async def answer(ctx: ActorContext[Question], question: Question) -> None:
+    async def reply(ctx: ActorContext[Question], question: Question) -> None:
         await trio.sleep(question.delay)
-        question.reply_to.tell("answer")
+        question.reply_to.tell("reply")
 
     def entity(entity_id: str) -> Behavior[Question]:
-        return Behaviors.receive(answer)
+        return Behaviors.receive(reply)
 
     def begin(system: ClusteredActorSystem) -> None:
         system.spawn(Behaviors.sharded(entity, num_shards=SHARDS), "question")

@@ -60,10 +60,10 @@ def run(body: Callable[[Simulation, ClusteredActorSystem, ActorRef[Job]], Awaita
 def test_ask_of_a_client_fails_at_the_limit_with_an_error_that_names_it() -> None:
     async def body(sim: Simulation, node: ClusteredActorSystem, ref: ActorRef[Job]) -> None:
         async with make_client(sim) as client:
-            began = trio.current_time()
+            started_at = trio.current_time()
             with pytest.raises(ActorFailedError, match=r"/worker/a took more than handler_timeout=2 s \(at test_handler"):
                 await client.ask(client.entity_ref("worker", "a"), partial(Job, math.inf), timeout=60)
-            assert trio.current_time() - began == pytest.approx(2, abs=0.2)
+            assert trio.current_time() - started_at == pytest.approx(2, abs=0.2)
             assert await client.ask(client.entity_ref("worker", "a"), partial(Job, 0.0)) == 1
 
     run(body)

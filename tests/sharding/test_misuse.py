@@ -132,7 +132,7 @@ def broken_setup(entity_id: str) -> Behavior[Msg]:
 
 @pytest.mark.parametrize("factory", [broken, broken_setup])
 def test_ask_fails_with_the_error_of_the_factory(factory: Callable[[str], Behavior[Msg]], on_node: Runner) -> None:
-    """L5: at once, also if `Behaviors.setup` raises."""
+    """L5: immediately, also if `Behaviors.setup` raises."""
 
     async def program(node: ClusteredActorSystem, carts: Carts) -> None:
         region: ActorRef[ShardEnvelope[Msg]] = node.spawn(Behaviors.sharded(factory), "broken")

@@ -56,7 +56,7 @@ def test_messages_left_in_a_mailbox_arrive_first() -> None:
         shard, system = shard_of("a", 12), cluster.systems["n1"]
         finished = collect_events(system, HandOffFinished)
         started = collect_events(system, HandOffStarted)
-        begun = trio.current_time()
+        started_at = trio.current_time()
         refs["n1"].tell(ShardEnvelope("a", Put(0)))
         cluster.start("n2", begin=recorded_carts(log, refs, 0.5), settings=SLOW)
         await cluster.wait_formed("n1", "n2")
@@ -66,7 +66,7 @@ def test_messages_left_in_a_mailbox_arrive_first() -> None:
             refs["n1"].tell(ShardEnvelope("a", Put(number)))
         while shard not in [event.shard for event in finished if event.moved]:  # noqa: ASYNC110 - another task brings it about
             await trio.sleep(0.1)
-        assert trio.current_time() - begun > 4.0
+        assert trio.current_time() - started_at > 4.0
         refs["n1"].tell(ShardEnvelope("a", Put(30)))
         get_all = entity_request("a", GetAll)
         assert await cluster.systems["n1"].ask(refs["n1"], get_all, timeout=60) == tuple(range(31))
@@ -97,10 +97,10 @@ def test_asks_that_wait_during_a_move_get_replies() -> None:
         cluster.start("n2", begin=recorded_carts(log, refs, 0.5), settings=SLOW)
         await cluster.wait_formed("n1", "n2")
         await trio.sleep(3)
-        answers: list[Any] = []
+        replies: list[Any] = []
 
         async def ask(asker: Any, ref: Any) -> None:
-            answers.append(await asker.ask(ref, entity_request("a", GetAll), timeout=30))
+            replies.append(await asker.ask(ref, entity_request("a", GetAll), timeout=30))
 
         async with make_client(cluster.sim, contacts=[("n1", PORT)]) as client, trio.open_nursery() as nursery:
             carts = client.entity_ref("cart", num_shards=12)
@@ -108,7 +108,7 @@ def test_asks_that_wait_during_a_move_get_replies() -> None:
                 nursery.start_soon(ask, cluster.systems["n1"], refs["n1"])
                 nursery.start_soon(ask, cluster.systems["n2"], refs["n2"])
                 nursery.start_soon(ask, client, carts)
-        assert answers == [()] * 15
+        assert replies == [()] * 15
         homes = {home.node_id for home in cluster.systems["n1"].shard_homes("cart") if home is not None}
         assert homes == {"n1", "n2"}
 
@@ -146,7 +146,7 @@ def test_each_node_publishes_its_steps_of_a_move_once() -> None:
     run_cluster(1, scenario)
 
 
-def test_term_of_a_coordinator_begins_at_the_present_time() -> None:
+def test_term_of_a_coordinator_starts_at_the_current_time() -> None:
     """So it exceeds the terms that only a store contains, because all nodes that had them have crashed."""
 
     async def scenario(cluster: Cluster) -> None:
@@ -156,9 +156,9 @@ def test_term_of_a_coordinator_begins_at_the_present_time() -> None:
             events.append(collect_events(system, TakeOverAdvanced))
             recorded_carts(Log(), {})(system)
 
-        began = cluster.sim.env("n1").wall_time()
+        started_at = cluster.sim.env("n1").wall_time()
         await cluster.form("n1", begin=begin)
-        assert events[0][0].term >= began
+        assert events[0][0].term >= started_at
 
     run_cluster(1, scenario)
 
@@ -178,7 +178,7 @@ def test_new_term_of_a_coordinator_logs_the_same_owners_only_once(caplog: pytest
 
 
 def test_move_is_cancelled_when_a_flush_marker_is_missing(caplog: pytest.LogCaptureFixture) -> None:
-    """S2: after `hand_off_timeout` the shard is back at its owner. It moves when the silent node answers again."""
+    """S2: after `hand_off_timeout` the shard is back at its owner. It moves when the silent node replies again."""
 
     async def scenario(cluster: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
@@ -216,10 +216,10 @@ def test_leaving_node_stops_its_entities_after_leave_timeout() -> None:
         for number in range(20):
             refs["n1"].tell(ShardEnvelope(f"id-{number}", Put(1)))
         await trio.sleep(1)
-        begun = trio.current_time()
+        started_at = trio.current_time()
         cluster.sim.host("n1").terminate()
         assert await cluster.wait_ended("n1") is None
-        assert 1.6 <= trio.current_time() - begun < 2.5
+        assert 1.6 <= trio.current_time() - started_at < 2.5
         await wait_shards_balanced(cluster, 1)
 
     run_cluster(1, scenario)
@@ -325,7 +325,7 @@ def test_leaving_node_does_not_restart_stopped_entities() -> None:
 
 
 def test_buffer_of_messages_without_a_host_is_limited() -> None:
-    """L4, S2: one more message becomes a dead letter, and one more ask fails at once."""
+    """L4, S2: one more message becomes a dead letter, and one more ask fails immediately."""
 
     async def scenario(cluster: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
@@ -350,7 +350,7 @@ def test_buffer_of_messages_without_a_host_is_limited() -> None:
     run_cluster(1, scenario)
 
 
-def test_unanswered_messages_are_repeated_after_retry_seconds() -> None:
+def test_unacknowledged_messages_are_repeated_after_retry_seconds() -> None:
     """S3: by the coordinator and by regions."""
     coordinator = make_coordinator(shards=4, retry=7.0)
     coordinator.set_members(100.0, [make_member(1, "a")], unreachable=False)

@@ -1,4 +1,4 @@
-"""Moves wait for the open work of entities, and the rest of the shard keeps answering (S2)."""
+"""Moves wait for the open work of entities, and the rest of the shard keeps replying (S2)."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class Diary:
     notes: list[tuple[str, int]] = field(default_factory=list)
 
     async def call(self, ctx: ActorContext[Msg], call: Call) -> Note:
-        self.calls["begun"] += 1
+        self.calls["started"] += 1
         await trio.sleep(call.seconds)
         if call.row:
             other: ActorRef[Msg] = ctx.system.entity_ref("chat", call.row[0])
@@ -106,7 +106,7 @@ class Diary:
         system.spawn(Behaviors.sharded(self.chat, num_shards=SHARDS, mailbox=self.mailbox), "chat")
 
     def assert_all_finished(self) -> None:
-        assert self.calls["finished"] == self.calls["begun"] > 0
+        assert self.calls["finished"] == self.calls["started"] > 0
 
 
 def ids_in(shard: int, number: int) -> list[str]:
@@ -138,18 +138,18 @@ async def entity_on_second_node(cluster: Cluster, factory: Callable[[str], Behav
 
 async def leave(cluster: Cluster, name: str = "n2") -> float:
     """Let a node leave, and return the seconds that this took."""
-    began = trio.current_time()
+    started_at = trio.current_time()
     cluster.sim.host(name).terminate()
     assert await cluster.wait_ended(name) is None
-    return trio.current_time() - began
+    return trio.current_time() - started_at
 
 
-async def slowest_answer(system: Any, entity_id: str, seconds: float, ask: Callable[..., Msg] = Where) -> float:
+async def slowest_reply(system: Any, entity_id: str, seconds: float, ask: Callable[..., Msg] = Where) -> float:
     """Ask an entity again and again for some seconds, and return the longest time that a reply took."""
     until, slowest = trio.current_time() + seconds, 0.0
-    while (began := trio.current_time()) < until:
+    while (started_at := trio.current_time()) < until:
         await system.ask(chat(system, entity_id), ask, timeout=60)
-        slowest = max(slowest, trio.current_time() - began)
+        slowest = max(slowest, trio.current_time() - started_at)
         await trio.sleep(0.1)
     return slowest
 
@@ -212,14 +212,14 @@ def test_cancelled_work_is_logged_and_counted(way: Way, work: str, caplog: pytes
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_idle_entities_answer_while_their_shard_waits(way: Way) -> None:
+def test_idle_entities_reply_while_their_shard_waits(way: Way) -> None:
     """Also those that start meanwhile, and those whose own handlers take a moment."""
 
     async def scenario(cluster: Cluster) -> None:
         system, ids = await two_nodes(cluster, Diary())
 
         async def check(entity_id: str, ask: Callable[..., Msg], limit: float) -> None:
-            assert await slowest_answer(system, entity_id, 20, ask) < limit
+            assert await slowest_reply(system, entity_id, 20, ask) < limit
 
         chat(system, ids[0]).tell(Call(way, 18.0))
         async with trio.open_nursery() as nursery:
@@ -255,7 +255,7 @@ def test_messages_for_a_working_entity_wait_for_its_new_home(way: Way) -> None:
     run_cluster(2, scenario)
 
 
-def test_working_entity_answers_an_ask_before_it_times_out() -> None:
+def test_working_entity_replies_to_an_ask_before_it_times_out() -> None:
     async def scenario(cluster: Cluster) -> None:
         system, [busy, *_] = await two_nodes(cluster, Diary())
         chat(system, busy).tell(Call("pipe", 15.0))
@@ -268,17 +268,17 @@ def test_working_entity_answers_an_ask_before_it_times_out() -> None:
 
 
 @pytest.mark.parametrize("node", ["n1", "n2"])
-def test_working_entity_answers_a_handler_after_the_earlier_messages_of_that_handler(node: str) -> None:
-    """S2, L1: at once, although its other messages wait."""
+def test_working_entity_replies_to_a_handler_after_the_earlier_messages_of_that_handler(node: str) -> None:
+    """S2, L1: immediately, although its other messages wait."""
 
     async def scenario(cluster: Cluster) -> None:
         system, [busy, *_] = await two_nodes(cluster, diary := Diary())
         seen = list[object]()
 
         async def receive(ctx: ActorContext[str], message: str) -> None:
-            began, ref = trio.current_time(), chat(ctx.system, busy)
+            started_at, ref = trio.current_time(), chat(ctx.system, busy)
             ref.tell(Note(1))
-            seen.extend([await ctx.ask(ref, Where, timeout=30), trio.current_time() - began < 0.1, *diary.notes])
+            seen.extend([await ctx.ask(ref, Where, timeout=30), trio.current_time() - started_at < 0.1, *diary.notes])
 
         chat(system, busy).tell(Call("pipe", 15.0))
         await trio.sleep(0.1)
@@ -301,7 +301,7 @@ def test_results_of_a_task_reach_its_entity_while_other_messages_wait() -> None:
                 await trio.sleep(0.1)
 
         def receive(ctx: ActorContext[str], message: str) -> None:
-            if message == "begin":
+            if message == "start":
                 ctx.start_soon(stream, ctx.self)
             else:
                 received.append(message)
@@ -314,7 +314,7 @@ def test_results_of_a_task_reach_its_entity_while_other_messages_wait() -> None:
         await cluster.form("n1", "n2", begin=lambda system: system.spawn(sharded, "chat"))
         await trio.sleep(3)
         ref = chat(cluster.systems["n1"], ids_in(shard_on(cluster.systems["n1"], "n2"), 1)[0])
-        ref.tell("begin")
+        ref.tell("start")
         await trio.sleep(1)
         cluster.sim.host("n2").terminate()
         await trio.sleep(1)
@@ -391,7 +391,7 @@ def test_ask_for_which_a_leaving_node_waits_overtakes_other_asks_but_no_tell() -
 
 
 def test_waiting_ask_does_not_keep_the_leaving_node() -> None:
-    """It goes back to its node, so that its reply need not pass the former owner."""
+    """It goes back to its node, so that its reply need not pass the previous owner."""
 
     async def scenario(cluster: Cluster) -> None:
         system, [busy, *_] = await two_nodes(cluster, Diary())
@@ -470,7 +470,7 @@ def test_messages_that_wait_for_a_move_outlast_an_entity_that_ends_after_its_wor
     run_cluster(2, scenario)
 
 
-def test_backlog_of_an_entity_with_a_former_task_does_not_get_its_handler_cancelled() -> None:
+def test_backlog_of_an_entity_with_a_finished_task_does_not_get_its_handler_cancelled() -> None:
     async def scenario(cluster: Cluster) -> None:
         system, [busy, *_] = await two_nodes(cluster, diary := Diary())
         chat(system, busy).tell(Call("pipe", 0.1))
@@ -486,7 +486,7 @@ def test_backlog_of_an_entity_with_a_former_task_does_not_get_its_handler_cancel
 
 
 def test_node_leaves_without_cancelling_work_although_a_timer_keeps_starting_more() -> None:
-    """Each poll begins before the last one has ended."""
+    """Each poll starts before the last one has ended."""
     diary = Diary()
 
     def entity(entity_id: str) -> Behavior[str | int]:
@@ -566,29 +566,29 @@ def test_handler_that_sends_to_a_full_neighbour_finishes_before_their_shard_move
 
 
 def test_daemon_that_always_works_moves_between_two_jobs() -> None:
-    """Its timer begins no further job on the old node."""
+    """Its timer starts no further job on the old node."""
     jobs = Counter[str]()
 
     def worker(index: int, workers: int) -> Behavior[str]:
         async def work(ctx: ActorContext[str], message: str) -> None:
-            jobs["begun"] += 1
+            jobs["started"] += 1
             await trio.sleep(7)
             jobs["finished"] += 1
             if trio.current_time() < 40:
                 ctx.timers.once("next", 0.0, "work")
 
-        def begin(ctx: ActorContext[str]) -> Behavior[str]:
+        def set_up(ctx: ActorContext[str]) -> Behavior[str]:
             ctx.timers.once("next", 0.0, "work")
             return Behaviors.receive(work)
 
-        return Behaviors.setup(begin)
+        return Behaviors.setup(set_up)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.form("n1", "n2", begin=lambda system: system.spawn(Behaviors.daemons(worker, 4), "workers"))
         await trio.sleep(10)
         assert await leave(cluster) < 8
         await trio.sleep(50)
-        assert jobs["finished"] == jobs["begun"]
+        assert jobs["finished"] == jobs["started"]
 
     run_cluster(2, scenario)
 
@@ -676,7 +676,7 @@ def test_rebalance_prefers_idle_shards(busy: tuple[int, int]) -> None:
     run_cluster(1, scenario)
 
 
-def test_messages_that_waited_for_a_move_are_handled_in_order_when_it_is_called_off() -> None:
+def test_messages_that_waited_for_a_move_are_handled_in_order_when_it_is_cancelled() -> None:
     async def scenario(cluster: Cluster) -> None:
         system = await one_busy_node(cluster, diary := Diary(), "pipe", dict.fromkeys(range(SHARDS), 1000.0))
         cluster.start("n2", begin=diary.begin)

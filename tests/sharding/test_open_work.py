@@ -363,8 +363,8 @@ def test_message_after_passivate_waits_for_the_next_actor() -> None:
     run(body)
 
 
-def test_passivated_entity_still_answers_while_it_owes_a_reply() -> None:
-    """S7: it may need the message to answer the first ask. It ends when both are answered."""
+def test_passivated_entity_still_replies_while_it_owes_a_reply() -> None:
+    """S7: it may need the message to reply to the first ask. It ends when both have their replies."""
 
     async def body(system: ClusteredActorSystem, ref: ActorRef[ShardEnvelope[Msg]], starts: Counter[str]) -> None:
         async with trio.open_nursery() as nursery:
@@ -379,7 +379,7 @@ def test_passivated_entity_still_answers_while_it_owes_a_reply() -> None:
 
 
 def test_passivated_entity_can_tell_itself_something_while_an_ask_waits() -> None:
-    """S7: both asks are answered, although the message to itself makes the entity continue."""
+    """S7: both asks get replies, although the message to itself makes the entity continue."""
 
     def entity(entity_id: str) -> Behavior[Msg]:
         def receive(ctx: Ctx, message: Msg) -> None:
@@ -494,7 +494,7 @@ def test_entity_remembers_its_passivation_while_several_results_arrive() -> None
     run(body)
 
 
-def test_stashed_ask_with_watch_is_answered_by_the_next_actor() -> None:
+def test_stashed_ask_with_watch_gets_its_reply_from_the_next_actor() -> None:
     """S7, L5: the actor that has stashed it may end."""
 
     async def body(system: ClusteredActorSystem, ref: ActorRef[ShardEnvelope[Msg]], starts: Counter[str]) -> None:
@@ -525,7 +525,7 @@ def test_endless_task_does_not_prevent_passivation(started_by: str, passivated_a
     """S7: a task started by a message gets `stop_timeout` seconds. A task started with the entity is no open work."""
 
     def listener(entity_id: str) -> Behavior[str]:
-        def begin(ctx: Ctx) -> Behavior[str]:
+        def set_up(ctx: Ctx) -> Behavior[str]:
             if started_by == "setup":
                 ctx.start_soon(trio.sleep_forever)
             return Behaviors.receive(receive)
@@ -534,7 +534,7 @@ def test_endless_task_does_not_prevent_passivation(started_by: str, passivated_a
             if started_by == "message":
                 ctx.start_soon(trio.sleep_forever)
 
-        return Behaviors.setup(begin)
+        return Behaviors.setup(set_up)
 
     async def scenario(sim: Simulation) -> None:
         async with make_node(sim) as system:
@@ -563,7 +563,7 @@ def opener(**sharded: Any) -> Callable[[ClusteredActorSystem], None]:
 
 
 async def outcomes(system: ClusteredActorSystem, way: Way, timeout: float = 20.0, **more: Any) -> Counter[str]:
-    """Ask all entities at once, and count the replies and errors."""
+    """Ask all entities concurrently, and count the replies and errors."""
     found = Counter[str]()
 
     async def ask(entity_id: str) -> None:
@@ -656,7 +656,7 @@ def test_shards_move_without_a_failed_ask(way: Way) -> None:
 
 
 def test_rebalance_fails_no_ask_although_entities_always_have_open_asks() -> None:
-    """S2: as with long polls, of which a new one begins before the last one ends. Each of them has its whole time."""
+    """S2: as with long polls, of which a new one starts before the last one ends. Each of them has its whole time."""
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.form("n1", begin=opener())
@@ -684,11 +684,11 @@ def test_task_started_with_the_entity_delays_no_move() -> None:
     """S2: a loop that runs as long as its entity is no open work."""
 
     def loops(entity_id: str) -> Behavior[ActorRef[str]]:
-        def begin(ctx: Ctx) -> Behavior[ActorRef[str]]:
+        def set_up(ctx: Ctx) -> Behavior[ActorRef[str]]:
             ctx.start_soon(trio.sleep_forever)
             return Behaviors.receive(lambda _, reply_to: reply_to.tell("done"))
 
-        return Behaviors.setup(begin)
+        return Behaviors.setup(set_up)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.form("n1", "n2", begin=lambda system: system.spawn(Behaviors.sharded(loops, num_shards=4), "loops"))

@@ -92,7 +92,7 @@ def test_passivated_entity_restarts_only_for_a_message() -> None:
     run(body)
 
 
-def test_entity_that_stops_at_once_leaves_its_messages_to_the_next_actor() -> None:
+def test_entity_that_stops_immediately_leaves_its_messages_to_the_next_actor() -> None:
     """S7: stashed messages come first, then the mailbox, then later messages."""
 
     async def body(system: ClusteredActorSystem, region: Region, diary: Diary) -> None:
@@ -111,7 +111,7 @@ def test_entity_that_stops_at_once_leaves_its_messages_to_the_next_actor() -> No
     run(body)
 
 
-def test_asks_are_answered_by_the_next_actor() -> None:
+def test_asks_get_replies_from_the_next_actor() -> None:
     """S7: queued asks as well as asks that arrive during passivation."""
 
     async def body(system: ClusteredActorSystem, region: Region, diary: Diary) -> None:
@@ -162,7 +162,7 @@ def test_failure_during_passivation_loses_one_message() -> None:
 
 
 def test_passivating_entity_cannot_ask_itself() -> None:
-    """L5: the next actor would have to answer, and it starts only when this one has stopped."""
+    """L5: the next actor would have to reply, and it starts only when this one has stopped."""
     errors = list[Exception]()
 
     def behavior(entity_id: str) -> Behavior[int]:
@@ -259,7 +259,7 @@ def run_entity(
 
 
 def test_entity_that_fails_on_its_stop_message_is_not_restarted(caplog: pytest.LogCaptureFixture) -> None:
-    """S7: a restarted actor would not know that it has to stop. New messages start the next actor at once."""
+    """S7: a restarted actor would not know that it has to stop. New messages start the next actor immediately."""
 
     def failing(entity_id: str) -> Behavior[Msg]:
         def receive(ctx: Ctx, message: Msg) -> None:
@@ -338,7 +338,7 @@ def test_entity_may_passivate_itself_when_it_has_saved_its_state() -> None:
 
 
 def test_an_entity_that_ignores_its_stop_message_is_stopped(caplog: pytest.LogCaptureFixture) -> None:
-    """S7: ``stop_timeout`` begins after the stop message; queued messages do not use it up."""
+    """S7: ``stop_timeout`` starts after the stop message; queued messages do not use it up."""
 
     async def body(system: ClusteredActorSystem, region: Region, diary: Diary) -> None:
         send(region, "a", 1, passivate=True)
@@ -440,13 +440,13 @@ def test_timers_do_not_prevent_passivation() -> None:
     stopped_at = list[float]()
 
     def behavior(entity_id: str) -> Behavior[str]:
-        def begin(ctx: Ctx) -> Behavior[str]:
+        def set_up(ctx: Ctx) -> Behavior[str]:
             ctx.timers.periodic("tick", 1.1, "tick")  # not at the time of a check for idle entities
             return Behaviors.with_lifecycle(
                 Behaviors.receive(lambda ctx, message: None), post_stop=lambda _: stopped_at.append(trio.current_time())
             )
 
-        return Behaviors.setup(begin)
+        return Behaviors.setup(set_up)
 
     async def scenario(sim: Simulation) -> None:
         async with make_node(sim) as node:
@@ -572,7 +572,7 @@ def test_limit_of_one_entity_loses_no_message() -> None:
     run(body, passivation=Passivation(limit=1))
 
 
-def test_entity_over_the_limit_that_is_still_loading_answers_later_asks() -> None:
+def test_entity_over_the_limit_that_is_still_loading_replies_to_later_asks() -> None:
     """S7: it does not load its state again for them."""
     starts = list[str]()
 
@@ -602,14 +602,14 @@ def connecting(starts: list[str]) -> Callable[[str], Behavior[ActorRef[str] | st
     def factory(entity_id: str) -> Behavior[ActorRef[str] | str]:
         starts.append(entity_id)
         assert len(starts) < 10, "the entities restart each other"
-        return Behaviors.setup(begin)
+        return Behaviors.setup(set_up)
 
     async def connect(ctx: Ctx) -> None:
         await trio.sleep(1)
         ctx.self.tell("open")
         await trio.sleep_forever()
 
-    def begin(ctx: Ctx) -> Behavior[ActorRef[str] | str]:
+    def set_up(ctx: Ctx) -> Behavior[ActorRef[str] | str]:
         ctx.start_soon(connect, ctx)
         return Behaviors.receive(opening)
 
@@ -653,7 +653,7 @@ def test_entity_over_the_limit_finishes_the_work_that_its_stashed_messages_start
         saved.append(entity_id)
 
     def behavior(entity_id: str) -> Behavior[str]:
-        def begin(ctx: Ctx) -> Behavior[str]:
+        def set_up(ctx: Ctx) -> Behavior[str]:
             ctx.timers.once("ready", 30.0, "ready")
             return Behaviors.receive(opening)
 
@@ -664,7 +664,7 @@ def test_entity_over_the_limit_finishes_the_work_that_its_stashed_messages_start
             ctx.stash.unstash_all()
             return Behaviors.receive(lambda ctx, _: ctx.start_soon(save, entity_id))
 
-        return Behaviors.setup(begin)
+        return Behaviors.setup(set_up)
 
     async def scenario(sim: Simulation) -> None:
         async with make_node(sim) as system:
@@ -677,7 +677,7 @@ def test_entity_over_the_limit_finishes_the_work_that_its_stashed_messages_start
     assert sorted(saved) == ["a", "b"]  # both end at the same time
 
 
-def test_entity_over_the_limit_that_gives_up_leaves_its_stashed_messages_at_once() -> None:
+def test_entity_over_the_limit_that_gives_up_leaves_its_stashed_messages_immediately() -> None:
     """S7: to the next actor, however long it has waited."""
     starts = list[str]()
 
@@ -688,12 +688,12 @@ def test_entity_over_the_limit_that_gives_up_leaves_its_stashed_messages_at_once
             ctx.stash.add(message)
 
     def behavior(entity_id: str) -> Behavior[str]:
-        def begin(ctx: Ctx) -> Behavior[str]:
+        def set_up(ctx: Ctx) -> Behavior[str]:
             starts.append(entity_id)
             ctx.timers.once("give up", 1000.0, "give up")
             return Behaviors.receive(receive)
 
-        return Behaviors.setup(begin)
+        return Behaviors.setup(set_up)
 
     async def scenario(sim: Simulation) -> None:
         async with make_node(sim) as system:
@@ -712,7 +712,7 @@ def test_entity_over_the_limit_that_gives_up_leaves_its_stashed_messages_at_once
 
 
 def test_stopping_a_type_rejects_messages_for_passivating_entities() -> None:
-    """L4, L5: messages become dead letters with a reason, and asks fail at once."""
+    """L4, L5: messages become dead letters with a reason, and asks fail immediately."""
     reasons = list[str]()
 
     async def body(system: ClusteredActorSystem, region: Region, diary: Diary) -> None:
@@ -817,13 +817,13 @@ def test_entity_that_fails_at_its_start_is_not_restarted_for_the_same_messages(*
         started = list[str]()
 
         def failing(entity_id: str) -> Behavior[Msg]:
-            def begin(ctx: Ctx) -> Behavior[Msg]:
+            def set_up(ctx: Ctx) -> Behavior[Msg]:
                 started.append(entity_id)
                 if passivates:
                     ctx.passivate()
                 raise OSError("no database")
 
-            return Behaviors.setup(begin)
+            return Behaviors.setup(set_up)
 
         async with make_node(sim) as system:
             region = system.spawn(Behaviors.sharded(failing, num_shards=SHARDS, passivation=Passivation(limit=2)), "cart")

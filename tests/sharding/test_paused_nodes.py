@@ -96,7 +96,7 @@ def test_removed_node_that_was_still_joining_handles_nothing_after_a_pause() -> 
 
 
 def test_node_continues_after_a_short_pause() -> None:
-    """S2: as soon as most members have answered. No message is lost, and the order is kept."""
+    """S2: as soon as most members have replied. No message is lost, and the order is kept."""
 
     async def scenario(cluster: Cluster) -> None:
         handled, refs = Handled(), dict[str, Carts]()

@@ -288,7 +288,7 @@ def test_rejected_region_gets_no_shards() -> None:
 
 
 def test_region_with_assignments_ignores_a_rejection() -> None:
-    """S5: it answers that its configuration is in use."""
+    """S5: it replies that its configuration is in use."""
     region = make_region()
     region.receive(1.0, 1, assignments(0))
     assert region.receive(1.0, 3, RejectRegion("why")) == []
@@ -365,7 +365,7 @@ def test_coordinator_waits_for_a_member_that_registers_another_configuration() -
 
 
 def test_abandoned_coordinator_asks_all_members_again_before_it_assigns_shards() -> None:
-    """S1, S5: since their reports, they may have begun to use another configuration."""
+    """S1, S5: since their reports, they may have started to use another configuration."""
     coordinator = incomplete_coordinator("y")
     coordinator.receive(0.0, 2, RegionReport(TERM))
     coordinator.receive(1.0, 1, RegionReport(TERM, 2, ended=True))
@@ -433,7 +433,7 @@ def test_messages_for_a_removed_owner_go_before_new_ones() -> None:
 
 
 def test_messages_for_a_restarted_region_may_be_overtaken() -> None:
-    """S2: the new route opens at once, so the new owner may have handled later messages when they return."""
+    """S2: the new route opens immediately, so the new owner may have handled later messages when they return."""
     region = make_region(3)
     region.receive(1.0, 1, assignments(1, Assignment(0, 1, AssignmentPhase.HOSTED, 2)))
     assert not region.may_be_overtaken(0, 2)
@@ -488,7 +488,7 @@ def test_region_ignores_assignments_from_before_its_type_was_spawned_again() -> 
     assert not region.accepts(0)
 
 
-def test_region_accepts_assignments_that_answer_an_earlier_report() -> None:
+def test_region_accepts_assignments_that_reply_to_an_earlier_report() -> None:
     """S1: on a slow connection, the coordinator requests the next report before they arrive."""
     region = make_region()
     region.receive(1.0, 1, RequestReport(TERM, 2))

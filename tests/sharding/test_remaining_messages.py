@@ -148,7 +148,7 @@ def test_dead_letters_of_a_leaving_node_name_the_reason() -> None:
     run_cluster(2, scenario)
 
 
-def test_asks_are_answered_after_their_shard_has_left_the_node() -> None:
+def test_asks_get_replies_after_their_shard_has_left_the_node() -> None:
     """C8, S2, L5: replies go back the way that the asks came."""
 
     async def scenario(cluster: Cluster) -> None:
@@ -183,7 +183,7 @@ def test_coordinator_uses_the_strategy_of_its_own_node() -> None:
 
 
 def test_leaving_node_does_not_wait_for_the_rebalance_interval() -> None:
-    """C8: its shards move at once."""
+    """C8: its shards move immediately."""
 
     async def scenario(cluster: Cluster) -> None:
         settings = Settings(sharding=ShardingSettings(rebalance_interval=300.0))

@@ -91,7 +91,7 @@ def test_messages_keep_their_order_while_a_slow_store_loads_the_ids() -> None:
 
 
 def test_entity_that_passivates_or_stops_is_forgotten() -> None:
-    """S6: unless further messages start its next actor at once."""
+    """S6: unless further messages start its next actor immediately."""
 
     async def body(system: ClusteredActorSystem, region: Region, diary: Diary) -> None:
         for each, act in (("0", {"passivate": True}), ("1", {"stop": True}), ("2", {}), ("3", {"passivate": True})):
@@ -134,7 +134,7 @@ def actor_number(reply_to: ActorRef[int]) -> ShardEnvelope[Msg]:
 
 
 def test_failed_entity_restarts_with_increasing_delays() -> None:
-    """S6: from ``min_restart_delay`` to ``max_restart_delay`` seconds. A message starts the entity at once."""
+    """S6: from ``min_restart_delay`` to ``max_restart_delay`` seconds. A message starts the entity immediately."""
     store = FaultyStore()
 
     async def body(system: ClusteredActorSystem, region: Region, diary: Diary) -> None:
@@ -182,7 +182,7 @@ def test_messages_do_not_multiply_restarts() -> None:
 
 
 def test_messages_are_refused_if_the_store_has_a_later_owner(caplog: pytest.LogCaptureFixture) -> None:
-    """S6: for example if two clusters share a store. Asks fail at once, because the entity cannot be stored."""
+    """S6: for example if two clusters share a store. Asks fail immediately, because the entity cannot be stored."""
 
     class RefusingStore(FaultyStore):
         async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
@@ -396,7 +396,7 @@ def test_messages_that_wait_for_the_store_are_limited() -> None:
 
 
 def test_messages_that_move_with_a_remembered_entity_need_no_room() -> None:
-    """S2: its former node has accepted them, however many there are."""
+    """S2: its previous node has accepted them, however many there are."""
     handled = list[int]()
 
     def slow(seconds: float) -> Callable[[str], Behavior[int]]:

@@ -203,7 +203,7 @@ def test_fencing_tokens_rise_after_all_nodes_have_stopped_the_type() -> None:
 
 
 def test_entity_is_remembered_again_after_its_shard_returns() -> None:
-    """S6: it was forgotten on another node, so its former owner must store it again before it starts."""
+    """S6: it was forgotten on another node, so its previous owner must store it again before it starts."""
 
     async def scenario(sim: Simulation) -> None:
         allocation = ExplicitShards(dict.fromkeys(range(SHARDS), "n2"))

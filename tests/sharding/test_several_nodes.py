@@ -84,7 +84,7 @@ def test_planned_changes_lose_no_message(seed: int, delay: float) -> None:
     run_cluster(4, scenario, seed=seed)
 
 
-def test_entities_answer_again_after_crashes() -> None:
+def test_entities_reply_again_after_crashes() -> None:
     """S3: first the coordinator crashes, and then another node."""
 
     async def scenario(cluster: Cluster) -> None:

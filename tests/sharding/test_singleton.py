@@ -103,7 +103,7 @@ def test_singleton_moves_until_one_node_remains() -> None:
 
 
 def test_ask_waits_while_the_singleton_moves() -> None:
-    """S8 and L5: the next instance answers it."""
+    """S8 and L5: the next instance replies to it."""
 
     async def scenario(sim: Simulation) -> None:
         log = Log(linger=3.0)
@@ -245,7 +245,7 @@ def test_messages_in_transit_stay_in_order() -> None:
 
 @pytest.mark.parametrize("sender", ["n2", "n3"])
 def test_messages_that_move_come_before_held_ones(sender: str) -> None:
-    """S8: the old host forwards them only after the slowest node has answered. The sender holds later ones."""
+    """S8: the old host forwards them only after the slowest node has replied. The sender holds later ones."""
     for seed in range(2):
 
         async def scenario(sim: Simulation) -> None:
@@ -297,25 +297,25 @@ def test_removed_node_handles_nothing_after_a_pause() -> None:
 def test_singleton_continues_after_a_second_membership_check(monkeypatch: pytest.MonkeyPatch) -> None:
     """S8: the node is late again when the first check ends."""
     checks = [trio.Event(), trio.Event()]
-    present: list[trio.Event] = []
+    current: list[trio.Event] = []
 
     async def wait(self: ClusterService) -> None:
-        await present[0].wait()
+        await current[0].wait()
 
-    monkeypatch.setattr(ClusterService, "is_unconfirmed", lambda self: bool(present))
+    monkeypatch.setattr(ClusterService, "is_unconfirmed", lambda self: bool(current))
     monkeypatch.setattr(ClusterService, "wait_confirmed", wait)
 
     async def scenario(sim: Simulation) -> None:
         log = Log()
         async with formed(sim, log, "n1") as (_, refs):
-            present.append(checks[0])
+            current.append(checks[0])
             refs["n1"].tell(Note("n1", 1))
             await trio.sleep(1)
-            present[0] = checks[1]
+            current[0] = checks[1]
             checks[0].set()
             await trio.sleep(1)
             assert log.of("n1") == []
-            present.clear()
+            current.clear()
             checks[1].set()
             await trio.sleep(1)
             assert log.of("n1") == [1]
@@ -459,7 +459,7 @@ def test_node_starts_no_singleton_while_it_moves_to_another_cluster() -> None:
 
 
 def test_messages_without_room_in_the_buffer_are_refused() -> None:
-    """S8: a message becomes a dead letter, an ask fails at once, and a call of `send` waits."""
+    """S8: a message becomes a dead letter, an ask fails immediately, and a call of `send` waits."""
 
     async def scenario(sim: Simulation) -> None:
         log = Log()
@@ -516,7 +516,7 @@ def test_log_explains_how_to_restart_a_failed_singleton(
     assert caplog.text.count("the singleton 'boss' has failed, and no node runs it until it moves") == warnings
 
 
-def test_single_node_runs_the_singleton_at_once() -> None:
+def test_single_node_runs_the_singleton_immediately() -> None:
     """S8: the singleton stops with its node."""
 
     async def scenario(sim: Simulation) -> None:

@@ -25,7 +25,7 @@ QUICK = Settings(singletons=SingletonSettings(lease_interval=1.0, lease_timeout=
 
 
 def test_singleton_runs_where_the_lease_is_held() -> None:
-    """S8: the node renews the lease, and releases it when the singleton moves. So the next node gets it at once."""
+    """S8: the node renews the lease, and releases it when the singleton moves. So the next node gets it immediately."""
 
     async def scenario(sim: Simulation) -> None:
         log, lease = Log(), MemoryLease()
@@ -118,7 +118,7 @@ def test_singleton_handles_nothing_when_its_lease_has_expired_while_the_machine_
 
 
 def test_singleton_restarts_if_its_lease_has_expired_while_the_machine_was_suspended() -> None:
-    """S8: the node gets the lease again at once, but another one may have had it meanwhile."""
+    """S8: the node gets the lease again immediately, but another one may have had it meanwhile."""
 
     async def scenario(sim: Simulation) -> None:
         log, lease = Log(), MemoryLease()
@@ -135,7 +135,7 @@ def test_singleton_restarts_if_its_lease_has_expired_while_the_machine_was_suspe
 
 
 def test_lost_lease_is_released_when_the_actor_has_ended() -> None:
-    """S8: the store gives the lease to the next holder at once."""
+    """S8: the store gives the lease to the next holder immediately."""
     log = Log(stop_time=0.8)
 
     class WatchedLease(MemoryLease):
@@ -193,7 +193,7 @@ def test_lease_does_not_restart_an_instance_that_is_stopping_itself() -> None:
     async def scenario(sim: Simulation) -> None:
         started_at, lease = list[float](), MemoryLease()
 
-        def begin(_: ActorContext[Msg]) -> Behavior[Msg]:
+        def set_up(_: ActorContext[Msg]) -> Behavior[Msg]:
             started_at.append(trio.current_time())
             return Behaviors.receive(lambda ctx, message: Behaviors.stopped())
 
@@ -202,7 +202,7 @@ def test_lease_does_not_restart_an_instance_that_is_stopping_itself() -> None:
 
         async with cluster(sim, settings=QUICK, messages=[Note]) as nodes:
             await nodes.form("n1")
-            behavior = Behaviors.with_lifecycle(Behaviors.setup(begin), post_stop=linger)
+            behavior = Behaviors.with_lifecycle(Behaviors.setup(set_up), post_stop=linger)
             boss = nodes.systems["n1"].spawn(Behaviors.singleton(behavior, lease=lease), "boss")
             await trio.sleep(0.9)
             lease.steal(3.0)
@@ -354,7 +354,7 @@ def test_paused_node_handles_nothing_after_its_lease_has_expired() -> None:
 
 @pytest.mark.parametrize("stop_time", [0.0, 10.0])
 def test_minority_of_a_partition_releases_the_lease(stop_time: float) -> None:
-    """S8 and C6: so the majority gets it at once. The node may join again before its actor has ended."""
+    """S8 and C6: so the majority gets it immediately. The node may join again before its actor has ended."""
 
     async def scenario(sim: Simulation) -> None:
         log, lease = Log(stop_time=stop_time), MemoryLease(ttl=1_000.0)
@@ -488,8 +488,8 @@ def test_lease_that_returns_none_is_an_error(caplog: pytest.LogCaptureFixture) -
 
     class ForgetfulLease(MemoryLease):
         async def acquire(self, holder: str) -> bool:
-            answer: Any = None
-            return answer  # type: ignore[no-any-return] # wrong on purpose
+            reply: Any = None
+            return reply  # type: ignore[no-any-return] # wrong on purpose
 
     async def scenario(sim: Simulation) -> None:
         async with make_node(sim, settings=QUICK) as node:
@@ -503,7 +503,7 @@ def test_lease_that_returns_none_is_an_error(caplog: pytest.LogCaptureFixture) -
     )
 
 
-def test_lease_that_expires_while_its_former_holder_runs_the_actor_is_refused() -> None:
+def test_lease_that_expires_while_its_previous_holder_runs_the_actor_is_refused() -> None:
     """S8: otherwise, two actors could run."""
 
     async def scenario(sim: Simulation) -> None:

@@ -59,7 +59,7 @@ def test_long_queue_moves_with_the_singleton(stop_message: Close | None) -> None
 def hanging(node: str, place: str, started: list[str]) -> Behavior[Msg]:
     """Singleton that hangs in its handler or in its setup, except on n1."""
 
-    async def begin(_: ActorContext[Msg]) -> Behavior[Msg]:
+    async def set_up(_: ActorContext[Msg]) -> Behavior[Msg]:
         started.append(node)
         if place == "setup" and node != "n1":
             await trio.sleep_forever()
@@ -71,7 +71,7 @@ def hanging(node: str, place: str, started: list[str]) -> Behavior[Msg]:
         elif isinstance(message, GetNode):
             message.reply_to.tell(node)
 
-    return Behaviors.setup(begin)
+    return Behaviors.setup(set_up)
 
 
 @pytest.mark.parametrize("stop_message", [None, Close()])
@@ -206,7 +206,7 @@ def test_members_that_delay_a_singleton_are_logged(caplog: pytest.LogCaptureFixt
             assert log.of("n2") == [1]
 
     run(scenario)
-    assert "wait: it can start here after answers of n3, or their removal from the cluster" in caplog.text
+    assert "wait: it can start here after replies from n3, or their removal from the cluster" in caplog.text
 
 
 class QuickLease(Lease):
@@ -268,7 +268,7 @@ def test_held_ask_that_times_out_becomes_a_dead_letter() -> None:
 
 
 def test_moving_singleton_cannot_ask_itself() -> None:
-    """L5: the next instance would have to answer, and it starts only when this one has ended."""
+    """L5: the next instance would have to reply, and it starts only when this one has ended."""
     errors: list[Exception] = []
 
     def asking(node: str) -> Behavior[Msg]:
@@ -305,7 +305,7 @@ def test_moving_singleton_cannot_ask_itself() -> None:
 
 
 def test_singleton_can_be_spawned_again_where_it_does_not_run() -> None:
-    """S8 and W8: the new ref reaches the host at once. Messages to the old ref become dead letters."""
+    """S8 and W8: the new ref reaches the host immediately. Messages to the old ref become dead letters."""
 
     async def scenario(sim: Simulation) -> None:
         log = Log()

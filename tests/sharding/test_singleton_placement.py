@@ -23,7 +23,7 @@ from casty_trio.sharding.singleton_placement import (
     SingletonPhase,
     SingletonReleased,
     SingletonState,
-    answer_without_singleton,
+    reply_without_singleton,
 )
 from casty_trio.transport.messages import pack
 from tests.sharding.singleton_model import MARGIN, World
@@ -141,11 +141,11 @@ def test_single_node_sends_no_messages() -> None:
     assert machine.tick(100.0) == []
 
 
-def test_claim_is_repeated_until_it_is_answered() -> None:
+def test_claim_is_repeated_until_it_gets_a_reply() -> None:
     machine = claimant()
     assert machine.tick(0.5) == []
     assert machine.tick(1.0) == [SendToMember(1, ClaimSingleton(NAME, 1))]
-    assert machine.receive(1.5, 1, SingletonReleased(NAME, 7)) == [], "the answer is for another claim"
+    assert machine.receive(1.5, 1, SingletonReleased(NAME, 7)) == [], "the reply is for another claim"
     assert machine.receive(1.5, 2, SingletonReleased(NAME, 1)) == [], "node 2 is no member"
     assert machine.receive(1.5, 1, SingletonReleased(NAME, 1, 6)) == []
     assert machine.phase is SingletonPhase.STARTING
@@ -154,7 +154,7 @@ def test_claim_is_repeated_until_it_is_answered() -> None:
     assert machine.next_wakeup == math.inf
 
 
-def test_answer_to_a_claim_before_the_last_spawn_has_no_effect() -> None:
+def test_reply_to_a_claim_before_the_last_spawn_has_no_effect() -> None:
     """S8: the member that sent it may have started the singleton since."""
     machine = SingletonState(NAME, 3, number=7)
     assert machine.set_members(0.0, members(1, 3)) == [SendToMember(1, ClaimSingleton(NAME, 8))]
@@ -180,7 +180,7 @@ def test_planned_move_has_a_fixed_order_of_steps() -> None:
     ]
     assert machine.host == 0
     assert machine.receive(now, 2, ClaimSingleton(NAME, 5)) == []
-    assert machine.receive(now, 2, SingletonFlushed(NAME, 0)) == [], "the answer is for an earlier epoch"
+    assert machine.receive(now, 2, SingletonFlushed(NAME, 0)) == [], "the reply is for an earlier epoch"
     assert machine.receive(now, 2, SingletonFlushed(NAME, 1)) == []
     was_early = machine.may_release
     assert machine.receive(now + 1, 3, SingletonFlushed(NAME, 1)) == []
@@ -212,8 +212,8 @@ def test_host_waits_a_limited_time_for_flushed_messages() -> None:
     assert machine.may_release
 
 
-def test_claim_does_not_need_the_answer_of_a_removed_member() -> None:
-    """A downed member has had time to stop its actor. A member that has left without an answer gets that time, too."""
+def test_claim_does_not_need_the_reply_of_a_removed_member() -> None:
+    """A downed member has had time to stop its actor. A member that has left without a reply gets that time, too."""
     down = [member(1, MemberStatus.DOWN), member(3)]
     machine = claimant()
     assert machine.set_members(1.0, down) == []
@@ -253,7 +253,7 @@ def test_later_removal_with_a_smaller_margin_does_not_shorten_the_wait() -> None
 
 
 def test_member_without_the_role_does_not_host() -> None:
-    """S8: a claim needs its answer all the same, because it may have spawned the singleton with another role."""
+    """S8: a claim needs its reply all the same, because it may have spawned the singleton with another role."""
     machine = SingletonState(NAME, 2, "worker")
     machine.set_members(0.0, [member(1), member(2)])
     assert machine.phase is SingletonPhase.IDLE
@@ -284,7 +284,7 @@ def test_members_with_different_roles_agree_on_one_host() -> None:
     assert host(2).receive(0.1, 2, ClaimSingleton(NAME, 1)) == [SendToMember(2, SingletonHosted(NAME, 1))]
 
 
-def test_host_answers_members_that_look_for_it() -> None:
+def test_host_replies_to_members_that_look_for_it() -> None:
     machine = host(2)
     assert machine.receive(1.0, 2, FindSingletonHost(NAME)) == [SendToMember(2, SingletonHosted(NAME, 1))]
     assert machine.receive(1.0, 2, ClaimSingleton(NAME, 1)) == [SendToMember(2, SingletonHosted(NAME, 1))], (
@@ -323,7 +323,7 @@ def test_host_informs_new_members() -> None:
 
 
 def test_host_with_the_highest_epoch_is_used() -> None:
-    """Late messages of a former host have no effect."""
+    """Late messages of a previous host have no effect."""
     machine = SingletonState(NAME, 9)
     machine.set_members(0.0, members(1, 2, 9))
     assert machine.receive(1.0, 2, SingletonHosted(NAME, 4)) == []
@@ -349,18 +349,18 @@ def test_younger_of_two_hosts_gives_up() -> None:
 
 def test_node_without_the_singleton_agrees_to_each_claim() -> None:
     """S8: if it spawns the singleton later, it has to claim it, too."""
-    for message, answer in (
+    for message, reply in (
         (ClaimSingleton(NAME, 7), SingletonReleased(NAME, 7)),
         (HoldSingletonMessages(NAME, 3), SingletonFlushed(NAME, 3)),
         (FindSingletonHost(NAME, expected=True), HoldSingletonMessages(NAME, 0)),
     ):
-        assert answer_without_singleton(1, members(1, 2), 2, message) == [SendToMember(2, answer)]
-    assert answer_without_singleton(1, members(1, 2), 2, FindSingletonHost(NAME)) == []
-    assert answer_without_singleton(1, members(1, 2), 3, ClaimSingleton(NAME, 7)) == [], "node 3 is no member"
+        assert reply_without_singleton(1, members(1, 2), 2, message) == [SendToMember(2, reply)]
+    assert reply_without_singleton(1, members(1, 2), 2, FindSingletonHost(NAME)) == []
+    assert reply_without_singleton(1, members(1, 2), 3, ClaimSingleton(NAME, 7)) == [], "node 3 is no member"
 
 
 def test_older_member_goes_first() -> None:
-    """S8: it does not answer the claims of younger members, but needs their answers."""
+    """S8: it does not reply to the claims of younger members, but needs their replies."""
     machine = claimant(1, other=2)
     assert machine.receive(1.0, 2, ClaimSingleton(NAME, 2)) == []
     assert machine.receive(2.0, 2, SingletonReleased(NAME, 1)) == []
@@ -368,8 +368,8 @@ def test_older_member_goes_first() -> None:
     assert machine.receive(2.0, 2, ClaimSingleton(NAME, 3)) == []
 
 
-def test_claim_needs_another_answer_of_an_older_member_that_claims_later() -> None:
-    """S8: it may have become the host since its first answer."""
+def test_claim_needs_another_reply_of_an_older_member_that_claims_later() -> None:
+    """S8: it may have become the host since its first reply."""
     machine = SingletonState(NAME, 3)
     machine.set_members(0.0, members(1, 2, 3))
     assert machine.receive(0.1, 1, SingletonReleased(NAME, 1)) == []

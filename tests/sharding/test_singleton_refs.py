@@ -49,7 +49,7 @@ Refs = dict[str, ActorRef[Any]]
 
 
 def boss(node: str) -> Behavior[Where | Give]:
-    """Singleton that answers with its node and its ref."""
+    """Singleton that replies with its node and its ref."""
 
     def receive(ctx: ActorContext[Where | Give], message: Where | Give) -> None:
         match message:

@@ -55,13 +55,13 @@ def test_sharded_type_needs_a_name_and_no_mailbox() -> None:
             assert node.report().actors == 0
             refused = list[str]()
 
-            def begin(ctx: Ctx) -> Behavior[int]:
+            def set_up(ctx: Ctx) -> Behavior[int]:
                 with pytest.raises(UsageError, match="sharded"):
                     ctx.spawn(Behaviors.sharded(cart), "cart")
                 refused.append("refused")
                 return Behaviors.receive(lambda ctx, message: None)
 
-            node.spawn(Behaviors.setup(begin), "other")
+            node.spawn(Behaviors.setup(set_up), "other")
             await trio.sleep(1)
             assert refused == ["refused"]
 

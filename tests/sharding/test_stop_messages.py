@@ -50,7 +50,7 @@ class Save:
 
 @dataclass(frozen=True)
 class Wait:
-    """Makes the account wait for an actor that answers late."""
+    """Makes the account wait for an actor that replies late."""
 
     whom: ActorRef[ActorRef[int]]
 
@@ -278,7 +278,7 @@ def test_entities_of_a_cancelled_move_get_their_stop_message() -> None:
         system = cluster.systems["n1"]
         fill(system)
         await trio.sleep(1)
-        late: ActorRef[Any] = system.spawn(Behaviors.receive(answer_late), "late")
+        late: ActorRef[Any] = system.spawn(Behaviors.receive(reply_late), "late")
         started = collect_events(system, HandOffStarted)
         cluster.start("n2", begin=bank.open)
         await cluster.wait_formed("n1", "n2")
@@ -294,11 +294,11 @@ def test_entities_of_a_cancelled_move_get_their_stop_message() -> None:
     run_cluster(1, scenario)
 
 
-async def answer_late(ctx: ActorContext[ActorRef[int]], reply_to: ActorRef[int]) -> None:
-    """Answer after 1.5 seconds, without delaying other answers."""
+async def reply_late(ctx: ActorContext[ActorRef[int]], reply_to: ActorRef[int]) -> None:
+    """Reply after 1.5 seconds, without delaying other replies."""
 
-    async def answer() -> None:
+    async def reply() -> None:
         await trio.sleep(1.5)
         reply_to.tell(1)
 
-    ctx.start_soon(answer)
+    ctx.start_soon(reply)

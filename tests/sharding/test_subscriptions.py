@@ -68,7 +68,7 @@ class Readers:
         self._adapter = adapter
 
     def reader(self, entity_id: str = "") -> Behavior[Msg]:
-        def begin(ctx: Ctx) -> Behavior[Msg]:
+        def set_up(ctx: Ctx) -> Behavior[Msg]:
             self.starts += 1
             system: Any = ctx.system
             self._subscribe(system, ctx.adapter(lambda message: message) if self._adapter else ctx.self)
@@ -83,7 +83,7 @@ class Readers:
             self.received += not isinstance(message, Leave)
             return Behaviors.stopped() if isinstance(message, Leave) else None
 
-        return Behaviors.setup(begin)
+        return Behaviors.setup(set_up)
 
 
 @pytest.mark.parametrize("adapter", [False, True], ids=["self", "adapter"])
@@ -200,11 +200,11 @@ def test_singleton_that_registers_itself_is_listed_until_it_ends() -> None:
     """R1"""
 
     def boss() -> Behavior[Msg]:
-        def begin(ctx: Ctx) -> Behavior[Msg]:
+        def set_up(ctx: Ctx) -> Behavior[Msg]:
             ctx.system.receptionist.tell(Register(PAY, ctx.self))
             return cart("boss")
 
-        return Behaviors.setup(begin)
+        return Behaviors.setup(set_up)
 
     async def scenario(sim: Simulation) -> None:
         async with make_node(sim) as node:
@@ -255,11 +255,11 @@ def test_entity_that_registers_itself_is_found_until_it_is_passivated(
     register: Callable[[Any, ActorRef[Any]], None], count: Callable[[ClusteredActorSystem], Awaitable[int]]
 ) -> None:
     def till(entity_id: str) -> Behavior[Msg]:
-        def begin(ctx: Ctx) -> Behavior[Msg]:
+        def set_up(ctx: Ctx) -> Behavior[Msg]:
             register(ctx.system, ctx.self)
             return cart(entity_id)
 
-        return Behaviors.setup(begin)
+        return Behaviors.setup(set_up)
 
     async def scenario(sim: Simulation) -> None:
         async with make_node(sim) as node:

@@ -53,7 +53,7 @@ def test_watched_ask_ends_with_the_entity(target: str, on_node: Runner) -> None:
     on_node(program)
 
 
-def test_answered_ask_leaves_no_watcher(on_node: Runner) -> None:
+def test_completed_ask_leaves_no_watcher(on_node: Runner) -> None:
     async def program(node: ClusteredActorSystem, carts: Carts) -> None:
         assert await node.ask(carts, entity_request("a", GetAll), watch=True) == ()
         entity: Any = node.lookup("/cart/a")

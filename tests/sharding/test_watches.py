@@ -62,7 +62,7 @@ async def check_watch_ends(node: ClusteredActorSystem, ref: ActorRef[Any], end: 
 
 
 def test_watch_ends_with_the_running_entity(on_node: Runner) -> None:
-    """The first watch begins while the message that starts the entity waits for the owner of its shard."""
+    """The first watch starts while the message that starts the entity waits for the owner of its shard."""
 
     async def program(node: ClusteredActorSystem, carts: Carts) -> None:
         entity = node.entity_ref("cart", "a")
@@ -94,7 +94,7 @@ def test_watch_waits_for_an_entity_that_is_about_to_start() -> None:
     simulate(scenario, 1)
 
 
-def test_watch_of_an_entity_that_does_not_run_ends_at_once(on_node: Runner) -> None:
+def test_watch_of_an_entity_that_does_not_run_ends_immediately(on_node: Runner) -> None:
     """It does not start the entity."""
 
     async def program(node: ClusteredActorSystem, carts: Carts) -> None:

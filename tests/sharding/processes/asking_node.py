@@ -42,13 +42,13 @@ class AskCounts:
     """The outcomes of asks.
 
     Attributes:
-        answered: the number of replies.
+        replied: the number of replies.
         failed: the number of failures, by the class of the error.
         longest: the time until the slowest reply, in seconds.
     """
 
     def __init__(self) -> None:
-        self.answered: int = 0
+        self.replied: int = 0
         self.failed: Counter[str] = Counter()
         self.longest: float = 0.0
 
@@ -130,27 +130,27 @@ class AskingNode:
             stopped.set()
 
     async def _ask_repeatedly(self, rate: float, counts: AskCounts, stopped: trio.Event) -> None:
-        begun, number = trio.current_time(), 0
+        started_at, number = trio.current_time(), 0
         async with trio.open_nursery() as nursery:
             while not stopped.is_set():
-                due = math.ceil((trio.current_time() - begun) * rate)
+                due = math.ceil((trio.current_time() - started_at) * rate)
                 for each in range(number, due):
                     nursery.start_soon(self._count, self.entities[each * 7919 % len(self.entities)], counts)
                 number = max(number, due)
                 await trio.sleep(0.02)
 
     async def _count(self, entity: str, counts: AskCounts) -> None:
-        begun = trio.current_time()
+        started_at = trio.current_time()
         try:
             await self.touch(entity)
         except AskError as error:
             counts.failed[type(error).__name__] += 1
         else:
-            counts.answered += 1
-            counts.longest = max(counts.longest, trio.current_time() - begun)
+            counts.replied += 1
+            counts.longest = max(counts.longest, trio.current_time() - started_at)
 
-    async def recovery_times(self, entities: Collection[str], begun: float, within: float) -> Mapping[str, float]:
-        """Ask each of these entities until it replies. Return the seconds from `begun` to its first reply.
+    async def recovery_times(self, entities: Collection[str], started_at: float, within: float) -> Mapping[str, float]:
+        """Ask each of these entities until it replies. Return the seconds from `started_at` to its first reply.
 
         Raises:
             ChaosError: some entities did not reply within `within` seconds.
@@ -165,7 +165,7 @@ class AskingNode:
                 except AskError:
                     await trio.sleep_until(asked + RECOVERY_ASK_INTERVAL)
                 else:
-                    found[entity] = trio.current_time() - begun
+                    found[entity] = trio.current_time() - started_at
 
         with trio.move_on_after(within):
             async with trio.open_nursery() as nursery:
@@ -173,7 +173,7 @@ class AskingNode:
                     nursery.start_soon(ask, entity)
                     await trio.sleep(RECOVERY_ASK_INTERVAL / len(entities))
         if len(found) < len(entities):
-            raise ChaosError(f"{len(entities) - len(found)} of {len(entities)} entities do not answer after {within:g} s")
+            raise ChaosError(f"{len(entities) - len(found)} of {len(entities)} entities do not reply after {within:g} s")
         return found
 
 

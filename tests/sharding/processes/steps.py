@@ -27,7 +27,7 @@ class Limits:
         entities: the number of entities.
         rate: the number of asks per second.
         join: from the start of a node until it is up.
-        answer: from a crash until all entities reply.
+        reply: from a crash until all entities reply.
         p99: from a crash until 99 % of the entities of the crashed node reply.
         settings: the settings of the nodes, as in a settings file.
     """
@@ -36,7 +36,7 @@ class Limits:
     entities: int = 10_000
     rate: float = 200.0
     join: float = 60.0
-    answer: float = 60.0
+    reply: float = 60.0
     p99: float = 15.0
     settings: dict[str, dict[str, Any]] = field(default_factory=dict)
 
@@ -54,7 +54,7 @@ async def form(cluster: Processes, limits: Limits) -> None:
 
 async def restart(cluster: Processes, asker: AskingNode, limits: Limits) -> Figures:
     """S2, C8: restart one node after the other. No ask may fail meanwhile."""
-    begun = trio.current_time()
+    started_at = trio.current_time()
     async with asker.load(limits.rate) as counts:
         for name in cluster.all_names:
             await cluster.say(name, "leave")
@@ -63,7 +63,7 @@ async def restart(cluster: Processes, asker: AskingNode, limits: Limits) -> Figu
                 raise ChaosError(f"{name} did not leave in order\n{cluster.told()}")
             await start(cluster, name, limits)
             await asker.system.wait_for(1 + limits.nodes, timeout=limits.join)
-        seconds = trio.current_time() - begun
+        seconds = trio.current_time() - started_at
         await asker.wait_spread(cluster.all_names, limits.join)
     figures = {"seconds": seconds, **ask_figures(counts)}
     if counts.failures:
@@ -79,15 +79,15 @@ async def kill(cluster: Processes, asker: AskingNode, limits: Limits, *, oldest:
     spared = [entity for entity, home in homes.items() if home != name][:: max(1, len(homes) // 500)]
     found: dict[str, Mapping[str, float]] = {}
 
-    async def measure(which: str, entities: list[str], begun: float) -> None:
-        found[which] = await asker.recovery_times(entities, begun, limits.answer)
+    async def measure(which: str, entities: list[str], started_at: float) -> None:
+        found[which] = await asker.recovery_times(entities, started_at, limits.reply)
 
     async with asker.load(limits.rate) as counts:
-        begun = trio.current_time()
+        started_at = trio.current_time()
         await cluster.kill(name)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(measure, "hit", hit, begun)
-            nursery.start_soon(measure, "spared", spared, begun)
+            nursery.start_soon(measure, "hit", hit, started_at)
+            nursery.start_soon(measure, "spared", spared, started_at)
         await start(cluster, name, limits)
         await asker.system.wait_for(1 + limits.nodes, timeout=limits.join)
         await asker.wait_spread(cluster.all_names, limits.join)
@@ -95,7 +95,7 @@ async def kill(cluster: Processes, asker: AskingNode, limits: Limits, *, oldest:
     figures = {"hit": float(len(hit)), "p50": percentile(times, 0.5), "p99": percentile(times, 0.99), "max": max(times)}
     figures |= {"spared": max(found["spared"].values()), **ask_figures(counts)}
     if figures["p99"] > limits.p99:
-        raise ChaosError(f"{name} was killed, and entities took long to answer again: {figures}\n{cluster.told()}")
+        raise ChaosError(f"{name} was killed, and entities took long to reply again: {figures}\n{cluster.told()}")
     return figures
 
 
@@ -105,5 +105,5 @@ def _has_ended(cluster: Processes, name: str) -> bool:
 
 def ask_figures(counts: AskCounts) -> Figures:
     """The figures of all asks."""
-    figures = {"asks": float(counts.answered + counts.failures), "failed": float(counts.failures), "longest": counts.longest}
+    figures = {"asks": float(counts.replied + counts.failures), "failed": float(counts.failures), "longest": counts.longest}
     return figures | {f"failed with {name}": float(count) for name, count in sorted(counts.failed.items())}

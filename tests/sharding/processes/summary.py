@@ -54,7 +54,7 @@ class Summary:
 
     def table(self) -> Iterator[str]:
         """The recovery times after crashes, as a Markdown table."""
-        yield "| | times | entities hit | answer again after: p50 | p99 | max | the others: max |"
+        yield "| | times | entities hit | reply again after: p50 | p99 | max | the others: max |"
         yield "| --- | --- | --- | --- | --- | --- | --- |"
         for kind in KINDS[1:]:
             found = self._of(kind)

@@ -78,5 +78,5 @@ async def test_no_ask_fails_while_slow_starting_processes_restart() -> None:
             ask_load.stop()
     finally:
         nodes.kill()
-    assert ask_load.outcomes.pop("answered") > 100
+    assert ask_load.outcomes.pop("replied") > 100
     assert not ask_load.outcomes

@@ -1,8 +1,8 @@
-"""Queries: asks for an entity that the owner of its shard answers without the entity, for example from the store.
+"""Queries: asks for an entity that the owner of its shard serves without the entity, for example from the store.
 
 A `ShardQuery` is sent like any ask of an entity, so it reaches a node that hosts the type, also from a client. It does not
-start the entity, and does not wait in its mailbox. Its answer may take long. If the shard leaves meanwhile, the query fails.
-A query changes nothing, so `ask_query` sends it again until there is an answer.
+start the entity, and does not wait in its mailbox. Its reply may take long. If the shard leaves meanwhile, the query fails.
+A query changes nothing, so `ask_query` sends it again until there is a reply.
 """
 
 from __future__ import annotations
@@ -46,17 +46,17 @@ QUERY_TIMEOUT: Final = 240.0
 RETRY: Final = Backoff(0.02, 2.0, jitter=0.5)
 """The delays after a query has failed."""
 
-MAX_DOUBTS: Final = 10
+MAX_LASTING_FAILURES: Final = 10
 """Failures in a row after which a query ends, if they may be permanent. The delays add up to about five seconds."""
 
 
 async def ask_query(ask: Callable[[float], Awaitable[Any]], rng: Random, *, is_known: bool = False) -> Any:
-    """Send a query until there is an answer: across moves, crashes and lost connections.
+    """Send a query until there is a reply: across moves, crashes and lost connections.
 
     Parameters:
         ask: sends the query with a timeout in seconds, and returns the reply.
         rng: the random numbers of the system.
-        is_known: whether the type has answered before. Then the query also waits while no node hosts the type.
+        is_known: whether the type has replied before. Then the query also waits while no node hosts the type.
 
     Raises:
         RequestRefusedError: the type has no handler for this query, or the handler has refused it.
@@ -64,18 +64,20 @@ async def ask_query(ask: Callable[[float], Awaitable[Any]], rng: Random, *, is_k
         NotJoinedError: this node cannot join its cluster.
         AskError: the handler has failed, or its reply cannot be sent or decoded.
     """
-    failures = doubts = 0
+    failures = lasting_failures = 0
     while True:
         try:
             return await ask(QUERY_TIMEOUT * (1 - rng.random() / 4))
         except (RequestRefusedError, ReplyDecodeError, ActorFailedError):
             raise
         except AskTimeoutError:
-            failures = doubts = 0
+            failures = lasting_failures = 0
         except AskError as error:
             failures += 1
-            doubts += isinstance(error, ReplyNotSentError) or (isinstance(error, UnknownActorError) and not is_known)
-            if doubts >= MAX_DOUBTS or (isinstance(error, NotJoinedError) and not is_known):
+            lasting_failures += isinstance(error, ReplyNotSentError) or (
+                isinstance(error, UnknownActorError) and not is_known
+            )
+            if lasting_failures >= MAX_LASTING_FAILURES or (isinstance(error, NotJoinedError) and not is_known):
                 raise
             await anyio.sleep(RETRY.delay(failures, rng))
 
@@ -91,7 +93,7 @@ class TypeShards(Protocol):
 
 
 class _OpenQuery:
-    """A query whose handler runs, or is about to. It is the `Carrier` of its reply ref."""
+    """A query whose handler runs, or is about to. It cancels the handler when the ask ends."""
 
     __slots__ = ("scope", "slot")
 
@@ -105,7 +107,7 @@ class _OpenQuery:
 
 
 class ShardQueries:
-    """Answers the queries of all sharded types of a node. Each query has a task of its own."""
+    """Serves the queries of all sharded types of a node. Each query has a task of its own."""
 
     def __init__(self, node: Node, nursery: ServiceNursery) -> None:
         self._node = node
@@ -114,12 +116,12 @@ class ShardQueries:
         self._open: dict[tuple[TypeShards, int], dict[_OpenQuery, None]] = {}  # by type and shard
 
     def add(self, shard_type: str, query_class: type[ShardQuery], handler: QueryHandler) -> None:
-        """Answer the queries of one class for a type. Clients can send them, too."""
+        """Register the handler for one class of queries to a sharded type. Clients can send them, too."""
         self._node.codec.register(query_class)
         self._handlers[shard_type, query_class] = handler, copy_context()  # not that of an actor that sends a query
 
     def receive(self, shards: TypeShards, entity_id: str, query: ShardQuery, slot: ReplySlot | None) -> None:
-        """Begin to answer a query for a shard of this node."""
+        """Start a task that replies to a query for a shard of this node. A query without a handler is refused."""
         if slot is None or slot.closed:
             return
         if (shards.shard_type, type(query)) not in self._handlers:
@@ -129,10 +131,10 @@ class ShardQueries:
         key = shards, shards.shard_of(entity_id)
         self._open.setdefault(key, {})[opened] = None
         handler, context = self._handlers[shards.shard_type, type(query)]
-        answer = partial(self._answer, key, opened, partial(handler, entity_id, query))
-        context.run(self._nursery.start_soon, answer, "query")
+        serve = partial(self._serve, key, opened, partial(handler, entity_id, query))
+        context.run(self._nursery.start_soon, serve, "query")
 
-    async def _answer(self, key: tuple[TypeShards, int], query: _OpenQuery, run: Callable[[], Awaitable[object]]) -> None:
+    async def _serve(self, key: tuple[TypeShards, int], query: _OpenQuery, run: Callable[[], Awaitable[object]]) -> None:
         if not query.slot.closed:
             with anyio.CancelScope() as query.scope, catch_failures(partial(self._fail, query.slot)):
                 reply = await run()

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
-from typing import Any, Final, Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 import msgspec
 
@@ -47,7 +47,7 @@ class FrameWriter(Generic[F]):
         self._is_scheduled = False
 
     def put(self, number: int, frame: F, *, later: bool = False) -> None:
-        """Write a frame, in place of the one that waits for the same subscription. With ``later``, it waits first."""
+        """Write a frame, in place of one that waits for the same subscription. ``later`` delays it until the next retry."""
         self.waiting[number] = frame
         if not self._is_scheduled:
             self._schedule() if later else self._retry()
@@ -172,12 +172,12 @@ class Followers:
         self._outboxes.pop(connection, None)
 
     def report(self, topic: str, missed: int | None, in_gap: bool) -> None:
-        """Call `RemoteSubscription.report` for all subscriptions of a topic."""
+        """Tell all followers of a topic how many messages they missed (None if unknown), and whether a gap continues."""
         for subscription in self.of(topic):
             subscription.in_gap = in_gap
             subscription.report(missed)
 
-    def send(self, topic: str, message: Any, publication: int = 0) -> Iterable[PeerConnection]:
+    def send(self, topic: str, message: object, publication: int = 0) -> Iterable[PeerConnection]:
         """Send a message to all subscriptions of a topic, and return the connections that have taken it.
 
         A copy that cannot be sent becomes a dead letter, and its follower learns that it has missed a message.
