@@ -1,4 +1,4 @@
-"""The copy that one node has of all shared values. Pure; `DataService` runs it.
+"""The copy that one node has of all shared values. Pure; `Replicator` runs it.
 
 A value consists of *entries*: one for each item of a set, one for each node that has changed a counter, and so on. A change
 that a program requests (`ValueChange`) becomes one or more *edits* (`Edit`). Each edit has an author, which is a node, and a

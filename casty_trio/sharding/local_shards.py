@@ -58,7 +58,7 @@ class LocalShards:
 
     def prepare_shard(self, shard: int) -> None:
         """Let the entities of a shard finish their work before it moves; see `ShardPreparation`."""
-        self.stop_direct_delivery(shard)  # `Region` has to find the results of their tasks among the messages
+        self.stop_direct_delivery(shard)  # `EntityDelivery` has to find the results of their tasks among the messages
         actors = self._entities.by_shard.get(shard, {}).values()
         self._entities.preparations[shard] = ShardPreparation(actors, self._node.remote.circular_asks.hurry)
 

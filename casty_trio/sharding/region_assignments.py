@@ -106,13 +106,13 @@ class StartShard(msgspec.Struct, frozen=True):
 
 
 class PrepareShard(msgspec.Struct, frozen=True):
-    """Bring the entities of a shard to rest. `on_prepared` or `postpone_move` is the reply."""
+    """Bring the entities of a shard to rest. Then call `on_prepared`, or `postpone_move` if it takes too long."""
 
     shard: int
 
 
 class DrainShard(msgspec.Struct, frozen=True):
-    """Stop the entities of a shard. `on_drained` is the reply."""
+    """Stop the entities of a shard. Then call `on_drained`."""
 
     shard: int
 

@@ -3,9 +3,9 @@
 Each node has one `ShardingService`. The service
 
 - creates a `Region` when a program spawns a sharded type, or when another node does,
-- creates a `CoordinatorService` when a region registers and this node is the oldest member with the type's role,
-- passes incoming frames to them, and tells them when members change,
-- hands the shards off before the node leaves.
+- coordinates a type if this node is the oldest member with its role (`LocalCoordinators`),
+- passes control messages and changes of the members to both, and messages for entities to regions (`EntityFrameReceiver`),
+- hands the shards off before the node leaves (`ShardHandOver`).
 
 Clients may send messages for any type to any node. Each coordinator sends `RequestReport` to every member, so each node has
 a region for each type of the cluster. Where the type was not spawned, the region hosts nothing, but follows the shards like

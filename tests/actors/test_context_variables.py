@@ -153,7 +153,7 @@ def test_entities_and_singletons_run_in_the_context_that_spawned_their_type() ->
     async def scenario(sim: Simulation) -> None:
         request.set("sender")
         async with cluster(sim) as nodes:
-            await nodes.form("n1", "n2", begin=spawn_types)
+            await nodes.form("n1", "n2", on_start=spawn_types)
             for system in nodes.systems.values():
                 for number in range(8):
                     assert await system.ask(system.entity_ref("entity", str(number)), Read) == "type"
@@ -170,7 +170,7 @@ def test_entities_spawned_in_an_empty_context_do_not_use_that_of_a_sender() -> N
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim) as nodes:
-            await nodes.form("n1", "n2", begin=spawn_types)
+            await nodes.form("n1", "n2", on_start=spawn_types)
             request.set("sender")
             system = nodes.systems["n1"]
             for number in range(8):

@@ -110,7 +110,7 @@ def run_with_client(
         received: Received = {}
 
         async with cluster(sim, *names, messages=[Hi]) as nodes:
-            await nodes.form(*names, begin=lambda system: open_to_clients(system, received), on_downed=on_downed)
+            await nodes.form(*names, on_start=lambda system: open_to_clients(system, received), on_downed=on_downed)
 
             async def run_client(env: Any, _: str) -> None:
                 given = Settings(client=ClientSettings(**settings), link=link)
@@ -300,7 +300,7 @@ def test_spec_9_client_reconnects_to_a_restarted_node() -> None:
             nodes.sim.host("n1").crash(reset=True)
             await anext(disconnections)
             await trio.sleep(1)
-            nodes.start("n1", begin=lambda system: open_to_clients(system, received))
+            nodes.start("n1", on_start=lambda system: open_to_clients(system, received))
             with trio.fail_after(10):
                 await anext(connections)
         assert client.members[0].uid != before
@@ -431,7 +431,7 @@ def run_with_discovery(program: Callable[[Cluster, ClusterClient, list[str], Rec
             return [(name, PORT) for name in discovered]
 
         async with cluster(sim, messages=[Hi]) as nodes:
-            await nodes.form("n1", begin=lambda system: open_to_clients(system, received))
+            await nodes.form("n1", on_start=lambda system: open_to_clients(system, received))
 
             async def run_client(env: Any, _: str) -> None:
                 settings = Settings(link=AKKA)
@@ -446,7 +446,7 @@ def run_with_discovery(program: Callable[[Cluster, ClusterClient, list[str], Rec
 
 def start_new_cluster(nodes: Cluster, name: str, received: Received) -> None:
     """Start a node that forms a new cluster."""
-    nodes.start(name, seed_nodes=[], begin=lambda system: open_to_clients(system, received))
+    nodes.start(name, seed_nodes=[], on_start=lambda system: open_to_clients(system, received))
 
 
 def test_discovery_spec_client_moves_to_a_new_cluster() -> None:

@@ -475,7 +475,7 @@ def with_leaving_node(program: Callable[[ClusterClient, Callable[[], None]], Awa
 
     async def scenario(sim: Simulation) -> None:
         async with simulated_clusters.cluster(sim, messages=[Where]) as nodes:
-            await nodes.form("n1", "n2", "n3", begin=spawn_service)
+            await nodes.form("n1", "n2", "n3", on_start=spawn_service)
             contacts = [("n1", simulated_clusters.PORT)]
             async with ClusterClient(contacts, simulated_clusters.NAME, env=sim.env("client")) as client:
                 await trio.sleep(1)

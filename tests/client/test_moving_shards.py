@@ -51,12 +51,12 @@ def test_client_messages_survive_joining_and_leaving_nodes(seed: int, contact: s
         sim.network.set_conditions(Conditions(delay=(0.0, 0.4)))
         spawn = spawner(handled)
         async with cluster(sim, "n1", "n2", "n3") as nodes:
-            await nodes.form("n1", "n2", "n3", begin=spawn)
+            await nodes.form("n1", "n2", "n3", on_start=spawn)
             async with ClusterClient([(contact, PORT)], "shop", env=sim.env("client-1")) as client:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(send_repeatedly, client, sent)
                     await trio.sleep(5)
-                    nodes.start("n4", begin=spawn)
+                    nodes.start("n4", on_start=spawn)
                     await nodes.wait_formed("n1", "n2", "n3", "n4")
                     await trio.sleep(8)
                     if keeps_running:
@@ -83,7 +83,7 @@ def handle_large_messages(rate: float) -> dict[str, list[int]]:
     async def scenario(sim: Simulation) -> None:
         sim.network.set_conditions(Conditions(rate=rate, window=1_000_000), between=("client-1", "n1"))
         async with cluster(sim, "n1", "n2") as nodes:
-            await nodes.form("n1", "n2", begin=spawner(handled))
+            await nodes.form("n1", "n2", on_start=spawner(handled))
             async with ClusterClient([("n1", PORT)], "shop", env=sim.env("client-1")) as client:
                 carts: ActorRef[ShardEnvelope[Fill]] = client.entity_ref("cart", num_shards=12)
                 for entity in IDS:  # half of them are on n1

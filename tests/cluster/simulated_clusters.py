@@ -34,17 +34,17 @@ class Cluster:
         self._changed = trio.Event()
 
     def start(self, *names: str, **keywords: Any) -> None:
-        """Start nodes, each on its own host. ``begin`` is called with each system as soon as it has started."""
+        """Start nodes, each on its own host. ``on_start`` is called with each system as soon as it has started."""
         for name in names:
             self._nursery.start_soon(self._run, name, {**self._keywords, **keywords})
 
     async def _run(self, name: str, keywords: dict[str, Any]) -> None:
         async def program(env: Env, _: str) -> None:
             arguments = {"seed_nodes": self._seeds, "insecure": True, **keywords}
-            begin = arguments.pop("begin", None)
+            on_start = arguments.pop("on_start", None)
             async with ClusteredActorSystem(NAME, name, PORT, name, env=env, **arguments) as system:
-                if begin is not None:
-                    begin(system)
+                if on_start is not None:
+                    on_start(system)
                 self.systems[name] = system
                 await self.sim.host(name).wait_terminated()
 

@@ -232,12 +232,12 @@ def test_c2_no_cluster_is_formed_before_the_function_returns_seeds() -> None:
         clusters: set[int] = set()
         started_at: list[float] = []
 
-        def begin(system: ClusteredActorSystem) -> None:
+        def on_start(system: ClusteredActorSystem) -> None:
             started_at.append(trio.current_time())
             clusters.add(system.cluster_state.cluster)
 
         async with cluster(sim, seed_nodes=seeds, required_quorum=1) as nodes:
-            nodes.start("n1", "n2", "n3", begin=begin)
+            nodes.start("n1", "n2", "n3", on_start=on_start)
             await nodes.wait_formed("n1", "n2", "n3")
         assert min(started_at) > 6
         assert len(clusters) == 1

@@ -312,7 +312,7 @@ def test_leaving_node_that_is_declared_down_does_not_stay_in_the_cluster() -> No
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, "n1", "n2", "n3", on_downed="rejoin") as nodes:
             await nodes.form(
-                "n1", "n2", "n3", begin=lambda system: system.spawn(Behaviors.sharded(worker, num_shards=12), "work")
+                "n1", "n2", "n3", on_start=lambda system: system.spawn(Behaviors.sharded(worker, num_shards=12), "work")
             )
             node = nodes.systems["n2"]
             await node.wait_for(3)

@@ -412,7 +412,7 @@ def test_peer_counts_as_member_before_subscribers_know_it() -> None:
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim) as nodes:
             await nodes.form("n1")
-            nodes.start("n2", "n3", begin=subscribe)
+            nodes.start("n2", "n3", on_start=subscribe)
             await nodes.wait_formed("n1", "n2", "n3")
 
     run(scenario)

@@ -37,7 +37,7 @@ def test_normal_start_logs_no_warning(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, *NAMES) as nodes:
             for name in NAMES:
-                nodes.start(name, begin=host_carts)
+                nodes.start(name, on_start=host_carts)
                 await trio.sleep(0.4)
             await nodes.wait_formed(*NAMES)
             await trio.sleep(10)
@@ -54,14 +54,14 @@ def test_restart_of_one_node_after_the_other_logs_no_warning(caplog: pytest.LogC
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, *names) as nodes:
-            await nodes.form(*names, begin=host_carts)
+            await nodes.form(*names, on_start=host_carts)
             await trio.sleep(5)
             for name in names:
                 sim.host(name).terminate()
                 await nodes.wait_ended(name)
                 await trio.sleep(3)
                 del nodes.errors[name]
-                nodes.start(name, begin=host_carts)
+                nodes.start(name, on_start=host_carts)
                 await nodes.wait_formed(*names)
                 await trio.sleep(5)
 
@@ -184,7 +184,7 @@ def test_kill_is_logged_once_on_each_node(caplog: pytest.LogCaptureFixture) -> N
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, *names) as nodes:
-            await nodes.form(*names, begin=host_carts)
+            await nodes.form(*names, on_start=host_carts)
             await trio.sleep(5)
             caplog.clear()
             sim.host("n2").crash()

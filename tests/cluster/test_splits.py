@@ -149,8 +149,8 @@ def test_c9_entities_continue_from_the_changes_of_the_side_that_has_yielded(reme
     """D2, D3: that side has a new coordinator, so it has claimed them with higher fencing tokens."""
 
     async def scenario(sim: Simulation) -> None:
-        begin = partial(spawn_counters, remember_entities=remember)
-        async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), store=SlowToMark(), begin=begin) as nodes:
+        on_start = partial(spawn_counters, remember_entities=remember)
+        async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), store=SlowToMark(), on_start=on_start) as nodes:
             await nodes.form("n1", "n2", "n3")
             for number, (alone, others) in enumerate([("n3", ("n1", "n2")), ("n2", ("n1", "n3"))][:splits]):
                 await split_until_both_continue(nodes, [alone], others)
@@ -166,7 +166,7 @@ def test_c9_entities_continue_from_the_changes_of_a_side_that_was_marked_late() 
     """C9: its nodes have crashed, so none of them joins and reports that it has continued."""
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), store=SlowToMark(), begin=spawn_counters) as nodes:
+        async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), store=SlowToMark(), on_start=spawn_counters) as nodes:
             await nodes.form("n1", "n2", "n3")
             await split_until_both_continue(nodes, ["n3"], ["n1", "n2"])
             await count(nodes.systems["n1"])
@@ -188,11 +188,11 @@ def test_c9_entity_that_only_the_yielding_side_has_remembered_starts_again() -> 
 
         return Behaviors.setup(setup)
 
-    def begin(system: ClusteredActorSystem) -> None:
+    def on_start(system: ClusteredActorSystem) -> None:
         system.spawn(Behaviors.sharded(entity, num_shards=1, remember_entities=True), "job")
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), store=SlowToMark(), begin=begin) as nodes:
+        async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), store=SlowToMark(), on_start=on_start) as nodes:
             await nodes.form("n1", "n2", "n3")
             await split_until_both_continue(nodes, ["n3"], ["n1", "n2"])
             await trio.sleep(5)
@@ -210,7 +210,7 @@ def test_c9_entities_reply_although_the_side_that_claimed_them_never_returns() -
     """C9: so the other side cannot learn its terms from it."""
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), store=SlowToMark(), begin=spawn_counters) as nodes:
+        async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), store=SlowToMark(), on_start=spawn_counters) as nodes:
             await nodes.form("n1", "n2", "n3")
             *older, youngest = (each.node_id for each in sorted(nodes.systems["n1"].members, key=lambda each: each.age))
             await split_until_both_continue(nodes, [youngest], older)  # only the youngest one starts a new term
@@ -224,11 +224,11 @@ def test_c9_entities_reply_although_the_side_that_claimed_them_never_returns() -
 def test_c9_durable_singleton_continues_from_the_changes_of_the_side_that_has_yielded() -> None:
     refs: dict[str, ActorRef[ActorRef[int]]] = {}
 
-    def begin(system: ClusteredActorSystem) -> None:
+    def on_start(system: ClusteredActorSystem) -> None:
         refs[system.self_node.node_id] = system.spawn(Behaviors.singleton(counter(entity_id="total")), "total")
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), store=SlowToMark(), begin=begin) as nodes:
+        async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), store=SlowToMark(), on_start=on_start) as nodes:
 
             async def ask(name: str) -> int:
                 return await nodes.systems[name].ask(refs[name], lambda reply_to: reply_to, timeout=20)
@@ -262,10 +262,10 @@ def test_entity_gets_a_higher_fencing_token_after_a_store_of_the_program_has_ref
         return await system.ask(system.entity_ref("fenced", "ann"), lambda reply_to: reply_to)
 
     async def scenario(sim: Simulation) -> None:
-        def begin(system: ClusteredActorSystem) -> None:
+        def on_start(system: ClusteredActorSystem) -> None:
             system.spawn(Behaviors.sharded(fenced), "fenced")
 
-        async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), begin=begin) as nodes:
+        async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), on_start=on_start) as nodes:
             await nodes.form("n1", "n2", "n3")
             await split_until_both_continue(nodes, ["n3"], ["n1", "n2"])
             await write(nodes.systems["n3"])
@@ -287,7 +287,7 @@ def test_c9_cluster_heals_after_two_nodes_were_paused_for_longer_than_a_lease(st
     """They get their network back late, and the seeds name only them."""
 
     async def scenario(sim: Simulation) -> None:
-        keywords = {"downing": strategy, "on_downed": "rejoin", "store": MemoryStore(), "begin": spawn_counters}
+        keywords = {"downing": strategy, "on_downed": "rejoin", "store": MemoryStore(), "on_start": spawn_counters}
         async with cluster(sim, *SMALL, **keywords) as nodes:
             await nodes.form(*NODES)
             await count(nodes.systems["n3"])

@@ -207,7 +207,7 @@ def test_node_that_has_just_joined_can_remove_values() -> None:
             await systems[0].data.flag("on").switch(True, write="all")
             for name in names:
                 sim.network.set_conditions(Conditions(delay=(0.1, 0.1)), between=(name, "n8"))
-            nodes.start("n8", begin=lambda system: system.data.flag("on"))
+            nodes.start("n8", on_start=lambda system: system.data.flag("on"))
             await nodes.wait_formed(*names, "n8")
             await nodes.systems["n8"].data.flag("on").switch(False, timeout=2.0)
 
@@ -510,7 +510,7 @@ def test_nodes_that_join_together_get_the_values_of_all_immediately() -> None:
             async def add_name(system: ClusteredActorSystem) -> None:
                 await system.data.set("online", str).add(system.node_id)
 
-            await nodes.form(*FIVE, begin=lambda system: nursery.start_soon(add_name, system))
+            await nodes.form(*FIVE, on_start=lambda system: nursery.start_soon(add_name, system))
             await trio.sleep(0.5)
             online = [nodes.systems[name].data.set("online", str) for name in FIVE]
             assert [each.value for each in online] == [set(FIVE)] * 5
@@ -528,7 +528,7 @@ def test_joining_node_replies_to_asks_while_it_loads_many_values() -> None:
                 await one.data.register(f"text-{number}", str).set("x" * 60_000, write="all")
             for name in ("n1", "n2", "n3"):
                 sim.network.set_conditions(Conditions(rate=4_000_000), between=(name, "n4"))
-            nodes.start("n4", begin=lambda system: system.spawn(cart("ann"), "cart"))
+            nodes.start("n4", on_start=lambda system: system.spawn(cart("ann"), "cart"))
             last = (await nodes.wait_started("n4")).data.register("text-299", str)
             ref: ActorRef[Any] = one.resolve(f"casty://{NAME}@n4:{PORT}/cart")
             with trio.fail_after(60):
@@ -546,7 +546,7 @@ def test_joining_node_gets_all_values_while_actors_fill_its_connection() -> None
             for number in range(50):
                 await one.data.register(f"text-{number}", str).set("x" * 3_000)
             sim.network.set_conditions(Conditions(rate=200_000), between=("n1", "n2"))
-            nodes.start("n2", begin=lambda system: system.spawn(cart("ann"), "cart"))
+            nodes.start("n2", on_start=lambda system: system.spawn(cart("ann"), "cart"))
             last = (await nodes.wait_started("n2")).data.register("text-49", str)
             await nodes.wait_formed("n1", "n2")
             ref: ActorRef[Any] = one.resolve(f"casty://{NAME}@n2:{PORT}/cart")

@@ -77,11 +77,11 @@ def test_entity_starts_again_after_the_end_of_a_coordinator_whose_clock_was_ahea
                 await nodes.wait_formed(new)
 
             sim.host("n1").skew(365 * 24 * 3600)
-            await nodes.form("n1", roles={"accounts"}, begin=spawn_accounts)
+            await nodes.form("n1", roles={"accounts"}, on_start=spawn_accounts)
             assert await deposit_at("n1") == 5
             await replace("n1", "n2")
             await replace("n2", "n3")
-            await replace("n3", "n4", roles={"accounts"}, begin=spawn_accounts)
+            await replace("n3", "n4", roles={"accounts"}, on_start=spawn_accounts)
             assert await deposit_at("n4") == 10
 
     simulate(scenario, 1)
@@ -228,10 +228,10 @@ def open_unstored_accounts(system: ClusteredActorSystem) -> None:
 async def node_without_durable_accounts(sim: Simulation) -> AsyncGenerator[ClusteredActorSystem]:
     """A node that has got the shards of another one, on which the type "account" was durable and ann had 5 euros."""
     async with cluster(sim, store=MemoryStore()) as nodes:
-        await nodes.form("n1", begin=open_accounts)
+        await nodes.form("n1", on_start=open_accounts)
         first = nodes.systems["n1"]
         assert await first.ask(first.entity_ref("account", "ann"), deposit(5)) == 5
-        nodes.start("n2", begin=open_unstored_accounts)
+        nodes.start("n2", on_start=open_unstored_accounts)
         await nodes.wait_formed("n1", "n2")
         sim.host("n1").terminate()
         await nodes.wait_formed("n2")
@@ -260,12 +260,12 @@ def test_entity_without_a_stored_state_starts_where_its_type_is_not_durable() ->
 def test_type_is_no_longer_durable_after_all_nodes_have_stopped() -> None:
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, store=MemoryStore()) as nodes:
-            await nodes.form("n1", begin=open_accounts)
+            await nodes.form("n1", on_start=open_accounts)
             system = nodes.systems["n1"]
             assert await system.ask(system.entity_ref("account", "ann"), deposit(5)) == 5
             sim.host("n1").terminate()
             await nodes.wait_ended("n1")
-            await nodes.form("n2", begin=open_unstored_accounts, seed_nodes=[])
+            await nodes.form("n2", on_start=open_unstored_accounts, seed_nodes=[])
             system = nodes.systems["n2"]
             assert await system.ask(system.entity_ref("account", "ann"), Balance) == 0
 
@@ -295,11 +295,11 @@ def test_durable_entity_that_fails_while_its_shard_moves_gets_its_stop_message()
         durable = Behaviors.durable_state(initial_state=0, on_command=on_command)
         return Behaviors.supervise(durable, OneForOneStrategy())
 
-    def begin(system: ClusteredActorSystem) -> None:
+    def on_start(system: ClusteredActorSystem) -> None:
         system.spawn(Behaviors.sharded(session, num_shards=1, stop_message="stop"), "session")
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, begin=begin, store=MemoryStore()) as nodes:
+        async with cluster(sim, on_start=on_start, store=MemoryStore()) as nodes:
             await nodes.form("n1")
             nodes.systems["n1"].entity_ref("session", "ann").tell("work")
             nodes.start("n2")

@@ -46,7 +46,7 @@ def serve(system: ClusteredActorSystem) -> None:
 @asynccontextmanager
 async def formed(sim: Simulation, store: MemoryStore, names: Sequence[str] = THREE) -> AsyncGenerator[Cluster]:
     """Nodes that have joined one after the other, so the first is the oldest."""
-    async with cluster(sim, seed_nodes=None, store=store, begin=serve) as nodes:
+    async with cluster(sim, seed_nodes=None, store=store, on_start=serve) as nodes:
         for size, name in enumerate(names, 1):
             nodes.start(name)
             await nodes.wait_formed(*names[:size])

@@ -166,10 +166,10 @@ def test_one_projection_runs_in_a_cluster_and_continues_on_another_node(crashes:
     async def scenario(sim: Simulation) -> None:
         sales = {name: Sales() for name in NODES}
 
-        def begin(system: ClusteredActorSystem) -> None:
+        def on_start(system: ClusteredActorSystem) -> None:
             system.spawn(sales[system.node_id].projection(), "sales")
 
-        async with cluster(sim, store=MemoryStore(), begin=begin) as nodes:
+        async with cluster(sim, store=MemoryStore(), on_start=on_start) as nodes:
             await nodes.form(*NODES)
             ref = nodes.systems["n3"].spawn(till("a"))
             for number in range(1, 301):

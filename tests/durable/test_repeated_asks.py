@@ -357,7 +357,7 @@ def test_nodes_that_stop_together_do_not_wait_for_asks_of_their_entities(pause: 
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, store=MemoryStore()) as nodes:
-            await nodes.form(*NAMES, begin=spawn)
+            await nodes.form(*NAMES, on_start=spawn)
             await nodes.systems["n1"].wait_for(len(NAMES))
             await anyio.sleep(1)
             for name in NAMES:

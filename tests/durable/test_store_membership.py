@@ -32,7 +32,7 @@ def spawn_types(system: ClusteredActorSystem) -> None:
 @asynccontextmanager
 async def formed(sim: Simulation, store: MemoryStore, names: Sequence[str], **keywords: Any) -> AsyncGenerator[Cluster]:
     """Nodes without seeds that have joined one after the other, so the first is the oldest."""
-    async with cluster(sim, seed_nodes=None, store=store, begin=spawn_types, **keywords) as nodes:
+    async with cluster(sim, seed_nodes=None, store=store, on_start=spawn_types, **keywords) as nodes:
         for count, name in enumerate(names, 1):
             nodes.start(name)
             await nodes.wait_formed(*names[:count])
@@ -77,7 +77,9 @@ def test_node_without_seeds_is_a_member_when_its_block_starts() -> None:
     sizes: list[int] = []
 
     async def scenario(sim: Simulation, store: MemoryStore) -> None:
-        async with cluster(sim, seed_nodes=None, store=store, begin=lambda each: sizes.append(len(each.members))) as nodes:
+        async with cluster(
+            sim, seed_nodes=None, store=store, on_start=lambda each: sizes.append(len(each.members))
+        ) as nodes:
             await nodes.form("n1")
             nodes.start("n2")
             await nodes.wait_started("n2")

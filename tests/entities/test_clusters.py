@@ -33,10 +33,10 @@ from tests.entities.notebooks import Desk, Notebook, Page, PageFullError, Script
 async def notebooks(
     sim: Simulation, scripts: list[Script], *names: str, **options: Any
 ) -> AsyncGenerator[tuple[Cluster, ClusterClient]]:
-    def begin(system: ClusteredActorSystem) -> None:
+    def on_start(system: ClusteredActorSystem) -> None:
         system.serve(Notebook, scripts)
 
-    async with cluster(sim, *names, store=MemoryStore(), begin=begin, **options) as nodes:
+    async with cluster(sim, *names, store=MemoryStore(), on_start=on_start, **options) as nodes:
         await nodes.form(*names)
         async with ClusterClient([(name, PORT) for name in names], NAME, env=sim.env("client")) as client:
             yield nodes, client

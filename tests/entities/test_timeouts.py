@@ -186,11 +186,11 @@ def test_timeout_names_the_move_of_a_shard() -> None:
         await anyio.sleep(3)
         return Behaviors.stopped()
 
-    def begin(system: ClusteredActorSystem) -> None:
+    def on_start(system: ClusteredActorSystem) -> None:
         system.spawn(Behaviors.sharded(lambda entity_id: Behaviors.receive(stop_slowly), stop_message=Ping()), "slow")
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, "n1", messages=[Ping], begin=begin) as nodes:
+        async with cluster(sim, "n1", messages=[Ping], on_start=on_start) as nodes:
             await nodes.form("n1", "n2")
             await anyio.sleep(10)
             await nodes.systems["n1"].ask(nodes.systems["n1"].entity_ref("slow", "a"), Ping)

@@ -265,7 +265,7 @@ async def test_blocked_event_loop_is_reported_afterwards() -> None:
 
 def test_nodes_report_their_cluster_and_its_moves() -> None:
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, "a", store=MemoryStore(), begin=lambda node: node.serve(Notebook, [])) as nodes:
+        async with cluster(sim, "a", store=MemoryStore(), on_start=lambda node: node.serve(Notebook, [])) as nodes:
             await nodes.form("a")
             for owner in ("ann", "bob", "cy", "dee"):
                 await nodes.systems["a"].entity(Notebook, owner).write("a")
@@ -285,7 +285,7 @@ def test_nodes_report_their_cluster_and_its_moves() -> None:
 def test_each_ask_of_a_client_is_counted_on_one_node() -> None:
     async def scenario(sim: Simulation) -> None:
         scripts: list[Script] = [refuse, fail, hang]
-        async with cluster(sim, "a", "b", store=MemoryStore(), begin=lambda node: node.serve(Notebook, scripts)) as nodes:
+        async with cluster(sim, "a", "b", store=MemoryStore(), on_start=lambda node: node.serve(Notebook, scripts)) as nodes:
             await nodes.form("a", "b")
             async with ClusterClient([("a", PORT)], NAME, env=sim.env("client")) as client:
                 for owner in ("ann", "bob", "cy", "dee"):

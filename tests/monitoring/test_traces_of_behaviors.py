@@ -286,7 +286,7 @@ def test_context_travels_from_a_client_to_entities_and_singletons_and_back() -> 
     traces = Traces()
     listeners: list[ActorRef[Any]] = []
 
-    def begin(system: ClusteredActorSystem) -> None:
+    def on_start(system: ClusteredActorSystem) -> None:
         def serve(ctx: ActorContext[Job | Listen], message: Job | Listen) -> None:
             if isinstance(message, Listen):
                 listeners.append(message.listener)
@@ -303,7 +303,7 @@ def test_context_travels_from_a_client_to_entities_and_singletons_and_back() -> 
 
     async def scenario(sim: Simulation) -> None:
         options: dict[str, Any] = {"settings": Settings(traces=traces.settings), "messages": [Job, Done, Listen]}
-        async with cluster(sim, "n1", "n2", begin=begin, **options) as nodes:
+        async with cluster(sim, "n1", "n2", on_start=on_start, **options) as nodes:
             await nodes.form("n1", "n2")
             async with ClusterClient([("n2", PORT)], NAME, env=sim.env("client"), **options) as client:
                 client.entity_ref("worker", "a").tell(Listen(client.spawn(worker())))
@@ -320,13 +320,13 @@ def test_context_travels_from_a_client_to_entities_and_singletons_and_back() -> 
 def test_subscribers_on_all_nodes_continue_the_trace_of_a_publication() -> None:
     traces = Traces()
 
-    def begin(system: ClusteredActorSystem) -> None:
+    def on_start(system: ClusteredActorSystem) -> None:
         system.pubsub.subscribe("news", system.spawn(worker()))
         systems.append(system)
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(
-            sim, "n1", "n2", begin=begin, settings=Settings(traces=traces.settings), messages=[Done]
+            sim, "n1", "n2", on_start=on_start, settings=Settings(traces=traces.settings), messages=[Done]
         ) as nodes:
             await nodes.form("n1", "n2")
             await anyio.sleep(3)

@@ -249,7 +249,7 @@ def test_simulation_ignores_the_global_provider(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(trace, "_TRACER_PROVIDER", traces.provider)
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, "n1", store=MemoryStore(), begin=lambda system: system.serve(Till)) as nodes:
+        async with cluster(sim, "n1", store=MemoryStore(), on_start=lambda system: system.serve(Till)) as nodes:
             await nodes.form("n1")
             async with ClusterClient([("n1", PORT)], NAME, env=sim.env("client")) as client:
                 await client.entity(Till, "ann").add(1)
@@ -275,11 +275,11 @@ def test_calls_keep_their_traces_if_their_node_goes_away(fault: str) -> None:
             with traces.span(name):
                 await client.entity(Till, "ann", timeout=200).run()
 
-        def begin(system: ClusteredActorSystem) -> None:
+        def on_start(system: ClusteredActorSystem) -> None:
             system.serve(Till, work)
 
         async with cluster(
-            sim, "n1", "n2", store=MemoryStore(), begin=begin, settings=Settings(traces=traces.settings)
+            sim, "n1", "n2", store=MemoryStore(), on_start=on_start, settings=Settings(traces=traces.settings)
         ) as nodes:
             await nodes.form("n1", "n2")
             contacts = [("n1", PORT), ("n2", PORT)]

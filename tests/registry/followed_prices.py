@@ -29,7 +29,7 @@ def register(system: ClusteredActorSystem) -> None:
 
 def with_client(
     program: Callable[[Cluster, ClusterClient], Awaitable[object]],
-    begin: Callable[[ClusteredActorSystem], None] = register,
+    on_start: Callable[[ClusteredActorSystem], None] = register,
     client: ClientSettings | None = None,
     **options: Any,
 ) -> None:
@@ -37,7 +37,7 @@ def with_client(
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, **options) as nodes:
-            await nodes.form("n1", "n2", begin=begin)
+            await nodes.form("n1", "n2", on_start=on_start)
             await trio.sleep(0.5)
 
             async def run_client(env: Any, _: str) -> None:

@@ -62,7 +62,7 @@ THREE = ("n1", "n2", "n3")
 
 async def start_listeners(nodes: Cluster, **keywords: Any) -> None:
     """Start three nodes with a listener each."""
-    nodes.start(*THREE, begin=spawn_listener, **keywords)
+    nodes.start(*THREE, on_start=spawn_listener, **keywords)
     await nodes.wait_formed(*THREE)
 
 
@@ -154,7 +154,7 @@ def test_ask_arrives_after_earlier_messages_of_the_same_sender() -> None:
 def test_member_without_the_actor_reports_a_dead_letter() -> None:
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim) as nodes:
-            nodes.start("n1", "n2", begin=spawn_listener)
+            nodes.start("n1", "n2", on_start=spawn_listener)
             nodes.start("n3")
             await nodes.wait_formed(*THREE)
             without_actor = nodes.systems["n3"]
@@ -200,7 +200,7 @@ def test_sender_without_the_actor_reports_its_own_dead_letters() -> None:
 def test_message_before_any_member_is_up_is_a_dead_letter() -> None:
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, "n9") as nodes:
-            nodes.start("n1", begin=spawn_listener)
+            nodes.start("n1", on_start=spawn_listener)
             await wait_delivered()
             system, ref = nodes.systems["n1"], broadcast_ref(nodes, "n1")
             ref.tell(News(1))
@@ -219,8 +219,8 @@ def test_ask_timeout_carries_the_replies_received_in_time() -> None:
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim) as nodes:
-            nodes.start("n1", "n3", begin=spawn_listener)
-            nodes.start("n2", begin=lambda system: system.spawn(Behaviors.broadcasted(Behaviors.receive(ignore)), "news"))
+            nodes.start("n1", "n3", on_start=spawn_listener)
+            nodes.start("n2", on_start=lambda system: system.spawn(Behaviors.broadcasted(Behaviors.receive(ignore)), "news"))
             await nodes.wait_formed(*THREE)
             system, ref = nodes.systems["n1"], broadcast_ref(nodes, "n1")
             before = trio.current_time()
@@ -372,7 +372,7 @@ def test_broadcasted_actor_cannot_ask_itself() -> None:
             system.spawn(Behaviors.broadcasted(self_asking()), "news")
 
         async with cluster(sim) as nodes:
-            nodes.start("n1", "n2", begin=start)
+            nodes.start("n1", "n2", on_start=start)
             await nodes.wait_formed("n1", "n2")
             actor = nodes.systems["n2"].lookup("/news")
             assert actor is not None
@@ -404,7 +404,7 @@ def test_broadcast_ref_in_a_message_reaches_all_members() -> None:
 def test_check_serialization_applies_to_local_delivery(checked: bool) -> None:
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, check_serialization=checked) as nodes:
-            nodes.start("n1", begin=spawn_listener)
+            nodes.start("n1", on_start=spawn_listener)
             await nodes.wait_formed("n1")
             ref: Any = broadcast_ref(nodes, "n1")
             unencodable: Any = News(object())  # type: ignore[arg-type]
@@ -449,7 +449,7 @@ def test_mailbox_setting_applies_to_the_local_actor() -> None:
             system.spawn(Behaviors.broadcasted(listener()), "news", mailbox=Mailbox(2, overflow="reject"))
 
         async with cluster(sim) as nodes:
-            nodes.start("n1", begin=start)
+            nodes.start("n1", on_start=start)
             await nodes.wait_formed("n1")
             ref = broadcast_ref(nodes, "n1")
             ref.tell(News(1))
@@ -497,10 +497,12 @@ def test_broadcasted_behaviour_needs_message_types_and_a_unique_name() -> None:
                 spawn_listener(system)
 
         async with cluster(sim) as nodes:
-            nodes.start("n1", begin=start)
+            nodes.start("n1", on_start=start)
             await nodes.wait_formed("n1")
             nodes.start(
-                "n2", messages=[News], begin=lambda system: system.spawn(Behaviors.broadcasted(unannotated()), "unannotated")
+                "n2",
+                messages=[News],
+                on_start=lambda system: system.spawn(Behaviors.broadcasted(unannotated()), "unannotated"),
             )
             await nodes.wait_formed("n1", "n2")
 
@@ -552,7 +554,7 @@ def test_spawn_returns_a_ref_with_the_path_of_the_actor() -> None:
     async def scenario(sim: Simulation) -> None:
         spawned: list[BroadcastRef[Message]] = []
         async with cluster(sim) as nodes:
-            nodes.start("n1", begin=lambda system: spawned.append(spawn_listener(system)))
+            nodes.start("n1", on_start=lambda system: spawned.append(spawn_listener(system)))
             await nodes.wait_formed("n1")
             assert spawned[0].path == "/news"
             assert repr(spawned[0]) == "<AllMembersRef /news>"

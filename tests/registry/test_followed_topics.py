@@ -133,7 +133,7 @@ def test_message_that_cannot_be_sent_to_a_client_is_reported_as_missed() -> None
             publish(nodes, "n1", 1)
             assert await take(prices) == [Lagged(1), 1]
 
-    with_client(program, begin=register_on_contact, check_serialization=False)
+    with_client(program, on_start=register_on_contact, check_serialization=False)
 
 
 def test_small_mailboxes_of_a_client_lose_no_messages_of_a_topic() -> None:
@@ -153,7 +153,7 @@ def test_client_logs_that_its_new_contact_has_not_registered_a_topic(caplog: pyt
             nodes.sim.network.cut("c1", "n1")
             await trio.sleep(10)
 
-    with_client(program, begin=register_on_contact)
+    with_client(program, on_start=register_on_contact)
     [logged] = [line for line in caplog.messages if "followed topic" in line]
     assert "the contact has not registered" in logged
 
@@ -175,7 +175,7 @@ def test_client_that_requests_a_topic_without_a_contact_ends_with_the_timeout_on
                 nodes.sim.host(node).crash()
             await trio.sleep_forever()
 
-    with_client(program, begin=register_on_contact)
+    with_client(program, on_start=register_on_contact)
 
 
 def test_topic_that_no_node_has_registered_cannot_be_followed() -> None:
@@ -185,7 +185,7 @@ def test_topic_that_no_node_has_registered_cannot_be_followed() -> None:
                 pass
         assert client.statistics().actors == 0
 
-    with_client(program, begin=lambda system: None)
+    with_client(program, on_start=lambda system: None)
 
 
 def test_topic_has_to_be_registered_on_the_contact() -> None:
@@ -194,7 +194,7 @@ def test_topic_has_to_be_registered_on_the_contact() -> None:
             async with client.follow(PRICES, Price):
                 pass
 
-    with_client(program, begin=register_elsewhere)
+    with_client(program, on_start=register_elsewhere)
 
 
 def test_iteration_ends_when_the_client_ends() -> None:
@@ -249,7 +249,7 @@ def test_prefix_allows_exactly_the_topics_that_start_with_it() -> None:
         assert [name for name in names if await can_follow(client, name)] == ["rooms/", "rooms/7", "prices"]
         assert not await can_follow(client, "rooms/7", receptionist="partners")
 
-    with_client(program, begin=register_rooms)
+    with_client(program, on_start=register_rooms)
 
 
 @pytest.mark.parametrize(("name", "prefix"), [("rooms/1", False), ("rooms/", True)])
@@ -287,7 +287,7 @@ def test_contact_passes_on_messages_whose_type_it_does_not_have() -> None:
             publish(nodes, "n2", 1)
             assert await take(prices) == [1]
 
-    with_client(program, begin=lambda system: system.client_receptionist().register_topic(PRICES))
+    with_client(program, on_start=lambda system: system.client_receptionist().register_topic(PRICES))
 
 
 # --- Costs ------------------------------------------------------------------------------------------------------------
@@ -320,7 +320,7 @@ def test_topics_leave_no_objects_after_their_last_follower() -> None:
         assert [system.pubsub.topics() for system in nodes.systems.values()] == [(), ()]
         assert client.statistics().topics == 0
 
-    with_client(program, begin=register_rooms)
+    with_client(program, on_start=register_rooms)
 
 
 def test_nodes_forget_the_topics_of_a_client_that_has_crashed() -> None:
@@ -390,7 +390,7 @@ def test_client_above_its_limit_of_topics_gets_an_error_and_harms_nobody() -> No
                 assert await can_follow(other, "rooms/3")
         assert await can_follow(client, "rooms/3")
 
-    with_client(program, begin=register_rooms, access=AccessSettings(client_topics=2))
+    with_client(program, on_start=register_rooms, access=AccessSettings(client_topics=2))
 
 
 # --- Publishers -------------------------------------------------------------------------------------------------------

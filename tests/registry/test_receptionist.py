@@ -90,7 +90,7 @@ def test_services_are_found_on_every_node_and_reply() -> None:
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim) as nodes:
-            await nodes.form(*THREE, begin=spawn_echo)
+            await nodes.form(*THREE, on_start=spawn_echo)
             await trio.sleep(0.1)
             await wait_listed(nodes, "n1/echo", "n2/echo", "n3/echo", timeout=0.1)
             one, three = nodes.systems["n1"], nodes.systems["n3"]
@@ -119,20 +119,20 @@ def test_services_follow_nodes_that_join_leave_and_crash() -> None:
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim) as nodes:
-            await nodes.form("n1", "n2", begin=spawn_echo)
-            nodes.start("n3", begin=spawn_echo)
+            await nodes.form("n1", "n2", on_start=spawn_echo)
+            nodes.start("n3", on_start=spawn_echo)
             await nodes.wait_formed(*THREE)
             await wait_listed(nodes, "n1/echo", "n2/echo", "n3/echo", timeout=1.0)
             sim.host("n2").terminate()
             await nodes.wait_ended("n2")
             await wait_listed(nodes, "n1/echo", "n3/echo", timeout=1.0)
-            nodes.start("n4", begin=spawn_echo)
+            nodes.start("n4", on_start=spawn_echo)
             await nodes.wait_formed("n1", "n3", "n4")
             await wait_listed(nodes, "n1/echo", "n3/echo", "n4/echo", timeout=1.0)
             sim.host("n4").crash()
             await nodes.wait_formed("n1", "n3")
             await wait_listed(nodes, "n1/echo", "n3/echo", timeout=1.0)
-            nodes.start("n4", begin=spawn_echo)
+            nodes.start("n4", on_start=spawn_echo)
             await nodes.wait_formed("n1", "n3", "n4")
             await wait_listed(nodes, "n1/echo", "n3/echo", "n4/echo", timeout=1.0)
 
@@ -146,7 +146,7 @@ def test_service_of_a_new_node_is_found_without_a_comparison(monkeypatch: pytest
         async with cluster(sim) as nodes:
             names = [f"n{number}" for number in range(1, 7)]
             await nodes.form(*names)
-            nodes.start("n7", begin=spawn_echo)
+            nodes.start("n7", on_start=spawn_echo)
             await nodes.wait_formed(*names, "n7")
             await wait_listed(nodes, "n7/echo", timeout=0.1)
 
@@ -279,7 +279,7 @@ def test_each_side_of_a_partition_lists_its_services_until_they_merge() -> None:
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, on_downed="rejoin") as nodes:
-            await nodes.form(*THREE, begin=spawn_echo)
+            await nodes.form(*THREE, on_start=spawn_echo)
             nodes.split(["n1"], ["n2", "n3"])
             await wait_listed(nodes, "n2/echo", "n3/echo", timeout=20.0, names=("n2", "n3"))
             await wait_listed(nodes, "n1/echo", timeout=20.0, names=("n1",))
@@ -320,7 +320,7 @@ def test_message_to_a_stopped_service_is_a_dead_letter() -> None:
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim) as nodes:
-            await nodes.form("n1", "n2", begin=spawn_echo)
+            await nodes.form("n1", "n2", on_start=spawn_echo)
             await wait_listed(nodes, "n1/echo", "n2/echo")
             one, two = nodes.systems["n1"], nodes.systems["n2"]
             old = (await two.lookup(ECHO)).instances[0].ref

@@ -108,7 +108,7 @@ def with_client(
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, messages=[str, Say, Open, Tell]) as nodes:
-            await nodes.form(*names, **({"begin": start} if start is not None else {}))
+            await nodes.form(*names, **({"on_start": start} if start is not None else {}))
             await trio.sleep(0.5)
 
             async def run_client(env: Any, _: str) -> None:
@@ -370,7 +370,7 @@ def test_client_gets_more_services_than_fit_into_its_queue() -> None:
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, messages=[str, Say, Open, Tell], link=small) as nodes:
-            await nodes.form("n1", begin=start)
+            await nodes.form("n1", on_start=start)
 
             async def run_client(env: Any, _: str) -> None:
                 async with ClusterClient([("n1", PORT)], NAME, env=env) as client, client.subscribe(MANY) as listing_changes:

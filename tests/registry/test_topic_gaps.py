@@ -61,7 +61,7 @@ def test_confirmation_of_an_earlier_subscription_does_not_count_for_a_later_one(
 def test_node_that_joins_publishes_and_leaves_causes_no_lagged() -> None:
     async def program(nodes: Cluster, client: ClusterClient) -> None:
         async with client.follow(PRICES, Price) as prices:
-            nodes.start("n3", begin=lambda system: system.pubsub.publish("another topic", 0))
+            nodes.start("n3", on_start=lambda system: system.pubsub.publish("another topic", 0))
             await nodes.wait_formed("n1", "n2", "n3")
             publish(nodes, "n3", 1)
             nodes.systems["n3"].on_shutdown("connections", lambda: publish(nodes, "n3", 2))
@@ -190,14 +190,14 @@ def test_node_that_learns_of_a_subscription_too_late_is_reported() -> None:
 
 @pytest.mark.parametrize("other_topics", [0, 2_000])
 def test_message_that_a_node_publishes_while_it_joins_is_reported(other_topics: int) -> None:
-    def begin(system: ClusteredActorSystem) -> None:
+    def on_start(system: ClusteredActorSystem) -> None:
         for number in range(other_topics):
             system.pubsub.publish(f"other {number}", 0)
         system.pubsub.publish(PRICES, Price(1))
 
     async def program(nodes: Cluster, client: ClusterClient) -> None:
         async with client.follow(PRICES, Price) as prices:
-            nodes.start("n3", begin=begin)
+            nodes.start("n3", on_start=on_start)
             assert await take(prices, 30) == [UNKNOWN]
 
     with_client(program)
@@ -356,11 +356,11 @@ def test_follower_that_reloads_at_each_lagged_misses_nothing(seed: int) -> None:
             task_status.started()
             await ledger.check(numbers, followers[-1])
 
-    def begin(system: ClusteredActorSystem) -> None:
+    def on_start(system: ClusteredActorSystem) -> None:
         system.client_receptionist().register_topic(NUMBERS)
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, *NODES, begin=begin, link=SMALL_QUEUE, on_downed="rejoin") as nodes:
+        async with cluster(sim, *NODES, on_start=on_start, link=SMALL_QUEUE, on_downed="rejoin") as nodes:
             await nodes.form(*NODES)
             async with trio.open_nursery() as following:
                 async with trio.open_nursery() as publishing:

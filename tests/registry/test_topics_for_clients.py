@@ -74,7 +74,7 @@ def with_client(program: Program, names: tuple[str, ...] = THREE) -> None:
             system.spawn(service(system.node_id, received), "service")
 
         async with cluster(sim, messages=[Note, Where]) as nodes:
-            await nodes.form(*names, begin=spawn_service)
+            await nodes.form(*names, on_start=spawn_service)
 
             async def run_client(env: Any, _: str) -> None:
                 async with ClusterClient([("n1", PORT)], NAME, env=env) as client:
@@ -141,12 +141,12 @@ def test_singleton_gets_each_message_of_a_client_once_and_in_order(how: str) -> 
     async def scenario(sim: Simulation) -> None:
         received: Received = {}
 
-        def begin(system: ClusteredActorSystem) -> None:
+        def on_start(system: ClusteredActorSystem) -> None:
             ref = system.spawn(Behaviors.singleton(service(system.node_id, received)), "boss")
             system.client_receptionist().register_service(ref)
 
         async with cluster(sim, messages=[Note, Where]) as nodes:
-            await nodes.form(*THREE, begin=begin)
+            await nodes.form(*THREE, on_start=on_start)
             await trio.sleep(1)
 
             async def run_client(env: Any, _: str) -> None:
@@ -325,7 +325,7 @@ def test_messages_for_an_unreachable_contact_are_sent_in_order_later() -> None:
             system.client_receptionist().register_subscriber(NEWS, ref)
 
         async with cluster(sim, messages=[Note, Where]) as nodes:
-            await nodes.form("n1", begin=spawn_service)
+            await nodes.form("n1", on_start=spawn_service)
 
             async def run_client(env: Any, _: str) -> None:
                 async with ClusterClient([("n1", PORT)], NAME, env=env) as client:
@@ -336,7 +336,7 @@ def test_messages_for_an_unreachable_contact_are_sent_in_order_later() -> None:
                     with pytest.raises(TimeoutError):
                         await ask_node(client, client.service_ref("/service"), timeout=1.0)
                     client.send_to_all("/service", Note(3))
-                    nodes.start("n1", begin=spawn_service)
+                    nodes.start("n1", on_start=spawn_service)
                     await trio.sleep(30)
                     assert received == {"n1": [1, 2, 3]}
 

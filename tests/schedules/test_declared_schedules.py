@@ -212,7 +212,7 @@ def test_schedule_is_removed_when_the_last_node_that_declares_it_has_gone(events
 
 @asynccontextmanager
 async def old_node(sim: Simulation, when: Cron | Every | None, runs: Runs) -> AsyncGenerator[Cluster]:
-    async with cluster(sim, "n1", store=MemoryStore(), begin=lambda system: system.serve(release(when), runs)) as nodes:
+    async with cluster(sim, "n1", store=MemoryStore(), on_start=lambda system: system.serve(release(when), runs)) as nodes:
         await nodes.form("n1")
         yield nodes
 
@@ -224,7 +224,7 @@ def test_schedule_follows_a_new_node_until_it_is_taken_back(old: Cron | None, mo
 
     async def scenario(sim: Simulation) -> None:
         async with old_node(sim, old, runs := Runs()) as nodes:
-            nodes.start("n2", begin=lambda system: system.serve(release(NEW), runs))
+            nodes.start("n2", on_start=lambda system: system.serve(release(NEW), runs))
             await nodes.wait_formed("n1", "n2")
             await anyio.sleep(5)
             nodes.start("n3")
@@ -246,7 +246,7 @@ def test_schedule_continues_after_its_only_node_has_joined_again() -> None:
 
     async def scenario(sim: Simulation) -> None:
         async with old_node(sim, Every(seconds=5), runs := Runs()) as nodes:
-            nodes.start("n2", begin=lambda system: system.serve(Digest))
+            nodes.start("n2", on_start=lambda system: system.serve(Digest))
             await nodes.wait_formed("n1", "n2")
             sim.host("n1").pause()
             await nodes.wait_formed("n2", within=60)

@@ -58,10 +58,10 @@ def worker(received: Received, node: str) -> Callable[[str], Behavior[Work | Not
 
 
 def opener(received: Received, **more: Any) -> Callable[[ClusteredActorSystem], None]:
-    def begin(system: ClusteredActorSystem) -> None:
+    def on_start(system: ClusteredActorSystem) -> None:
         system.spawn(Behaviors.sharded(worker(received, system.node_id), num_shards=SHARDS, **more), "worker")
 
-    return begin
+    return on_start
 
 
 def ids_on(system: ClusteredActorSystem, node: str) -> list[str]:

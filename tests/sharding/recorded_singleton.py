@@ -94,7 +94,7 @@ class Log:
 
         return Behaviors.with_lifecycle(Behaviors.receive(receive), pre_start=start, post_stop=stop)
 
-    def begin(self, refs: dict[str, ActorRef[Msg]], **singleton: Any) -> Callable[[ClusteredActorSystem], None]:
+    def on_start(self, refs: dict[str, ActorRef[Msg]], **singleton: Any) -> Callable[[ClusteredActorSystem], None]:
         """A function that spawns the singleton on a new node, and adds its ref to `refs`."""
 
         def spawn(system: ClusteredActorSystem) -> None:

@@ -49,7 +49,7 @@ class RememberingCluster:
         """Start nodes."""
         for name in names:
             self.cluster.errors.pop(name, None)  # the error of an earlier start
-        self.cluster.start(*names, begin=self.spawn, **keywords)
+        self.cluster.start(*names, on_start=self.spawn, **keywords)
 
     async def form(self, *names: str) -> None:
         """Start the nodes one after the other, and wait until the shards stop moving."""

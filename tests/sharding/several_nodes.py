@@ -66,11 +66,11 @@ def recording(log: Log, node: str, delay: float = 0.0) -> Callable[[str], Behavi
 def recorded_carts(
     log: Log, refs: dict[str, Carts], delay: float = 0.0, **more: Any
 ) -> Callable[[ClusteredActorSystem], None]:
-    def begin(system: ClusteredActorSystem) -> None:
+    def on_start(system: ClusteredActorSystem) -> None:
         factory = recording(log, system.node_id, delay)
         refs[system.node_id] = system.spawn(Behaviors.sharded(factory, num_shards=12, **more), "cart")
 
-    return begin
+    return on_start
 
 
 async def wait_shards_balanced(cluster: Cluster, nodes: int, shards: int = 12) -> None:

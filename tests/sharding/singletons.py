@@ -24,8 +24,8 @@ async def formed(
 ) -> AsyncIterator[tuple[Cluster, Refs]]:
     """Form a cluster, oldest node first, with the singleton on each node. Check that it never runs twice at a time."""
     refs: Refs = {}
-    begin = log.begin(refs, **(singleton or {}))
-    async with cluster(sim, begin=begin, **keywords) as nodes:
+    on_start = log.on_start(refs, **(singleton or {}))
+    async with cluster(sim, on_start=on_start, **keywords) as nodes:
         for number, name in enumerate(names, 1):
             nodes.start(name)
             await nodes.wait_formed(*names[:number])

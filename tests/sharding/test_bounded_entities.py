@@ -96,9 +96,9 @@ async def open_sender(sim: Simulation, sink: Sink, origin: str) -> AsyncGenerato
     """A cluster in which ``n1`` has the entities, and ``n2`` may take them; yields it with a node or client."""
     settings = Settings(receptionist=ReceptionistSettings("front" if origin == "contact" else ""))
     async with cluster(sim, "n1", settings=settings) as nodes:
-        await nodes.form("n1", begin=sink.spawn)
+        await nodes.form("n1", on_start=sink.spawn)
         await nodes.systems["n1"].ask(nodes.systems["n1"].entity_ref("sink", "cold"), question)
-        nodes.start("n2", begin=sink.spawn)
+        nodes.start("n2", on_start=sink.spawn)
         nodes.start("n3", roles=["front"])
         await nodes.wait_formed("n1", "n2", "n3")
         await trio.sleep(2)
@@ -258,7 +258,7 @@ def test_contact_keeps_messages_of_send_while_its_connection_to_the_owner_is_ful
         link = LinkSettings(max_frame=4_096, max_message=16_384, queue=16_384)
         async with cluster(sim, "n1", settings=Settings(link=link, receptionist=ReceptionistSettings("front"))) as nodes:
             nodes.start("n2", roles=["front"])
-            nodes.start("n1", begin=sink.spawn)
+            nodes.start("n1", on_start=sink.spawn)
             await nodes.wait_formed("n1", "n2")
             sim.network.set_conditions(Conditions(rate=500_000, window=8_192), between=("n1", "n2"))
             async with ClusterClient([("n2", PORT)], NAME, env=sim.env("client")) as client:

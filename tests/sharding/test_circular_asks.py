@@ -63,7 +63,7 @@ def fan_out() -> Behavior[FanOut]:
     return Behaviors.receive(receive)
 
 
-def begin(system: ClusteredActorSystem) -> None:
+def on_start(system: ClusteredActorSystem) -> None:
     system.spawn(visitor(), "actor")
     system.spawn(Behaviors.sharded(visitor, num_shards=8), "entity")
     system.spawn(Behaviors.singleton(visitor()), "single")
@@ -74,7 +74,7 @@ def in_cluster(program: Callable[[Cluster], Awaitable[None]], size: int = 2) -> 
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim) as nodes:
-            await nodes.form(*(f"n{number}" for number in range(1, size + 1)), begin=begin)
+            await nodes.form(*(f"n{number}" for number in range(1, size + 1)), on_start=on_start)
             await trio.sleep(5)
             await program(nodes)
 

@@ -120,7 +120,7 @@ async def start_together(
             await trio.sleep(place * wait)
             spawn(system)
 
-    cluster.start(*NAMES, begin=spawn if wait is None else None, store=store)
+    cluster.start(*NAMES, on_start=spawn if wait is None else None, store=store)
     async with trio.open_nursery() as nursery:
         for place, name in enumerate(NAMES):
             nursery.start_soon(node, place, name)
@@ -179,7 +179,7 @@ def test_node_that_spawns_late_gets_only_unused_shards() -> None:
         for entity in IDS:
             await cluster.systems["n1"].ask(starts.refs["n1"], entity_request(entity, GetAll))
         assert starts.restarted == {}
-        cluster.start("n4", begin=starts.spawn)
+        cluster.start("n4", on_start=starts.spawn)
         await cluster.wait_formed(*NAMES, "n4")
         await cluster.systems["n4"].wait_for(4)
         assert shard_counts(cluster) == [3, 3, 3]
@@ -195,7 +195,7 @@ def test_node_that_joins_and_spawns_later_gets_its_share() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         starts = StartLog()
-        await cluster.form("n1", "n2", begin=starts.spawn)
+        await cluster.form("n1", "n2", on_start=starts.spawn)
         for entity in IDS:
             await cluster.systems["n1"].ask(starts.refs["n1"], entity_request(entity, GetAll))
         await trio.sleep(3)
@@ -254,8 +254,8 @@ def test_only_nodes_that_host_the_type_get_shards() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         starts = StartLog()
-        cluster.start("n1", begin=partial(starts.spawn, proxy=True))
-        cluster.start("n2", begin=starts.spawn)
+        cluster.start("n1", on_start=partial(starts.spawn, proxy=True))
+        cluster.start("n2", on_start=starts.spawn)
         cluster.start("n3")
         await cluster.wait_formed(*NAMES)
         await cluster.systems["n1"].wait_for(3, timeout=3)
@@ -277,7 +277,7 @@ def test_wait_for_returns_soon_if_the_strategy_never_settles() -> None:
     """C7: the strategy of a program may want moves for ever."""
 
     async def scenario(cluster: Cluster) -> None:
-        await cluster.form(*NAMES, begin=partial(StartLog().spawn, allocation=NeverSettle()))
+        await cluster.form(*NAMES, on_start=partial(StartLog().spawn, allocation=NeverSettle()))
         for system in cluster.systems.values():
             await system.wait_for(3, timeout=5)
 
@@ -289,7 +289,7 @@ def test_wait_for_returns_when_no_node_hosts_the_type() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         starts = StartLog()
-        await cluster.form("n1", "n2", begin=partial(starts.spawn, proxy=True))
+        await cluster.form("n1", "n2", on_start=partial(starts.spawn, proxy=True))
         await cluster.systems["n1"].wait_for(2, timeout=3)
         await cluster.systems["n2"].wait_for(2, timeout=3)
 

@@ -134,11 +134,11 @@ async def daemon_cluster(
     """A cluster of these nodes, oldest first, with the daemons on each of them."""
     refs: Refs = {}
 
-    def begin(system: ClusteredActorSystem) -> None:
+    def on_start(system: ClusteredActorSystem) -> None:
         given = {"count": COUNT, **(daemons or {})}
         refs[system.node_id] = system.spawn(Behaviors.daemons(log.factory(system.node_id), **given), "workers")
 
-    async with cluster(sim, begin=begin, **keywords) as nodes:
+    async with cluster(sim, on_start=on_start, **keywords) as nodes:
         for number, name in enumerate(names, 1):
             nodes.start(name)
             await nodes.wait_formed(*names[:number])
@@ -341,11 +341,11 @@ def test_daemons_run_only_on_hosts_with_the_role() -> None:
     async def scenario(sim: Simulation) -> None:
         log, refs = WorkerLog(), Refs()
 
-        def begin(system: ClusteredActorSystem) -> None:
+        def on_start(system: ClusteredActorSystem) -> None:
             behavior = Behaviors.daemons(log.factory(system.node_id), COUNT, role="work", proxy=system.node_id == "n3")
             refs[system.node_id] = system.spawn(behavior, "workers")
 
-        async with cluster(sim, begin=begin) as nodes:
+        async with cluster(sim, on_start=on_start) as nodes:
             nodes.start("n1")
             nodes.start("n2", "n3", "n4", roles={"work"})
             await nodes.wait_formed("n1", "n2", "n3", "n4")
@@ -397,7 +397,7 @@ def test_node_with_another_daemon_count_is_refused(caplog: pytest.LogCaptureFixt
     async def scenario(sim: Simulation) -> None:
         log = WorkerLog()
         async with daemon_cluster(sim, log, "n1", "n2") as (nodes, _):
-            nodes.start("n3", begin=lambda system: None)
+            nodes.start("n3", on_start=lambda system: None)
             await nodes.wait_formed(*THREE)
             system = nodes.systems["n3"]
             other = system.spawn(Behaviors.daemons(log.factory("n3"), COUNT + 1), "workers")
@@ -426,7 +426,7 @@ def test_daemons_that_fetch_jobs_by_a_timer_move_without_losing_one() -> None:
     def reply(_: object, message: TakeJob) -> None:
         message.reply_to.tell(jobs.popleft() if jobs else None)
 
-    def begin(system: ClusteredActorSystem) -> None:
+    def on_start(system: ClusteredActorSystem) -> None:
         queue = system.spawn(Behaviors.singleton(Behaviors.receive(reply)), "queue")
 
         async def fetch(ctx: ActorContext[str], _: str) -> None:
@@ -446,7 +446,7 @@ def test_daemons_that_fetch_jobs_by_a_timer_move_without_losing_one() -> None:
         system.spawn(Behaviors.daemons(worker, 4), "workers")
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, begin=begin) as nodes:
+        async with cluster(sim, on_start=on_start) as nodes:
             await nodes.form("n1")
             await trio.sleep(5)
             nodes.start("n2")

@@ -62,11 +62,11 @@ def test_node_with_other_settings_is_refused(other_settings: dict[str, Any], cap
     async def scenario(nodes: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
         spawn = opener_with(log, refs, {"n1": {}, "n2": other_settings, "n3": {}, "n4": other_settings})
-        await nodes.form("n1", begin=spawn)
+        await nodes.form("n1", on_start=spawn)
         await trio.sleep(5)
-        nodes.start("n2", begin=spawn, roles=("x",))
+        nodes.start("n2", on_start=spawn, roles=("x",))
         await nodes.wait_formed("n1", "n2")
-        nodes.start("n3", begin=spawn)
+        nodes.start("n3", on_start=spawn)
         nodes.start("n4", roles=("x",))
         await nodes.wait_formed("n1", "n2", "n3", "n4")
         await trio.sleep(5)
@@ -96,7 +96,7 @@ def test_messages_to_a_refused_type_do_not_multiply_its_retries(monkeypatch: pyt
 
     async def scenario(nodes: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
-        await nodes.form("n1", "n2", begin=opener_with(log, refs, {"n1": {}, "n2": {"num_shards": 7}}))
+        await nodes.form("n1", "n2", on_start=opener_with(log, refs, {"n1": {}, "n2": {"num_shards": 7}}))
         for _ in range(40):
             refs["n2"].tell(ShardEnvelope("user-1", Put(1)))
             await trio.sleep(0.05)
@@ -113,7 +113,7 @@ def test_type_can_have_another_role_after_it_stopped_everywhere() -> None:
 
     async def scenario(nodes: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
-        await nodes.form("n1", "n2", begin=opener_with(log, refs, {"n1": {}, "n2": {}}), roles=("x",))
+        await nodes.form("n1", "n2", on_start=opener_with(log, refs, {"n1": {}, "n2": {}}), roles=("x",))
         await trio.sleep(2)
         assert await all_reply(nodes, refs, "n2")
         for name in ("n1", "n2"):
@@ -136,7 +136,7 @@ def test_shards_of_a_refused_node_take_messages_elsewhere(other_settings: dict[s
 
     async def scenario(nodes: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
-        await nodes.form("n1", "n2", "n3", begin=recorded_carts(log, refs), roles=("x",))
+        await nodes.form("n1", "n2", "n3", on_start=recorded_carts(log, refs), roles=("x",))
         await trio.sleep(5)
         assert await all_reply(nodes, refs, "n1")
         nodes.split(["n1"], ["n2"])
@@ -172,7 +172,7 @@ def test_missing_role_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
 
     async def scenario(nodes: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
-        await nodes.form("n1", begin=recorded_carts(log, refs, role="gone"))
+        await nodes.form("n1", on_start=recorded_carts(log, refs, role="gone"))
         assert "gone" not in caplog.text
         for _ in range(2):
             with pytest.raises(AskTimeoutError):
@@ -186,7 +186,7 @@ def test_missing_role_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
 def test_node_in_no_cluster_does_not_miss_a_role(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(nodes: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
-        nodes.start("n1", begin=recorded_carts(log, refs, role="gone"), seed_nodes=[("n2", 2_000)])
+        nodes.start("n1", on_start=recorded_carts(log, refs, role="gone"), seed_nodes=[("n2", 2_000)])
         await nodes.wait_started("n1")
         await assert_times_out(nodes, refs)
         await trio.sleep(20)
@@ -200,7 +200,7 @@ def test_type_without_a_host_is_logged_once(caplog: pytest.LogCaptureFixture) ->
 
     async def scenario(nodes: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
-        await nodes.form("n1", "n2", begin=recorded_carts(log, refs, proxy=True))
+        await nodes.form("n1", "n2", on_start=recorded_carts(log, refs, proxy=True))
         await assert_times_out(nodes, refs)
         assert NO_HOST not in caplog.text
         await trio.sleep(20)

@@ -39,7 +39,7 @@ def test_entities_that_ask_each_other_finish_before_their_node_leaves() -> None:
     """S2, C8: in one shard, across two moving shards, and through another node."""
 
     async def scenario(cluster: Cluster) -> None:
-        await cluster.form("n1", "n2", begin=opener({}))
+        await cluster.form("n1", "n2", on_start=opener({}))
         await trio.sleep(3)
         system = cluster.systems["n2"]
         here, there = ids_on(system, "n1"), ids_on(system, "n2")
@@ -65,8 +65,8 @@ def test_shards_move_while_their_entities_ask_each_other() -> None:
     """S2, S4: each ask gets its reply while nodes join and leave."""
 
     async def scenario(cluster: Cluster) -> None:
-        begin = opener({})
-        await cluster.form("n1", "n2", begin=begin)
+        on_start = opener({})
+        await cluster.form("n1", "n2", on_start=on_start)
         await trio.sleep(3)
         rng, system = cluster.sim.rng("rows"), cluster.systems["n1"]
 
@@ -78,7 +78,7 @@ def test_shards_move_while_their_entities_ask_each_other() -> None:
         async with trio.open_nursery() as nursery:
             for _ in range(4):
                 nursery.start_soon(keep_asking, trio.current_time() + 30)
-            cluster.start("n3", begin=begin)
+            cluster.start("n3", on_start=on_start)
             await cluster.wait_formed("n1", "n2", "n3")
             await trio.sleep(15)
             assert ids_on(system, "n3")
@@ -94,8 +94,8 @@ def test_entity_that_waits_for_a_reply_keeps_its_shard() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         received: Received = {}
-        begin = opener(received)
-        await cluster.form("n1", begin=begin)
+        on_start = opener(received)
+        await cluster.form("n1", on_start=on_start)
         await trio.sleep(3)
         system = cluster.systems["n1"]
         finished = collect_events(system, HandOffFinished)
@@ -108,7 +108,7 @@ def test_entity_that_waits_for_a_reply_keeps_its_shard() -> None:
             return Behaviors.receive(wait)
 
         refs = system.spawn(Behaviors.sharded(asker, num_shards=2), "waiting")
-        cluster.start("n2", begin=lambda other: other.spawn(Behaviors.sharded(asker, num_shards=2), "waiting"))
+        cluster.start("n2", on_start=lambda other: other.spawn(Behaviors.sharded(asker, num_shards=2), "waiting"))
         for entity in ("a", "b", "c", "d"):
             refs.tell(ShardEnvelope(entity, Note(1)))
         await cluster.wait_formed("n1", "n2")
@@ -139,7 +139,7 @@ def test_leaving_entity_gets_the_message_that_it_needs_for_a_reply() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         sharded = Behaviors.sharded(factory, num_shards=SHARDS)
-        await cluster.form("n1", "n2", begin=lambda system: system.spawn(sharded, "worker"))
+        await cluster.form("n1", "n2", on_start=lambda system: system.spawn(sharded, "worker"))
         await trio.sleep(3)
         system = cluster.systems["n2"]
         entity: ActorRef[Any] = system.entity_ref("worker", ids_on(system, "n1")[0])
@@ -188,7 +188,7 @@ def test_leaving_node_lets_entities_load_their_state() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         sharded = Behaviors.sharded(factory, num_shards=SHARDS)
-        await cluster.form("n1", "n2", begin=lambda system: system.spawn(sharded, "worker"))
+        await cluster.form("n1", "n2", on_start=lambda system: system.spawn(sharded, "worker"))
         await trio.sleep(3)
         system = cluster.systems["n2"]
         one, *others = ids_on(system, "n1")
@@ -223,7 +223,7 @@ def test_child_gets_the_reply_that_it_waits_for_before_its_node_leaves() -> None
 
     async def scenario(cluster: Cluster) -> None:
         sharded = Behaviors.sharded(factory, num_shards=SHARDS)
-        await cluster.form("n1", "n2", begin=lambda system: system.spawn(sharded, "worker"))
+        await cluster.form("n1", "n2", on_start=lambda system: system.spawn(sharded, "worker"))
         await trio.sleep(3)
         system = cluster.systems["n2"]
         one, *here = ids_on(system, "n1")
@@ -242,7 +242,7 @@ def test_leaving_node_lets_a_chain_of_entities_in_one_shard_finish() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         settings = Settings(sharding=ShardingSettings(leave_timeout=60.0))
-        await cluster.form("n1", "n2", begin=opener({}), settings=settings)
+        await cluster.form("n1", "n2", on_start=opener({}), settings=settings)
         await trio.sleep(3)
         system = cluster.systems["n2"]
         shard = shard_of(ids_on(system, "n1")[0], SHARDS)
@@ -259,7 +259,7 @@ def test_self_ask_fails_while_the_shard_moves() -> None:
     """L5: immediately."""
 
     async def scenario(cluster: Cluster) -> None:
-        await cluster.form("n1", "n2", begin=opener({}))
+        await cluster.form("n1", "n2", on_start=opener({}))
         await trio.sleep(3)
         system = cluster.systems["n2"]
         entity = ids_on(system, "n1")[0]
@@ -276,7 +276,7 @@ def test_messages_behind_a_hanging_handler_move_without_it() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         received: Received = {}
-        await cluster.form("n1", "n2", begin=opener(received))
+        await cluster.form("n1", "n2", on_start=opener(received))
         await trio.sleep(3)
         system = cluster.systems["n2"]
         entity = ids_on(system, "n1")[0]
@@ -303,13 +303,13 @@ def test_remembered_entities_restart_when_their_shard_stays() -> None:
     """S6: while others wait for replies."""
 
     async def scenario(cluster: Cluster) -> None:
-        begin, store = opener({}, remember_entities=True), MemoryStore()
-        await cluster.form("n1", begin=begin, store=store)
+        on_start, store = opener({}, remember_entities=True), MemoryStore()
+        await cluster.form("n1", on_start=on_start, store=store)
         await trio.sleep(3)
         system = cluster.systems["n1"]
         for entity in IDS:
             await work(system, entity, seconds=0.0)
-        cluster.start("n2", begin=begin, store=store)
+        cluster.start("n2", on_start=on_start, store=store)
         async with trio.open_nursery() as nursery:
             for one, other in zip(IDS[::2], IDS[1::2], strict=True):
                 nursery.start_soon(work, system, one, other)
@@ -327,7 +327,7 @@ def test_cancelled_asks_free_their_place_in_the_buffer() -> None:
     async def scenario(cluster: Cluster) -> None:
         received: Received = {}
         settings = Settings(sharding=ShardingSettings(buffer=3))
-        await cluster.form("n1", begin=opener(received, role="nobody"), settings=settings)
+        await cluster.form("n1", on_start=opener(received, role="nobody"), settings=settings)
         system = cluster.systems["n1"]
         dead = collect_events(system, DeadLetter)
         ref: ActorRef[Any] = system.entity_ref("worker", "a")
@@ -340,7 +340,7 @@ def test_cancelled_asks_free_their_place_in_the_buffer() -> None:
         await trio.testing.wait_all_tasks_blocked()
         assert [event.reason for event in dead[:3]] == ["nobody waits for its reply any more"] * 3
         assert [event.message for event in dead[3:]] == [Note(9)]
-        cluster.start("n2", begin=opener(received, role="nobody"), roles={"nobody"})
+        cluster.start("n2", on_start=opener(received, role="nobody"), roles={"nobody"})
         await cluster.wait_formed("n1", "n2")
         await trio.sleep(3)
         assert received == {"a": [("n2", 0), ("n2", 1), ("n2", 2)]}
@@ -354,7 +354,7 @@ def test_send_waits_for_a_full_connection_to_an_entity() -> None:
     async def scenario(cluster: Cluster) -> None:
         received: Received = {}
         link = LinkSettings(queue=64 * 1024, max_frame=1_024, max_message=16 * 1_024)
-        await cluster.form("n1", "n2", begin=opener(received), link=link)
+        await cluster.form("n1", "n2", on_start=opener(received), link=link)
         await trio.sleep(3)
         system = cluster.systems["n1"]
         entity = ids_on(system, "n2")[0]
@@ -385,21 +385,21 @@ def test_send_waits_for_a_full_buffer() -> None:
         async def send(ref: ActorRef[Any], number: int) -> None:
             await ref.send(Note(number))
 
-        def begin(system: ClusteredActorSystem) -> None:
+        def on_start(system: ClusteredActorSystem) -> None:
             opener(received, role="worker")(system)
             ref = system.entity_ref("worker", "a")
             for number in range(20):
                 nursery.start_soon(send, ref, number)
 
         async with trio.open_nursery() as nursery:
-            await cluster.form("n1", begin=begin, settings=settings)
+            await cluster.form("n1", on_start=on_start, settings=settings)
             await trio.sleep(1)
             system = cluster.systems["n1"]
             assert system.report().type("worker").held == 3
             with trio.move_on_after(1) as scope:
                 await system.entity_ref("worker", "a").send(Note(99))
             assert scope.cancelled_caught
-            cluster.start("n2", begin=opener(received, role="worker"), roles={"worker"})
+            cluster.start("n2", on_start=opener(received, role="worker"), roles={"worker"})
         await trio.sleep(3)
         assert sorted(received["a"]) == [("n2", number) for number in range(20)]
         assert system.report().dead_letters == 0
@@ -412,7 +412,9 @@ def test_messages_for_a_lost_node_need_no_room_in_the_buffer() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         received: Received = {}
-        await cluster.form("n1", "n2", "n3", begin=opener(received), settings=Settings(sharding=ShardingSettings(buffer=3)))
+        await cluster.form(
+            "n1", "n2", "n3", on_start=opener(received), settings=Settings(sharding=ShardingSettings(buffer=3))
+        )
         await trio.sleep(3)
         system = cluster.systems["n1"]
         lost = collect_events(system, LinkLost)
@@ -433,7 +435,7 @@ def test_client_reaches_a_type_that_its_contact_has_stopped() -> None:
     """K7: other nodes still host the type."""
 
     async def scenario(cluster: Cluster) -> None:
-        await cluster.form("n1", "n2", begin=opener({}))
+        await cluster.form("n1", "n2", on_start=opener({}))
         await trio.sleep(3)
         system = cluster.systems["n1"]
         async with make_client(cluster.sim, contacts=[("n1", PORT)]) as client:
@@ -453,7 +455,7 @@ def test_more_messages_than_a_connection_holds_move_in_order() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         received: Received = {}
-        await cluster.form("n1", "n2", "n3", begin=opener(received), link=SMALL)
+        await cluster.form("n1", "n2", "n3", on_start=opener(received), link=SMALL)
         await trio.sleep(3)
         system = cluster.systems["n2"]
         entity = ids_on(system, "n1")[0]
@@ -480,7 +482,7 @@ def test_shards_move_while_callers_of_send_keep_a_connection_full() -> None:
     """S2: the owner of the shards still gets the markers of the node with these callers."""
 
     async def scenario(cluster: Cluster) -> None:
-        await cluster.form("n1", "n2", begin=opener({}), link=SMALL)
+        await cluster.form("n1", "n2", on_start=opener({}), link=SMALL)
         await trio.sleep(3)
         busy, owner = cluster.systems["n1"], cluster.systems["n2"]
         sink = busy.resolve(owner.spawn(Behaviors.ignore()).address)
@@ -495,7 +497,7 @@ def test_shards_move_while_callers_of_send_keep_a_connection_full() -> None:
                 senders.start_soon(keep_sending)
             await trio.sleep(1)
             finished = collect_events(busy, HandOffFinished)
-            cluster.start("n3", begin=opener({}), link=SMALL)
+            cluster.start("n3", on_start=opener({}), link=SMALL)
             await trio.sleep(20)
             senders.cancel_scope.cancel()
         assert [event.moved for event in finished] == [True] * (SHARDS // 3)
@@ -508,11 +510,11 @@ def test_held_messages_arrive_before_newer_ones() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         received: Received = {}
-        await cluster.form("n1", begin=opener(received, role="worker"), link=SMALL)
+        await cluster.form("n1", on_start=opener(received, role="worker"), link=SMALL)
         ref: ActorRef[Any] = cluster.systems["n1"].entity_ref("worker", "a")
         for number in range(300):
             ref.tell(Note(number, bytes(2_000)))
-        cluster.start("n2", begin=opener(received, role="worker"), roles={"worker"}, link=SMALL)
+        cluster.start("n2", on_start=opener(received, role="worker"), roles={"worker"}, link=SMALL)
         while "a" not in received:  # noqa: ASYNC110 - another node brings it about
             await trio.sleep(0.0001)
         assert cluster.systems["n1"].report().type("worker").held > 0
@@ -528,7 +530,7 @@ def test_waiting_send_can_be_cancelled() -> None:
     """W6: for each size of the last message, because it may or may not fit."""
 
     async def scenario(cluster: Cluster) -> None:
-        await cluster.form("n1", "n2", begin=opener({}), link=SMALL)
+        await cluster.form("n1", "n2", on_start=opener({}), link=SMALL)
         await trio.sleep(3)
         ref: ActorRef[Any] = cluster.systems["n1"].entity_ref("worker", ids_on(cluster.systems["n1"], "n2")[0])
         cluster.sim.host("n2").pause()
@@ -547,7 +549,7 @@ def test_node_leaves_in_time_although_its_entities_wait_for_replies() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         received: Received = {}
-        await cluster.form("n1", "n2", begin=opener(received))
+        await cluster.form("n1", "n2", on_start=opener(received))
         await trio.sleep(3)
         system = cluster.systems["n2"]
         slow = ids_on(system, "n2")[0]

@@ -33,7 +33,7 @@ def test_moves_and_passivation_lose_no_message(seed: int) -> None:
         regions: dict[str, Region] = {}
         sent: dict[str, list[int]] = {f"{number}": [] for number in range(12)}
 
-        def begin(system: ClusteredActorSystem) -> None:
+        def on_start(system: ClusteredActorSystem) -> None:
             passivation = Passivation(limit=3, idle=1.0)
             sharded = Behaviors.sharded(diary.behavior, num_shards=6, passivation=passivation, stop_message=Close(0.05))
             regions[system.node_id] = system.spawn(sharded, "cart")
@@ -46,7 +46,7 @@ def test_moves_and_passivation_lose_no_message(seed: int) -> None:
                 sent[entity_id].append(number)
                 await trio.sleep(0.03)
 
-        async with cluster(sim, begin=begin) as nodes:
+        async with cluster(sim, on_start=on_start) as nodes:
             await nodes.form("n1")
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(feed)
@@ -74,7 +74,7 @@ def test_fencing_token_grows_when_an_entity_moves() -> None:
         diary = Diary()
         regions: dict[str, Region] = {}
 
-        def begin(system: ClusteredActorSystem) -> None:
+        def on_start(system: ClusteredActorSystem) -> None:
             regions[system.node_id] = system.spawn(Behaviors.sharded(diary.behavior, num_shards=4), "cart")
 
         async def tokens() -> list[tuple[int, int]]:
@@ -84,7 +84,7 @@ def test_fencing_token_grows_when_an_entity_moves() -> None:
                 found.append(info.fencing_token)
             return found
 
-        async with cluster(sim, begin=begin) as nodes:
+        async with cluster(sim, on_start=on_start) as nodes:
             await nodes.form("n1")
             nodes.start("n2", "n3")
             await nodes.wait_formed(*THREE)

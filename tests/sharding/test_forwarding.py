@@ -75,7 +75,7 @@ def test_contact_without_the_type_forwards_messages() -> None:
     """K1: from `tell`, `send` and `ask`. The contact does not know the classes of the messages."""
 
     async def scenario(sim: Simulation, nodes: Cluster) -> None:
-        await nodes.form("n1", "n2", begin=open_shop)
+        await nodes.form("n1", "n2", on_start=open_shop)
         nodes.start("n3")
         await nodes.wait_formed(*NODES)
         for name in ("n3", "n1"):
@@ -95,7 +95,7 @@ def test_client_of_a_node_that_has_just_joined_knows_the_types_of_the_others() -
     """K1."""
 
     async def scenario(sim: Simulation, nodes: Cluster) -> None:
-        await nodes.form("n1", "n2", begin=open_shop)
+        await nodes.form("n1", "n2", on_start=open_shop)
         nodes.start("n3")
         async with client_of(sim, "n3") as client:
             assert client.num_shards("cart") == SHARDS
@@ -181,7 +181,9 @@ def test_contact_forwards_replies_and_messages_of_unknown_classes_to_clients() -
     """W1."""
 
     async def scenario(sim: Simulation, nodes: Cluster) -> None:
-        await nodes.form("n1", "n2", begin=lambda system: system.spawn(Behaviors.sharded(total, num_shards=SHARDS), "total"))
+        await nodes.form(
+            "n1", "n2", on_start=lambda system: system.spawn(Behaviors.sharded(total, num_shards=SHARDS), "total")
+        )
         nodes.start("n3")
         await nodes.wait_formed(*NODES)
         async with ClusterClient([("n3", PORT)], NAME, env=sim.env("client"), messages=[Total]) as client:
@@ -219,7 +221,7 @@ def test_malformed_ref_in_a_forwarded_message_does_not_end_the_contact() -> None
     """W1."""
 
     async def scenario(sim: Simulation, nodes: Cluster) -> None:
-        await nodes.form("n1", "n2", begin=open_shop)
+        await nodes.form("n1", "n2", on_start=open_shop)
         nodes.start("n3")
         await nodes.wait_formed(*NODES)
         async with client_of(sim, "n3") as client:
@@ -236,7 +238,7 @@ def test_node_without_the_type_reaches_its_entities() -> None:
     """Right after `wait_for`. The refs stay valid when the node spawns the type."""
 
     async def scenario(sim: Simulation, nodes: Cluster) -> None:
-        await nodes.form("n1", "n2", begin=open_shop)
+        await nodes.form("n1", "n2", on_start=open_shop)
         nodes.start("n3")
         system = await nodes.wait_started("n3")
         await system.wait_for(3)
@@ -312,7 +314,7 @@ def test_ask_fails_after_the_last_host_has_left() -> None:
 
     async def scenario(sim: Simulation, nodes: Cluster) -> None:
         await nodes.form("n1", "n2")
-        nodes.start("n3", begin=open_shop)
+        nodes.start("n3", on_start=open_shop)
         await nodes.wait_formed(*NODES)
         async with client_of(sim, "n1") as client:
             assert await client.ask(carts_of(client), entity_request("a", GetAll)) == ()
@@ -326,7 +328,7 @@ def test_ask_fails_after_the_last_host_has_left() -> None:
 def test_node_that_has_stopped_the_type_forwards_messages() -> None:
     async def scenario(sim: Simulation, nodes: Cluster) -> None:
         refs = dict[str, Carts]()
-        await nodes.form("n1", "n2", begin=lambda system: refs.update({system.node_id: open_shop(system)}))
+        await nodes.form("n1", "n2", on_start=lambda system: refs.update({system.node_id: open_shop(system)}))
         async with client_of(sim, "n1") as client:
             assert await client.ask(carts_of(client), entity_request("a", GetAll)) == ()
             await nodes.systems["n1"].stop(refs["n1"])
@@ -345,7 +347,7 @@ def test_waiting_sends_reach_an_entity_on_their_own_node() -> None:
     """The node spawns the type while `send` waits for a host."""
 
     async def scenario(sim: Simulation, nodes: Cluster) -> None:
-        await nodes.form("n1", "n2", begin=open_proxy)
+        await nodes.form("n1", "n2", on_start=open_proxy)
         nodes.start("n3", settings=Settings(sharding=ShardingSettings(buffer=5)))
         system = await nodes.wait_started("n3")
         await system.wait_for(3)
@@ -366,7 +368,7 @@ def test_waiting_sends_reach_an_entity_on_their_own_node() -> None:
 
 def test_watch_survives_the_spawn_of_the_type_on_its_node() -> None:
     async def scenario(sim: Simulation, nodes: Cluster) -> None:
-        await nodes.form("n1", "n2", begin=open_proxy)
+        await nodes.form("n1", "n2", on_start=open_proxy)
         nodes.start("n3")
         system = await nodes.wait_started("n3")
         await system.wait_for(3)
@@ -391,8 +393,8 @@ def test_messages_keep_their_order_when_the_contact_spawns_and_stops_the_type(se
 
     async def scenario(sim: Simulation, nodes: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
-        begin = recorded_carts(log, refs)
-        await nodes.form("n1", "n2", begin=begin)
+        on_start = recorded_carts(log, refs)
+        await nodes.form("n1", "n2", on_start=on_start)
         for name in (
             f"{kind}-{number}" for kind in ("client", "node") for number in range(6)
         ):  # the moving shards have state
@@ -405,7 +407,7 @@ def test_messages_keep_their_order_when_the_contact_spawns_and_stops_the_type(se
 
             async def change() -> None:
                 await trio.sleep(0.5)
-                begin(system)
+                on_start(system)
                 await trio.sleep(4)
                 await system.stop(refs["n3"])
 
@@ -426,7 +428,7 @@ def test_messages_keep_their_order_when_the_contact_spawns_and_stops_the_type(se
 
 def test_node_without_the_type_decodes_entity_refs() -> None:
     async def scenario(sim: Simulation, nodes: Cluster) -> None:
-        await nodes.form("n1", "n2", begin=open_shop)
+        await nodes.form("n1", "n2", on_start=open_shop)
         nodes.start("n3")
         await nodes.wait_formed(*NODES)
         refs = list[ActorRef[Any]]()
@@ -450,14 +452,16 @@ def test_contact_forwards_messages_of_unknown_classes() -> None:
         def old(entity_id: str) -> Behavior[int]:
             return Behaviors.ignore()
 
-        def begin(system: ClusteredActorSystem) -> None:
+        def on_start(system: ClusteredActorSystem) -> None:
             open_shop(system)
             ref = system.spawn(cart("x"), "listener")
             system.client_receptionist().register_service(ref)
             system.client_receptionist().register_subscriber("news", ref)
 
-        nodes.start("n3", begin=lambda system: system.spawn(Behaviors.sharded(old, num_shards=SHARDS, proxy=True), "cart"))
-        nodes.start("n1", begin=begin)
+        nodes.start(
+            "n3", on_start=lambda system: system.spawn(Behaviors.sharded(old, num_shards=SHARDS, proxy=True), "cart")
+        )
+        nodes.start("n1", on_start=on_start)
         await nodes.wait_formed("n1", "n3")
         async with client_of(sim, "n3") as client:
             for number in range(20):
@@ -489,17 +493,17 @@ def test_no_ask_fails_while_slow_starting_nodes_restart(seed: int) -> None:
             sim.host(name).terminate()
             await nodes.wait_ended(name)
             del nodes.errors[name]
-            nodes.start(name, begin=begin)
+            nodes.start(name, on_start=on_start)
             await ready[name].wait()
 
-        def begin(system: ClusteredActorSystem) -> None:
+        def on_start(system: ClusteredActorSystem) -> None:
             tasks.start_soon(load, system)
 
         ask_load = AskLoad(
             "cart", SHARDS, lambda number: entity_request(f"user-{number % 50}", Late, number, 0.05), pause=0.05
         )
         async with trio.open_nursery() as tasks:
-            await nodes.form(*NODES, begin=begin)
+            await nodes.form(*NODES, on_start=on_start)
             for event in list(ready.values()):
                 await event.wait()
             for number, name in enumerate(NODES):
@@ -529,7 +533,7 @@ def test_refused_type_starts_when_conflicting_nodes_are_gone(end: str, settings:
 
     async def scenario(sim: Simulation, nodes: Cluster) -> None:
         old = dict[str, Carts]()
-        await nodes.form("n1", "n2", begin=lambda system: old.update({system.node_id: open_shop(system)}))
+        await nodes.form("n1", "n2", on_start=lambda system: old.update({system.node_id: open_shop(system)}))
         nodes.start("n3", roles=["web"])
         await nodes.wait_formed(*NODES)
         new = nodes.systems["n3"]
@@ -554,7 +558,7 @@ def test_node_does_not_register_a_refused_type_after_stopping_it() -> None:
     """S5."""
 
     async def scenario(sim: Simulation, nodes: Cluster) -> None:
-        await nodes.form("n1", "n2", begin=open_shop)
+        await nodes.form("n1", "n2", on_start=open_shop)
         nodes.start("n3")
         await nodes.wait_formed(*NODES)
         system = nodes.systems["n3"]
@@ -574,17 +578,17 @@ def test_refused_daemons_start_when_conflicting_nodes_are_gone() -> None:
         started = list[tuple[str, int]]()
 
         def workers(count: int) -> Callable[[ClusteredActorSystem], None]:
-            def begin(system: ClusteredActorSystem) -> None:
+            def on_start(system: ClusteredActorSystem) -> None:
                 def worker(index: int, _: int) -> Behavior[Msg]:
                     started.append((system.node_id, index))
                     return cart(str(index))
 
                 system.spawn(Behaviors.daemons(worker, count), "workers")
 
-            return begin
+            return on_start
 
-        await nodes.form("n1", "n2", begin=workers(2))
-        nodes.start("n3", begin=workers(3))
+        await nodes.form("n1", "n2", on_start=workers(2))
+        nodes.start("n3", on_start=workers(3))
         await nodes.wait_formed(*NODES)
         await trio.sleep(3)
         assert not [each for each in started if each[0] == "n3"]
@@ -602,7 +606,7 @@ def test_type_takes_messages_after_it_restarts_on_all_nodes(seed: int) -> None:
 
     async def scenario(sim: Simulation, nodes: Cluster) -> None:
         refs = dict[str, Carts]()
-        await nodes.form(*NODES, begin=lambda system: refs.update({system.node_id: open_shop(system)}))
+        await nodes.form(*NODES, on_start=lambda system: refs.update({system.node_id: open_shop(system)}))
         async with client_of(sim, "n2") as client:
             for name in NODES:
                 assert await nodes.systems[name].ask(refs[name], entity_request(name, GetAll)) == ()
@@ -638,11 +642,11 @@ def test_nodes_keep_no_message_of_an_ended_ask(end: str) -> None:
     def entity(entity_id: str) -> Behavior[Question]:
         return Behaviors.receive(reply)
 
-    def begin(system: ClusteredActorSystem) -> None:
+    def on_start(system: ClusteredActorSystem) -> None:
         system.spawn(Behaviors.sharded(entity, num_shards=SHARDS), "question")
 
     async def scenario(sim: Simulation, nodes: Cluster) -> None:
-        await nodes.form("n1", "n2", begin=begin)
+        await nodes.form("n1", "n2", on_start=on_start)
         nodes.start("n3")
         await nodes.wait_formed(*NODES)
         node = nodes.systems["n3"]

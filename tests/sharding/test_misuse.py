@@ -148,7 +148,7 @@ def test_remote_message_without_an_envelope_is_refused() -> None:
     """W4: its sender cannot check it. The ask fails, and the type goes on."""
 
     async def scenario(cluster: Cluster) -> None:
-        await cluster.form("n1", "n2", begin=lambda system: system.spawn(Behaviors.sharded(cart), "cart"))
+        await cluster.form("n1", "n2", on_start=lambda system: system.spawn(Behaviors.sharded(cart), "cart"))
         system, dead = cluster.systems["n2"], collect_events(cluster.systems["n1"], DeadLetter)
         region: ActorRef[Any] = system.resolve(f"casty://{system.name}@n1:{PORT}/cart")
         region.tell(Put(1))
@@ -226,7 +226,7 @@ def test_node_that_forgets_remembered_entities_logs_that(caplog: pytest.LogCaptu
             "n3": Behaviors.sharded(cart, proxy=True),
             "n4": Behaviors.sharded(cart),
         }.items():
-            cluster.start(name, begin=lambda system, each=sharded: system.spawn(each, "cart"), store=store)
+            cluster.start(name, on_start=lambda system, each=sharded: system.spawn(each, "cart"), store=store)
             await trio.sleep(3)  # so that the first node is the coordinator
         await cluster.wait_formed("n1", "n2", "n3", "n4")
         await trio.sleep(10)

@@ -49,7 +49,7 @@ def test_messages_left_in_a_mailbox_arrive_first() -> None:
         log, refs = Log(), dict[str, Carts]()
         await cluster.form(
             "n1",
-            begin=recorded_carts(log, refs, 0.5, allocation=ExplicitShards({shard_of("a", 12): "n2"})),
+            on_start=recorded_carts(log, refs, 0.5, allocation=ExplicitShards({shard_of("a", 12): "n2"})),
             settings=SLOW,
         )
         await wait_shards_balanced(cluster, 1)
@@ -58,7 +58,7 @@ def test_messages_left_in_a_mailbox_arrive_first() -> None:
         started = collect_events(system, HandOffStarted)
         started_at = trio.current_time()
         refs["n1"].tell(ShardEnvelope("a", Put(0)))
-        cluster.start("n2", begin=recorded_carts(log, refs, 0.5), settings=SLOW)
+        cluster.start("n2", on_start=recorded_carts(log, refs, 0.5), settings=SLOW)
         await cluster.wait_formed("n1", "n2")
         await trio.sleep(2)
         assert shard not in [event.shard for event in started], "a shard in use waits for rebalance_interval"
@@ -89,12 +89,12 @@ def test_asks_that_wait_during_a_move_get_replies() -> None:
         log, refs = Log(), dict[str, Carts]()
         await cluster.form(
             "n1",
-            begin=recorded_carts(log, refs, 0.5, allocation=ExplicitShards({shard_of("a", 12): "n2"})),
+            on_start=recorded_carts(log, refs, 0.5, allocation=ExplicitShards({shard_of("a", 12): "n2"})),
             settings=SLOW,
         )
         await wait_shards_balanced(cluster, 1)
         assert await cluster.systems["n1"].ask(refs["n1"], entity_request("a", GetAll)) == ()
-        cluster.start("n2", begin=recorded_carts(log, refs, 0.5), settings=SLOW)
+        cluster.start("n2", on_start=recorded_carts(log, refs, 0.5), settings=SLOW)
         await cluster.wait_formed("n1", "n2")
         await trio.sleep(3)
         replies: list[Any] = []
@@ -120,12 +120,12 @@ def test_each_node_publishes_its_steps_of_a_move_once() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
-        await cluster.form("n1", "n2", begin=recorded_carts(log, refs))
+        await cluster.form("n1", "n2", on_start=recorded_carts(log, refs))
         await wait_shards_balanced(cluster, 2)
         steps = {name: collect_events(cluster.systems[name], HandOffAdvanced) for name in ("n1", "n2")}
         started = collect_events(cluster.systems["n1"], HandOffStarted)
         terms = collect_events(cluster.systems["n2"], TakeOverAdvanced)
-        cluster.start("n3", begin=recorded_carts(log, refs))
+        cluster.start("n3", on_start=recorded_carts(log, refs))
         await cluster.wait_formed("n1", "n2", "n3")
         await wait_shards_balanced(cluster, 3)
         assert started
@@ -152,12 +152,12 @@ def test_term_of_a_coordinator_starts_at_the_current_time() -> None:
     async def scenario(cluster: Cluster) -> None:
         events: list[list[Any]] = []
 
-        def begin(system: ClusteredActorSystem) -> None:
+        def on_start(system: ClusteredActorSystem) -> None:
             events.append(collect_events(system, TakeOverAdvanced))
             recorded_carts(Log(), {})(system)
 
         started_at = cluster.sim.env("n1").wall_time()
-        await cluster.form("n1", begin=begin)
+        await cluster.form("n1", on_start=on_start)
         assert events[0][0].term >= started_at
 
     run_cluster(1, scenario)
@@ -165,7 +165,7 @@ def test_term_of_a_coordinator_starts_at_the_current_time() -> None:
 
 def test_new_term_of_a_coordinator_logs_the_same_owners_only_once(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: Cluster) -> None:
-        await cluster.form("n1", begin=recorded_carts(Log(), {}))
+        await cluster.form("n1", on_start=recorded_carts(Log(), {}))
         await trio.sleep(1)
         system = cluster.systems["n1"]
         coordinator, uid = services_of(system).sharding._coordinators.by_type["cart"], system.self_node.uid
@@ -183,11 +183,11 @@ def test_move_is_cancelled_when_a_flush_marker_is_missing(caplog: pytest.LogCapt
     async def scenario(cluster: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
         settings = Settings(sharding=ShardingSettings(hand_off_timeout=1.0, drain_timeout=0.5))
-        await cluster.form("n1", "n3", begin=recorded_carts(log, refs), settings=settings)
+        await cluster.form("n1", "n3", on_start=recorded_carts(log, refs), settings=settings)
         await wait_shards_balanced(cluster, 2)
         finished = collect_events(cluster.systems["n1"], HandOffFinished)
         started = collect_events(cluster.systems["n1"], HandOffStarted)
-        cluster.start("n2", begin=recorded_carts(log, refs), settings=settings)
+        cluster.start("n2", on_start=recorded_carts(log, refs), settings=settings)
         while not started:  # noqa: ASYNC110 - another task brings it about
             await trio.sleep(0.0001)
         cluster.sim.host("n3").pause()
@@ -211,7 +211,7 @@ def test_leaving_node_stops_its_entities_after_leave_timeout() -> None:
     async def scenario(cluster: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
         settings = Settings(sharding=ShardingSettings(leave_timeout=2.0))
-        await cluster.form("n1", "n2", begin=recorded_carts(log, refs, 40.0), settings=settings)
+        await cluster.form("n1", "n2", on_start=recorded_carts(log, refs, 40.0), settings=settings)
         await wait_shards_balanced(cluster, 2)
         for number in range(20):
             refs["n1"].tell(ShardEnvelope(f"id-{number}", Put(1)))
@@ -231,7 +231,7 @@ def test_leaving_node_warns_if_its_shards_have_not_moved(caplog: pytest.LogCaptu
 
     async def scenario(cluster: Cluster) -> None:
         settings = Settings(sharding=ShardingSettings(leave_timeout=2.0))
-        await cluster.form("n1", "n2", "n3", begin=recorded_carts(Log(), {}, 0.0), settings=settings)
+        await cluster.form("n1", "n2", "n3", on_start=recorded_carts(Log(), {}, 0.0), settings=settings)
         await wait_shards_balanced(cluster, 3)
         if has_crash:
             cluster.sim.host("n1").crash()
@@ -248,7 +248,7 @@ def test_leaving_node_waits_for_an_entity_that_cannot_be_cancelled() -> None:
     async def scenario(cluster: Cluster) -> None:
         running, refs = list[str](), dict[str, Any]()
 
-        def begin(system: ClusteredActorSystem) -> None:
+        def on_start(system: ClusteredActorSystem) -> None:
             async def receive(ctx: Any, message: Any) -> None:
                 with trio.CancelScope(shield=True):
                     await trio.sleep(60)
@@ -262,7 +262,7 @@ def test_leaving_node_waits_for_an_entity_that_cannot_be_cancelled() -> None:
 
             refs[system.node_id] = system.spawn(Behaviors.daemons(worker, 1), "worker")
 
-        await cluster.form("n1", "n2", begin=begin)
+        await cluster.form("n1", "n2", on_start=on_start)
         await trio.sleep(5)
         [home] = running
         refs[home].worker(0).tell(Put(1))
@@ -283,7 +283,7 @@ def test_leaving_node_does_not_restart_stopped_entities() -> None:
         hosts_of, duplicates, refs = dict[str, list[str]](), list[str](), dict[str, Carts]()
         starts: list[tuple[str, str]] = []
 
-        def begin(system: ClusteredActorSystem) -> None:
+        def on_start(system: ClusteredActorSystem) -> None:
             def entity(entity_id: str) -> Behavior[Msg]:
                 async def receive(ctx: Any, message: Any) -> None:
                     await trio.sleep(message.number)
@@ -299,7 +299,9 @@ def test_leaving_node_does_not_restart_stopped_entities() -> None:
 
             refs[system.node_id] = system.spawn(Behaviors.sharded(entity, num_shards=12), "cart")
 
-        await cluster.form("n1", "n2", "n3", begin=begin, settings=Settings(sharding=ShardingSettings(leave_timeout=1.0)))
+        await cluster.form(
+            "n1", "n2", "n3", on_start=on_start, settings=Settings(sharding=ShardingSettings(leave_timeout=1.0))
+        )
         await wait_shards_balanced(cluster, 3)
         system = cluster.systems["n1"]
         homes = {entity: home.node_id for entity in IDS if (home := system.entity_home("cart", entity)) is not None}
@@ -330,7 +332,7 @@ def test_buffer_of_messages_without_a_host_is_limited() -> None:
     async def scenario(cluster: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
         settings = Settings(sharding=ShardingSettings(buffer=3))
-        await cluster.form("n1", begin=recorded_carts(log, refs, role="nobody"), settings=settings)
+        await cluster.form("n1", on_start=recorded_carts(log, refs, role="nobody"), settings=settings)
         system = cluster.systems["n1"]
         dead = collect_events(system, DeadLetter)
         for number in range(4):
@@ -341,7 +343,7 @@ def test_buffer_of_messages_without_a_host_is_limited() -> None:
         assert [event.message for event in dead][:1] == [Put(3)]
         statistics = system.report().type("cart")
         assert (statistics.held, statistics.dropped, statistics.homeless, statistics.coordinator) == (3, 2, 12, "")
-        cluster.start("n2", begin=recorded_carts(log, refs, role="nobody"), roles={"nobody"})
+        cluster.start("n2", on_start=recorded_carts(log, refs, role="nobody"), roles={"nobody"})
         await cluster.wait_formed("n1", "n2")
         assert await system.ask(refs["n1"], entity_request("a", GetAll)) == (0, 1, 2)
         statistics = system.report().type("cart")
@@ -367,12 +369,12 @@ def test_nodes_and_clients_learn_where_shards_have_moved() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
-        begin = recorded_carts(log, refs, allocation=RendezvousHash())
-        await cluster.form("n1", begin=begin)
+        on_start = recorded_carts(log, refs, allocation=RendezvousHash())
+        await cluster.form("n1", on_start=on_start)
         await wait_shards_balanced(cluster, 1)
         async with make_client(cluster.sim, contacts=[("n1", PORT)]) as client:
             changes = collect_events(cluster.systems["n1"], ShardHomeChanged)
-            cluster.start("n2", begin=begin)
+            cluster.start("n2", on_start=on_start)
             await cluster.wait_formed("n1", "n2")
             await trio.sleep(5)
             homes = cluster.systems["n1"].shard_homes("cart")
@@ -404,7 +406,7 @@ def test_shards_start_although_the_strategy_fails(caplog: pytest.LogCaptureFixtu
 
     async def scenario(cluster: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
-        await cluster.form("n1", begin=recorded_carts(log, refs, allocation=FailingStrategy()))
+        await cluster.form("n1", on_start=recorded_carts(log, refs, allocation=FailingStrategy()))
         await wait_shards_balanced(cluster, 1)
         await trio.sleep(5)
         assert await cluster.systems["n1"].ask(refs["n1"], entity_request("a", GetAll)) == ()
@@ -427,8 +429,8 @@ def test_repeated_moves_of_a_shard_are_delayed() -> None:
     """S4: with growing delays, until the hosts change."""
 
     async def scenario(cluster: Cluster) -> None:
-        begin = recorded_carts(Log(), {}, allocation=NeverSettles())
-        await cluster.form("n1", "n2", begin=begin)
+        on_start = recorded_carts(Log(), {}, allocation=NeverSettles())
+        await cluster.form("n1", "n2", on_start=on_start)
         finished = collect_events(cluster.systems["n1"], HandOffFinished)
         await trio.sleep(240)
         moves = [event for event in finished if event.shard == 0]

@@ -102,7 +102,7 @@ class Diary:
 
         return Behaviors.receive(receive)
 
-    def begin(self, system: ClusteredActorSystem) -> None:
+    def on_start(self, system: ClusteredActorSystem) -> None:
         system.spawn(Behaviors.sharded(self.chat, num_shards=SHARDS, mailbox=self.mailbox), "chat")
 
     def assert_all_finished(self) -> None:
@@ -124,14 +124,16 @@ def chat(system: Any, entity_id: str) -> ActorRef[Any]:
 
 async def two_nodes(cluster: Cluster, diary: Diary, **more: Any) -> tuple[ClusteredActorSystem, list[str]]:
     """Form a cluster. Returns the node that stays, and ids of one shard on the other node, n2."""
-    await cluster.form("n1", "n2", begin=diary.begin, **more)
+    await cluster.form("n1", "n2", on_start=diary.on_start, **more)
     await trio.sleep(3)
     return cluster.systems["n1"], ids_in(shard_on(cluster.systems["n1"], "n2"), 12)
 
 
 async def entity_on_second_node(cluster: Cluster, factory: Callable[[str], Behavior[Any]]) -> ActorRef[Any]:
     """Form a cluster with another kind of entities. Returns the ref by which n1 reaches one on n2."""
-    await cluster.form("n1", "n2", begin=lambda system: system.spawn(Behaviors.sharded(factory, num_shards=SHARDS), "chat"))
+    await cluster.form(
+        "n1", "n2", on_start=lambda system: system.spawn(Behaviors.sharded(factory, num_shards=SHARDS), "chat")
+    )
     await trio.sleep(3)
     return chat(cluster.systems["n1"], ids_in(shard_on(cluster.systems["n1"], "n2"), 1)[0])
 
@@ -184,7 +186,7 @@ def test_leave_timeout_gives_work_more_time() -> None:
 
 def test_last_node_waits_for_background_work() -> None:
     async def scenario(cluster: Cluster) -> None:
-        await cluster.form("n1", begin=(diary := Diary()).begin)
+        await cluster.form("n1", on_start=(diary := Diary()).on_start)
         chat(cluster.systems["n1"], "a").tell(Call("pipe", 12.0))
         await trio.sleep(1)
         await leave(cluster, "n1")
@@ -311,7 +313,7 @@ def test_results_of_a_task_reach_its_entity_while_other_messages_wait() -> None:
     async def scenario(cluster: Cluster) -> None:
         received = list[str]()
         sharded = Behaviors.sharded(partial(streamer, received), num_shards=SHARDS, mailbox=Mailbox(1))
-        await cluster.form("n1", "n2", begin=lambda system: system.spawn(sharded, "chat"))
+        await cluster.form("n1", "n2", on_start=lambda system: system.spawn(sharded, "chat"))
         await trio.sleep(3)
         ref = chat(cluster.systems["n1"], ids_in(shard_on(cluster.systems["n1"], "n2"), 1)[0])
         ref.tell("start")
@@ -551,7 +553,7 @@ def test_handler_that_sends_to_a_full_neighbour_finishes_before_their_shard_move
 
     async def scenario(cluster: Cluster) -> None:
         sharded = Behaviors.sharded(entity, num_shards=SHARDS, mailbox=Mailbox(5))
-        await cluster.form("n1", "n2", begin=lambda system: system.spawn(sharded, "chat"))
+        await cluster.form("n1", "n2", on_start=lambda system: system.spawn(sharded, "chat"))
         await trio.sleep(3)
         system = cluster.systems["n1"]
         sender, neighbour = ids_in(shard_on(system, "n2"), 2)
@@ -584,7 +586,7 @@ def test_daemon_that_always_works_moves_between_two_jobs() -> None:
         return Behaviors.setup(set_up)
 
     async def scenario(cluster: Cluster) -> None:
-        await cluster.form("n1", "n2", begin=lambda system: system.spawn(Behaviors.daemons(worker, 4), "workers"))
+        await cluster.form("n1", "n2", on_start=lambda system: system.spawn(Behaviors.daemons(worker, 4), "workers"))
         await trio.sleep(10)
         assert await leave(cluster) < 8
         await trio.sleep(50)
@@ -614,7 +616,7 @@ def test_stored_messages_for_a_working_entity_arrive_once_and_in_order() -> None
 
     async def scenario(cluster: Cluster) -> None:
         sharded = Behaviors.sharded(durable, num_shards=SHARDS)
-        await cluster.form("n1", "n2", begin=lambda system: system.spawn(sharded, "chat"), store=MemoryStore())
+        await cluster.form("n1", "n2", on_start=lambda system: system.spawn(sharded, "chat"), store=MemoryStore())
         await trio.sleep(3)
         system = cluster.systems["n1"]
         target.extend(ids_in(shard_on(system, "n2"), 1))
@@ -636,7 +638,7 @@ def test_stored_messages_for_a_working_entity_arrive_once_and_in_order() -> None
 
 async def one_busy_node(cluster: Cluster, diary: Diary, way: Way, seconds: dict[int, float]) -> ClusteredActorSystem:
     """Start n1 with two entities in each shard. In some shards, the first one works for some seconds."""
-    await cluster.form("n1", begin=diary.begin)
+    await cluster.form("n1", on_start=diary.on_start)
     system = cluster.systems["n1"]
     for shard in range(SHARDS):
         first, second = ids_in(shard, 2)
@@ -652,7 +654,7 @@ def test_rebalance_cancels_no_work_and_moves_the_shards_later(way: Way) -> None:
 
     async def scenario(cluster: Cluster) -> None:
         system = await one_busy_node(cluster, diary := Diary(), way, dict.fromkeys(range(SHARDS), 100.0))
-        cluster.start("n2", begin=diary.begin)
+        cluster.start("n2", on_start=diary.on_start)
         await trio.sleep(95)
         for shard in range(SHARDS):
             await system.ask(chat(system, ids_in(shard, 2)[1]), Where)
@@ -669,7 +671,7 @@ def test_rebalance_prefers_idle_shards(busy: tuple[int, int]) -> None:
     async def scenario(cluster: Cluster) -> None:
         system = await one_busy_node(cluster, diary := Diary(), "pipe", dict.fromkeys(busy, 8.0))
         finished = collect_events(system, HandOffFinished)
-        cluster.start("n2", begin=diary.begin)
+        cluster.start("n2", on_start=diary.on_start)
         await trio.sleep(4)
         assert {event.shard for event in finished if event.moved} == set(range(SHARDS)) - set(busy)
 
@@ -679,7 +681,7 @@ def test_rebalance_prefers_idle_shards(busy: tuple[int, int]) -> None:
 def test_messages_that_waited_for_a_move_are_handled_in_order_when_it_is_cancelled() -> None:
     async def scenario(cluster: Cluster) -> None:
         system = await one_busy_node(cluster, diary := Diary(), "pipe", dict.fromkeys(range(SHARDS), 1000.0))
-        cluster.start("n2", begin=diary.begin)
+        cluster.start("n2", on_start=diary.on_start)
         numbers = count()
         for _ in range(40):
             for shard in range(SHARDS):
@@ -698,11 +700,11 @@ def test_wait_for_returns_although_shards_keep_waiting_for_work() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         settings = Settings(sharding=ShardingSettings(drain_timeout=100.0))
-        await cluster.form("n1", begin=(diary := Diary()).begin, settings=settings)
+        await cluster.form("n1", on_start=(diary := Diary()).on_start, settings=settings)
         for shard in range(SHARDS):
             chat(cluster.systems["n1"], ids_in(shard, 1)[0]).tell(Call("pipe", 1000.0))
         await trio.sleep(1)
-        cluster.start("n2", begin=diary.begin, settings=settings)
+        cluster.start("n2", on_start=diary.on_start, settings=settings)
         await (await cluster.wait_started("n2")).wait_for(2, timeout=30)
 
     run_cluster(1, scenario)

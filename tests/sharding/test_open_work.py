@@ -555,11 +555,11 @@ IDS = [f"e{number}" for number in range(12)]
 
 
 def opener(**sharded: Any) -> Callable[[ClusteredActorSystem], None]:
-    def begin(system: ClusteredActorSystem) -> None:
+    def on_start(system: ClusteredActorSystem) -> None:
         system.spawn(helper(), "helper")
         system.spawn(Behaviors.sharded(worker(Counter()), num_shards=4, **sharded), "worker")
 
-    return begin
+    return on_start
 
 
 async def outcomes(system: ClusteredActorSystem, way: Way, timeout: float = 20.0, **more: Any) -> Counter[str]:
@@ -589,7 +589,7 @@ def test_entity_finishes_its_work_before_its_node_leaves(way: Way, options: dict
 
     async def scenario(cluster: Cluster) -> None:
         store = MemoryStore() if "remember_entities" in options else None
-        await cluster.form("n1", "n2", begin=opener(**options), store=store)
+        await cluster.form("n1", "n2", on_start=opener(**options), store=store)
         await trio.sleep(3)
         async with trio.open_nursery() as nursery:
 
@@ -610,7 +610,7 @@ def test_ask_fails_when_the_time_of_a_leaving_node_is_over(way: Way) -> None:
 
     async def scenario(cluster: Cluster) -> None:
         settings = Settings(sharding=ShardingSettings(leave_timeout=5.0))
-        await cluster.form("n1", "n2", begin=opener(), settings=settings)
+        await cluster.form("n1", "n2", on_start=opener(), settings=settings)
         await trio.sleep(3)
         system = cluster.systems["n2"]
         unmoved = sum(home is not None and home.node_id == "n2" for home in (system.entity_home("worker", i) for i in IDS))
@@ -637,8 +637,8 @@ def test_shards_move_without_a_failed_ask(way: Way) -> None:
     """S2: although their entities always have open work."""
 
     async def scenario(cluster: Cluster) -> None:
-        begin = opener()
-        await cluster.form("n1", begin=begin)
+        on_start = opener()
+        await cluster.form("n1", on_start=on_start)
         system = cluster.systems["n1"]
 
         async def keep_asking(until: float) -> None:
@@ -648,7 +648,7 @@ def test_shards_move_without_a_failed_ask(way: Way) -> None:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(keep_asking, trio.current_time() + 20)
-            cluster.start("n2", begin=begin)
+            cluster.start("n2", on_start=on_start)
             await cluster.wait_formed("n1", "n2")
         assert {home.node_id for home in system.shard_homes("worker") if home is not None} == {"n1", "n2"}
 
@@ -659,7 +659,7 @@ def test_rebalance_fails_no_ask_although_entities_always_have_open_asks() -> Non
     """S2: as with long polls, of which a new one starts before the last one ends. Each of them has its whole time."""
 
     async def scenario(cluster: Cluster) -> None:
-        await cluster.form("n1", begin=opener())
+        await cluster.form("n1", on_start=opener())
         system = cluster.systems["n1"]
 
         async def keep_polling(delay: float) -> None:
@@ -671,7 +671,7 @@ def test_rebalance_fails_no_ask_although_entities_always_have_open_asks() -> Non
             for delay in (0.0, 2.5, 5.0, 7.5):
                 nursery.start_soon(keep_polling, delay)
             await trio.sleep(10)
-            cluster.start("n2", begin=opener())
+            cluster.start("n2", on_start=opener())
             await trio.sleep(90)
             nursery.cancel_scope.cancel()
         await trio.sleep(75)
@@ -691,7 +691,7 @@ def test_task_started_with_the_entity_delays_no_move() -> None:
         return Behaviors.setup(set_up)
 
     async def scenario(cluster: Cluster) -> None:
-        await cluster.form("n1", "n2", begin=lambda system: system.spawn(Behaviors.sharded(loops, num_shards=4), "loops"))
+        await cluster.form("n1", "n2", on_start=lambda system: system.spawn(Behaviors.sharded(loops, num_shards=4), "loops"))
         await trio.sleep(3)
         system = cluster.systems["n2"]
         for each in IDS:
@@ -716,16 +716,16 @@ def test_entity_over_the_limit_that_waits_with_stashed_messages_delays_no_move()
         starts.append(entity_id)
         return Behaviors.receive(lambda ctx, message: ctx.stash.add(message))
 
-    def begin(system: ClusteredActorSystem) -> None:
+    def on_start(system: ClusteredActorSystem) -> None:
         system.spawn(Behaviors.sharded(behavior, num_shards=4, passivation=Passivation(limit=1)), "worker")
 
     async def scenario(cluster: Cluster) -> None:
-        await cluster.form("n1", begin=begin)
+        await cluster.form("n1", on_start=on_start)
         for each in IDS:
             cluster.systems["n1"].entity_ref("worker", each).tell("later")
         await trio.sleep(1000)
         assert sorted(starts) == sorted(IDS)
-        cluster.start("n2", begin=begin)
+        cluster.start("n2", on_start=on_start)
         await cluster.wait_formed("n1", "n2")
         cluster.sim.host("n1").terminate()
         await trio.sleep(5)
@@ -738,14 +738,14 @@ def test_entity_over_the_limit_that_waits_with_stashed_messages_delays_no_move()
 def test_singleton_finishes_its_work_before_its_node_leaves(way: Way) -> None:
     """S8: the next instance takes later messages."""
 
-    def begin(system: ClusteredActorSystem) -> None:
+    def on_start(system: ClusteredActorSystem) -> None:
         system.spawn(helper(), "helper")
         system.spawn(Behaviors.singleton(worker(Counter())("one")), "single")
 
     async def scenario(cluster: Cluster) -> None:
-        await cluster.form("n1", begin=begin)
+        await cluster.form("n1", on_start=on_start)
         await trio.sleep(3)
-        cluster.start("n2", begin=begin)
+        cluster.start("n2", on_start=on_start)
         await cluster.wait_formed("n1", "n2")
         system = cluster.systems["n2"]
         single: ActorRef[Any] | None = system.lookup("/single")

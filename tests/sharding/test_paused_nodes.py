@@ -23,7 +23,7 @@ class Handled:
         self.all: list[tuple[float, str, int]] = []
 
     def spawn_carts(self, refs: dict[str, Carts], delay: float, *, proxy: bool = False) -> Any:
-        def begin(system: Any) -> None:
+        def on_start(system: Any) -> None:
             def factory(entity_id: str) -> Behavior[Msg]:
                 async def receive(ctx: ActorContext[Any], message: Any) -> None:
                     if isinstance(message, Put):
@@ -36,7 +36,7 @@ class Handled:
 
             refs[system.node_id] = system.spawn(Behaviors.sharded(factory, num_shards=12, proxy=proxy), "cart")
 
-        return begin
+        return on_start
 
 
 @pytest.mark.parametrize(("seed", "leaves"), long_after(2, [(0, False), (1, True), (1, False), (2, False), (3, False)]))
@@ -45,7 +45,7 @@ def test_removed_node_handles_nothing_after_a_pause(seed: int, *, leaves: bool) 
 
     async def scenario(cluster: Cluster) -> None:
         handled, refs = Handled(), dict[str, Carts]()
-        await cluster.form("n1", "n2", "n3", begin=handled.spawn_carts(refs, 0.5))
+        await cluster.form("n1", "n2", "n3", on_start=handled.spawn_carts(refs, 0.5))
         await wait_shards_balanced(cluster, 3)
         for number in range(20):
             for entity in IDS:
@@ -76,8 +76,8 @@ def test_removed_node_that_was_still_joining_handles_nothing_after_a_pause() -> 
 
     async def scenario(cluster: Cluster) -> None:
         handled, refs = Handled(), dict[str, Carts]()
-        await cluster.form("n1", "n2", "n3", begin=handled.spawn_carts(refs, 0.5, proxy=True), settings=slow)
-        cluster.start("n4", begin=handled.spawn_carts(refs, 0.5), settings=slow)
+        await cluster.form("n1", "n2", "n3", on_start=handled.spawn_carts(refs, 0.5, proxy=True), settings=slow)
+        cluster.start("n4", on_start=handled.spawn_carts(refs, 0.5), settings=slow)
         for number in range(20):
             refs["n1"].tell(ShardEnvelope("a", Put(number)))
         with trio.fail_after(30):
@@ -100,7 +100,7 @@ def test_node_continues_after_a_short_pause() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         handled, refs = Handled(), dict[str, Carts]()
-        await cluster.form("n1", "n2", "n3", begin=handled.spawn_carts(refs, 0.1))
+        await cluster.form("n1", "n2", "n3", on_start=handled.spawn_carts(refs, 0.1))
         await wait_shards_balanced(cluster, 3)
         for number in range(20):
             refs["n3"].tell(ShardEnvelope("user-1", Put(number)))
@@ -124,7 +124,7 @@ def test_node_whose_peer_crashed_continues_after_the_downing_decision() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         handled, refs = Handled(), dict[str, Carts]()
-        await cluster.form("n1", "n2", begin=handled.spawn_carts(refs, 0.5))
+        await cluster.form("n1", "n2", on_start=handled.spawn_carts(refs, 0.5))
         await wait_shards_balanced(cluster, 2)
         for number in range(20):
             for entity in IDS:

@@ -47,8 +47,8 @@ def test_messages_that_cannot_be_encoded_become_dead_letters() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         received: Received = {}
-        begin = opener(received, allocation=ExplicitShards(dict.fromkeys(range(SHARDS), "n2")))
-        await cluster.form("n1", begin=begin, check_serialization=False)
+        on_start = opener(received, allocation=ExplicitShards(dict.fromkeys(range(SHARDS), "n2")))
+        await cluster.form("n1", on_start=on_start, check_serialization=False)
         system = cluster.systems["n1"]
         dead_letters = collect_events(system, DeadLetter)
         await trio.sleep(2)
@@ -58,7 +58,7 @@ def test_messages_that_cannot_be_encoded_become_dead_letters() -> None:
             await trio.sleep(0.5)
             for message in (Note(1), Unencodable(), Note(2)):
                 ref.tell(message)
-            cluster.start("n2", begin=begin, check_serialization=False)
+            cluster.start("n2", on_start=on_start, check_serialization=False)
             await cluster.wait_formed("n1", "n2")
         await trio.sleep(3)
         system.entity_ref("worker", "a").tell(Note(3))
@@ -77,11 +77,11 @@ def test_asks_and_messages_of_a_moving_shard_fail_when_its_node_is_downed() -> N
     """L4, L5: one entity of the shard has stopped for the move, and another one has not yet."""
 
     async def scenario(cluster: Cluster) -> None:
-        begin = opener({}, allocation=ExplicitShards(dict.fromkeys(range(SHARDS), "n2"), otherwise=LeastShards()))
+        on_start = opener({}, allocation=ExplicitShards(dict.fromkeys(range(SHARDS), "n2"), otherwise=LeastShards()))
         settings = Settings(
             actors=ActorSettings(grace=20.0), sharding=ShardingSettings(drain_timeout=0.5, hand_off_timeout=60)
         )
-        await cluster.form("n1", "n3", begin=begin, settings=settings, on_downed="rejoin")
+        await cluster.form("n1", "n3", on_start=on_start, settings=settings, on_downed="rejoin")
         await trio.sleep(5)
         system = cluster.systems["n1"]
         dead_letters = collect_events(system, DeadLetter)
@@ -102,7 +102,7 @@ def test_asks_and_messages_of_a_moving_shard_fail_when_its_node_is_downed() -> N
             nursery.start_soon(ask, other, 50.0)
             await trio.sleep(0.2)
             system.entity_ref("worker", other).tell(Note(7))
-            cluster.start("n2", begin=begin, settings=settings, on_downed="rejoin")
+            cluster.start("n2", on_start=on_start, settings=settings, on_downed="rejoin")
             await cluster.wait_formed("n1", "n2", "n3")
             await trio.sleep(6)
             downed_at = trio.current_time()
@@ -126,11 +126,11 @@ def test_dead_letters_of_a_leaving_node_name_the_reason() -> None:
         return Behaviors.receive(receive)
 
     async def scenario(cluster: Cluster) -> None:
-        def begin(system: ClusteredActorSystem) -> None:
+        def on_start(system: ClusteredActorSystem) -> None:
             system.spawn(Behaviors.sharded(worker, num_shards=12), "worker")
 
         settings = Settings(actors=ActorSettings(grace=5.0), sharding=ShardingSettings(leave_timeout=1.0))
-        await cluster.form("n1", "n2", begin=begin, settings=settings)
+        await cluster.form("n1", "n2", on_start=on_start, settings=settings)
         await trio.sleep(5)
         system = cluster.systems["n1"]
         dead_letters = collect_events(system, DeadLetter)
@@ -152,7 +152,7 @@ def test_asks_get_replies_after_their_shard_has_left_the_node() -> None:
     """C8, S2, L5: replies go back the way that the asks came."""
 
     async def scenario(cluster: Cluster) -> None:
-        await cluster.form("n1", "n2", "n3", begin=opener({}))
+        await cluster.form("n1", "n2", "n3", on_start=opener({}))
         await trio.sleep(3)
         system = cluster.systems["n3"]
         entity = ids_on(system, "n1")[0]
@@ -187,7 +187,7 @@ def test_leaving_node_does_not_wait_for_the_rebalance_interval() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         settings = Settings(sharding=ShardingSettings(rebalance_interval=300.0))
-        await cluster.form("n1", "n2", begin=opener({}, allocation=RendezvousHash()), settings=settings)
+        await cluster.form("n1", "n2", on_start=opener({}, allocation=RendezvousHash()), settings=settings)
         await trio.sleep(2)
         left_at = trio.current_time()
         cluster.sim.host("n1").terminate()
@@ -234,7 +234,7 @@ def test_node_that_rejoins_reaches_all_entities() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         received: Received = {}
-        await cluster.form("n1", "n2", "n3", begin=opener(received), on_downed="rejoin", link=SMALL)
+        await cluster.form("n1", "n2", "n3", on_start=opener(received), on_downed="rejoin", link=SMALL)
         await trio.sleep(3)
         system = cluster.systems["n3"]
         remote_entity = ids_on(system, "n1")[0]
@@ -256,7 +256,7 @@ def test_remembered_entities_are_stored_after_a_cancelled_move() -> None:
     store = FaultyStore()
 
     async def scenario(cluster: Cluster) -> None:
-        def begin(system: ClusteredActorSystem) -> None:
+        def on_start(system: ClusteredActorSystem) -> None:
             silent: ActorRef[Any] = system.spawn(Behaviors.ignore(), "silent")
 
             def waiting(entity_id: str) -> Behavior[Note]:
@@ -269,7 +269,7 @@ def test_remembered_entities_are_stored_after_a_cancelled_move() -> None:
             allocation = ExplicitShards({0: "n1", 1: "n2"})
             system.spawn(Behaviors.sharded(waiting, num_shards=2, remember_entities=True, allocation=allocation), "waiting")
 
-        await cluster.form("n1", begin=begin, store=store)
+        await cluster.form("n1", on_start=on_start, store=store)
         await trio.sleep(3)
         system = cluster.systems["n1"]
         finished, started = collect_events(system, HandOffFinished), collect_events(system, HandOffStarted)
@@ -279,7 +279,7 @@ def test_remembered_entities_are_stored_after_a_cancelled_move() -> None:
             system.entity_ref("waiting", next(each for each in IDS if shard_of(each, 2) == shard)).tell(Note(1))
         await trio.sleep(3)
         store.delay = 0.1
-        cluster.start("n2", begin=begin, store=store)
+        cluster.start("n2", on_start=on_start, store=store)
         number = 0
         while not started:
             system.entity_ref("waiting", f"new-{number}").tell(Note(0))

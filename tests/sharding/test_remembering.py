@@ -165,7 +165,7 @@ def test_messages_do_not_multiply_restarts() -> None:
 
     def broken(entity_id: str) -> Behavior[Msg]:
         started_at.append(trio.current_time())
-        raise RuntimeError(f"{entity_id} cannot begin")
+        raise RuntimeError(f"{entity_id} cannot start")
 
     async def scenario(sim: Simulation) -> None:
         settings = Settings(entities=EntitySettings(min_restart_delay=1.0, max_restart_delay=10.0))
@@ -335,11 +335,11 @@ def test_remembered_entities_start_on_another_node() -> None:
         store, diary = FaultyStore(), Diary()
         regions: dict[str, Region] = {}
 
-        def begin(system: ClusteredActorSystem) -> None:
+        def on_start(system: ClusteredActorSystem) -> None:
             behavior = Behaviors.sharded(diary.behavior, num_shards=SHARDS, remember_entities=True)
             regions[system.node_id] = system.spawn(behavior, "cart")
 
-        async with cluster(sim, begin=begin, store=store) as nodes:
+        async with cluster(sim, on_start=on_start, store=store) as nodes:
             await nodes.form("n1")
             nodes.start("n2", "n3")
             await nodes.wait_formed("n1", "n2", "n3")
@@ -409,13 +409,13 @@ def test_messages_that_move_with_a_remembered_entity_need_no_room() -> None:
 
         return entity
 
-    def begin(system: ClusteredActorSystem) -> None:
+    def on_start(system: ClusteredActorSystem) -> None:
         seconds = 1.0 if system.node_id == "n1" else 0.0
         system.spawn(Behaviors.sharded(slow(seconds), num_shards=1, remember_entities=True), "slow")
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(
-            sim, begin=begin, settings=Settings(sharding=ShardingSettings(buffer=10)), store=FaultyStore()
+            sim, on_start=on_start, settings=Settings(sharding=ShardingSettings(buffer=10)), store=FaultyStore()
         ) as nodes:
             await nodes.form("n1")
             nodes.start("n2")

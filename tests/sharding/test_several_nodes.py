@@ -20,7 +20,7 @@ def test_each_node_reaches_the_entities_on_all_nodes() -> None:
     async def scenario(cluster: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
         names = ["n1", "n2", "n3"]
-        await cluster.form(*names, begin=recorded_carts(log, refs))
+        await cluster.form(*names, on_start=recorded_carts(log, refs))
         for place, name in enumerate(names):
             for entity in IDS:
                 refs[name].tell(ShardEnvelope(entity, Put(place)))
@@ -43,9 +43,9 @@ def test_planned_changes_lose_no_message(seed: int, delay: float) -> None:
 
     async def scenario(cluster: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
-        begin = recorded_carts(log, refs, delay)
+        on_start = recorded_carts(log, refs, delay)
         sent: dict[tuple[str, str], int] = {}
-        await cluster.form("n1", "n2", begin=begin)
+        await cluster.form("n1", "n2", on_start=on_start)
         names = {"n1": 0, "n2": 100_000, "n3": 200_000, "n4": 300_000}
         senders = {"n1", "n2"}
 
@@ -61,7 +61,7 @@ def test_planned_changes_lose_no_message(seed: int, delay: float) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(send)
             await trio.sleep(2)
-            cluster.start("n3", "n4", begin=begin)
+            cluster.start("n3", "n4", on_start=on_start)
             await cluster.wait_formed("n1", "n2", "n3", "n4")
             senders |= {"n3", "n4"}
             await trio.sleep(8)
@@ -89,7 +89,7 @@ def test_entities_reply_again_after_crashes() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
-        await cluster.form("n1", "n2", "n3", "n4", "n5", begin=recorded_carts(log, refs))
+        await cluster.form("n1", "n2", "n3", "n4", "n5", on_start=recorded_carts(log, refs))
         await wait_shards_balanced(cluster, 5)
         for name in ("n1", "n3"):
             cluster.sim.host(name).crash()
@@ -111,7 +111,7 @@ def test_shards_do_not_move_while_the_members_stay_the_same() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
-        await cluster.form("n1", "n2", "n3", "n4", "n5", begin=recorded_carts(log, refs))
+        await cluster.form("n1", "n2", "n3", "n4", "n5", on_start=recorded_carts(log, refs))
         await wait_shards_balanced(cluster, 5)
         homes = cluster.systems["n1"].shard_homes("cart")
         await trio.sleep(20)
@@ -125,10 +125,10 @@ def test_only_nodes_with_the_role_host_entities() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
-        begin = recorded_carts(log, refs, role="backend")
-        cluster.start("n1", begin=begin)
-        cluster.start("n2", begin=begin, roles={"backend"})
-        cluster.start("n3", begin=recorded_carts(log, refs, role="backend", proxy=True), roles={"backend"})
+        on_start = recorded_carts(log, refs, role="backend")
+        cluster.start("n1", on_start=on_start)
+        cluster.start("n2", on_start=on_start, roles={"backend"})
+        cluster.start("n3", on_start=recorded_carts(log, refs, role="backend", proxy=True), roles={"backend"})
         cluster.start("n4")
         await cluster.wait_formed("n1", "n2", "n3", "n4")
         for name in ("n1", "n2", "n3"):
@@ -160,7 +160,7 @@ def test_node_with_another_number_of_shards_is_rejected() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
-        await cluster.form("n1", begin=recorded_carts(log, refs))
+        await cluster.form("n1", on_start=recorded_carts(log, refs))
         await wait_shards_balanced(cluster, 1)
         cluster.start("n2")
         await cluster.wait_formed("n1", "n2")
@@ -180,7 +180,7 @@ def test_minority_stops_its_entities_and_joins_again() -> None:
     async def scenario(cluster: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
         names = [f"n{number + 1}" for number in range(5)]
-        await cluster.form(*names, begin=recorded_carts(log, refs, 20.0), on_downed="rejoin")
+        await cluster.form(*names, on_start=recorded_carts(log, refs, 20.0), on_downed="rejoin")
         await wait_shards_balanced(cluster, 5)
         for entity in IDS:
             refs["n1"].tell(ShardEnvelope(entity, Put(1)))
@@ -206,7 +206,7 @@ def test_node_that_has_left_hosts_no_entities() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
-        await cluster.form("n1", "n2", "n3", begin=recorded_carts(log, refs))
+        await cluster.form("n1", "n2", "n3", on_start=recorded_carts(log, refs))
         await wait_shards_balanced(cluster, 3)
         for entity in IDS:
             refs["n1"].tell(ShardEnvelope(entity, Put(1)))
@@ -232,12 +232,12 @@ def test_entity_id_may_be_of_a_subclass_of_str() -> None:
     async def scenario(cluster: Cluster) -> None:
         refs = dict[str, Carts]()
 
-        def begin(system: ClusteredActorSystem) -> None:
+        def on_start(system: ClusteredActorSystem) -> None:
             carts = refs[system.node_id] = system.spawn(Behaviors.sharded(cart, num_shards=12), "cart")
             for entity in IDS:
                 carts.tell(ShardEnvelope(Text(entity), Put(1)))
 
-        await cluster.form("n1", "n2", begin=begin)
+        await cluster.form("n1", "n2", on_start=on_start)
         for entity in IDS:
             assert await cluster.systems["n1"].ask(refs["n1"], entity_request(Text(entity), GetAll)) == (1, 1)
 

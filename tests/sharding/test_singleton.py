@@ -43,7 +43,7 @@ def test_nodes_that_start_together_run_one_singleton() -> None:
 
         async def scenario(sim: Simulation) -> None:
             log, refs = Log(), Refs()
-            async with cluster(sim, *THREE, begin=log.begin(refs)) as nodes:
+            async with cluster(sim, *THREE, on_start=log.on_start(refs)) as nodes:
                 nodes.start(*THREE)
                 while len(refs) < 3:  # noqa: ASYNC110 - no event announces it
                     await trio.sleep(0.01)
@@ -328,7 +328,7 @@ def test_only_nodes_with_the_role_run_the_singleton() -> None:
 
     async def scenario(sim: Simulation) -> None:
         log, refs = Log(), Refs()
-        async with cluster(sim, begin=log.begin(refs, role="worker")) as nodes:
+        async with cluster(sim, on_start=log.on_start(refs, role="worker")) as nodes:
             nodes.start("n1")
             await nodes.wait_formed("n1")
             nodes.start("n2", roles={"worker"})
@@ -352,17 +352,17 @@ def test_older_node_does_not_take_over_a_running_singleton() -> None:
 
     async def scenario(sim: Simulation) -> None:
         log, refs = Log(), Refs()
-        begin = log.begin(refs)
+        on_start = log.on_start(refs)
         async with cluster(sim) as nodes:
             nodes.start("n1")
             await nodes.wait_formed("n1")
-            nodes.start("n2", begin=begin)
+            nodes.start("n2", on_start=on_start)
             await nodes.wait_formed("n1", "n2")
             await trio.sleep(3)
             assert await nodes.systems["n2"].ask(refs["n2"], where) == "n2"
             for number in range(10):
                 refs["n2"].tell(Note("n2", number))
-            begin(nodes.systems["n1"])
+            on_start(nodes.systems["n1"])
             for number in range(10, 20):
                 refs["n2"].tell(Note("n2", number))
             await trio.sleep(5)

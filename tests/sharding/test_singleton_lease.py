@@ -312,10 +312,10 @@ def test_lease_prevents_a_second_instance_in_another_cluster() -> None:
 
     async def scenario(sim: Simulation) -> None:
         log, lease, refs = Log(), MemoryLease(ttl=10.0), Refs()
-        begin = log.begin(refs, lease=lease)
+        on_start = log.on_start(refs, lease=lease)
         async with (
-            cluster(sim, "n1", begin=begin, settings=QUICK) as one,
-            cluster(sim, "n2", begin=begin, settings=QUICK) as other,
+            cluster(sim, "n1", on_start=on_start, settings=QUICK) as one,
+            cluster(sim, "n2", on_start=on_start, settings=QUICK) as other,
         ):
             await one.form("n1")
             await other.form("n2")  # a cluster of its own

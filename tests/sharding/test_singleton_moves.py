@@ -107,7 +107,7 @@ def test_leaving_node_waits_until_it_can_send_held_messages() -> None:
 
     async def scenario(sim: Simulation) -> None:
         log, refs = Log(), Refs()
-        async with cluster(sim, begin=log.begin(refs, role="worker")) as nodes:
+        async with cluster(sim, on_start=log.on_start(refs, role="worker")) as nodes:
             for number, name in enumerate(THREE, 1):
                 nodes.start(name, roles=() if name == "n2" else {"worker"})
                 await nodes.wait_formed(*THREE[:number])
@@ -171,7 +171,7 @@ def test_messages_without_a_host_are_logged(caplog: pytest.LogCaptureFixture) ->
     async def scenario(sim: Simulation) -> None:
         refs = Refs()
         async with cluster(sim) as nodes:
-            await nodes.form("n1", begin=Log().begin(refs, role="worker"))
+            await nodes.form("n1", on_start=Log().on_start(refs, role="worker"))
             nodes.start("n2", roles={"worker"})
             await nodes.wait_formed("n1", "n2")
             dead_letters = collect_events(nodes.systems["n1"], DeadLetter)
@@ -245,7 +245,7 @@ def test_held_ask_that_times_out_becomes_a_dead_letter() -> None:
     async def scenario(sim: Simulation) -> None:
         log, refs = Log(), Refs()
         settings = Settings(singletons=SingletonSettings(buffer=3))
-        async with cluster(sim, settings=settings, begin=log.begin(refs, role="worker")) as nodes:
+        async with cluster(sim, settings=settings, on_start=log.on_start(refs, role="worker")) as nodes:
             nodes.start("n1")
             await nodes.wait_formed("n1")
             node = nodes.systems["n1"]
@@ -284,13 +284,13 @@ def test_moving_singleton_cannot_ask_itself() -> None:
 
         return Behaviors.receive(receive)
 
-    def begin(system: Any) -> None:
+    def on_start(system: Any) -> None:
         refs[system.node_id] = system.spawn(Behaviors.singleton(asking(system.node_id)), "boss")
 
     refs: Refs = {}
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, begin=begin) as nodes:
+        async with cluster(sim, on_start=on_start) as nodes:
             for number, name in enumerate(THREE, 1):
                 nodes.start(name)
                 await nodes.wait_formed(*THREE[:number])
@@ -312,7 +312,7 @@ def test_singleton_can_be_spawned_again_where_it_does_not_run() -> None:
         async with formed(sim, log, *THREE) as (nodes, refs):
             node, old_ref = nodes.systems["n2"], refs["n2"]
             await node.stop(old_ref)
-            log.begin(refs)(node)
+            log.on_start(refs)(node)
             asked_at = trio.current_time()
             assert await node.ask(refs["n2"], where) == "n1"
             assert trio.current_time() - asked_at < 0.1
@@ -347,7 +347,7 @@ def test_singleton_stopped_on_all_nodes_causes_no_traffic(order: tuple[str, ...]
             await trio.sleep(60)
             assert sent == []
             for name in order:
-                log.begin(refs)(nodes.systems[name])
+                log.on_start(refs)(nodes.systems[name])
             await trio.sleep(3)
             assert [await nodes.systems[name].ask(refs[name], where) for name in THREE] == ["n1"] * 3
 
@@ -378,7 +378,7 @@ def test_singleton_that_is_stopped_while_it_restarts_leaves_its_queue() -> None:
     async def linger(_: ActorContext[Any]) -> None:
         await trio.sleep(2)
 
-    def begin(system: ClusteredActorSystem) -> None:
+    def on_start(system: ClusteredActorSystem) -> None:
         async def receive(ctx: ActorContext[Note], message: Note) -> None:
             if message.number == 0:
                 ctx.spawn(Behaviors.with_lifecycle(Behaviors.ignore(), post_stop=linger))
@@ -390,7 +390,7 @@ def test_singleton_that_is_stopped_while_it_restarts_leaves_its_queue() -> None:
         refs[system.node_id] = system.spawn(Behaviors.singleton(boss), "boss")
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, begin=begin) as nodes:
+        async with cluster(sim, on_start=on_start) as nodes:
             await nodes.form("n1", "n2")
             await trio.sleep(3)
             for number in range(5):
@@ -421,12 +421,12 @@ def test_stopping_singleton_gets_its_own_result_if_its_mailbox_was_full() -> Non
                 return Behaviors.stopped()
         return None
 
-    def begin(system: ClusteredActorSystem) -> None:
+    def on_start(system: ClusteredActorSystem) -> None:
         boss = Behaviors.singleton(Behaviors.receive(receive), stop_message="close")
         refs[system.node_id] = system.spawn(boss, "boss", mailbox=Mailbox(2))
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, begin=begin) as nodes:
+        async with cluster(sim, on_start=on_start) as nodes:
             await nodes.form("n1", "n2")
             await trio.sleep(3)
             for _ in range(3):  # one that is handled, and two that wait
@@ -549,7 +549,7 @@ def test_singleton_is_spawned_again_while_its_queue_moves() -> None:
             for number in range(60):
                 await refs["n3"].send(Note(LARGE[0], number, work=0.1))
             await nodes.systems["n1"].stop(refs["n1"], grace=0.3)
-            log.begin(refs)(nodes.systems["n1"])
+            log.on_start(refs)(nodes.systems["n1"])
             await trio.sleep(30)
             assert len(log.running) == 1
             assert await nodes.systems["n3"].ask(refs["n3"], where) == log.running[0]

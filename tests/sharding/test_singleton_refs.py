@@ -64,10 +64,10 @@ def boss(node: str) -> Behavior[Where | Give]:
 def spawner(refs: Refs) -> Callable[[ClusteredActorSystem], None]:
     """Return a function that spawns the singleton on a node."""
 
-    def begin(system: ClusteredActorSystem) -> None:
+    def on_start(system: ClusteredActorSystem) -> None:
         refs[system.node_id] = system.spawn(Behaviors.singleton(boss(system.node_id)), "boss")
 
-    return begin
+    return on_start
 
 
 def test_singleton_ref_in_a_message_follows_a_move() -> None:
@@ -75,7 +75,7 @@ def test_singleton_ref_in_a_message_follows_a_move() -> None:
 
     async def scenario(sim: Simulation) -> None:
         refs: Refs = {}
-        async with cluster(sim, begin=spawner(refs)) as nodes:
+        async with cluster(sim, on_start=spawner(refs)) as nodes:
             for number, name in enumerate(THREE, 1):
                 nodes.start(name)
                 await nodes.wait_formed(*THREE[:number])
@@ -124,7 +124,7 @@ def test_client_can_forward_a_singleton_ref() -> None:
         return Behaviors.receive(receive)
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, begin=spawner(refs)) as nodes:
+        async with cluster(sim, on_start=spawner(refs)) as nodes:
             for number, name in enumerate(THREE, 1):
                 nodes.start(name, roles={"desk"} if name == "n2" else ())
                 await nodes.wait_formed(*THREE[:number])

@@ -120,7 +120,7 @@ def test_entities_get_their_stop_message_when_all_nodes_stop(names: tuple[str, .
 
     async def scenario(cluster: Cluster) -> None:
         bank = Bank()
-        await cluster.form(*names, begin=bank.open)
+        await cluster.form(*names, on_start=bank.open)
         await trio.sleep(3)
         fill(cluster.systems["n1"])
         await trio.sleep(1)
@@ -135,10 +135,10 @@ def test_entities_save_their_state_when_the_last_host_stops() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         bank = Bank(role="bank")
-        await cluster.form("n1", begin=bank.open)
+        await cluster.form("n1", on_start=bank.open)
         system = cluster.systems["n1"]
         for name in ("n2", "n3"):
-            cluster.start(name, begin=bank.open, roles={"bank"})
+            cluster.start(name, on_start=bank.open, roles={"bank"})
             await cluster.wait_formed("n1", name)
             fill(system)
             await trio.sleep(3)
@@ -170,7 +170,7 @@ def test_asks_between_stopping_entities_fail_soon() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         bank = Bank()
-        await cluster.form("n1", begin=bank.open)
+        await cluster.form("n1", on_start=bank.open)
         await trio.sleep(2)
         system = cluster.systems["n1"]
         fill(system)
@@ -201,7 +201,7 @@ def test_remembered_entities_are_not_forgotten_when_their_node_stops() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         bank = Bank(remember_entities=True)
-        await cluster.form("n1", begin=bank.open, store=store)
+        await cluster.form("n1", on_start=bank.open, store=store)
         await trio.sleep(3)
         fill(cluster.systems["n1"])
         await trio.sleep(3)
@@ -221,10 +221,10 @@ def test_entity_that_ignores_its_stop_message_is_stopped() -> None:
 
             return Behaviors.receive(receive)
 
-        def begin(system: ClusteredActorSystem) -> None:
+        def on_start(system: ClusteredActorSystem) -> None:
             system.spawn(Behaviors.sharded(ignoring, num_shards=SHARDS, stop_message=Save()), "account")
 
-        await cluster.form("n1", begin=begin)
+        await cluster.form("n1", on_start=on_start)
         await trio.sleep(3)
         fill(cluster.systems["n1"])
         await trio.sleep(1)
@@ -239,10 +239,10 @@ def test_no_ask_fails_while_a_type_stops_on_one_node() -> None:
     async def scenario(cluster: Cluster) -> None:
         bank, refs, failed, done = Bank(seconds=1.0), dict[str, Any](), list[AskError](), False
 
-        def begin(system: ClusteredActorSystem) -> None:
+        def on_start(system: ClusteredActorSystem) -> None:
             refs[system.node_id] = bank.open(system)
 
-        await cluster.form("n1", "n2", begin=begin)
+        await cluster.form("n1", "n2", on_start=on_start)
         await trio.sleep(5)
 
         async def keep_asking(entity: str) -> None:
@@ -273,14 +273,14 @@ def test_entities_of_a_cancelled_move_get_their_stop_message() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         bank = Bank()
-        await cluster.form("n1", begin=bank.open)
+        await cluster.form("n1", on_start=bank.open)
         await trio.sleep(3)
         system = cluster.systems["n1"]
         fill(system)
         await trio.sleep(1)
         late: ActorRef[Any] = system.spawn(Behaviors.receive(reply_late), "late")
         started = collect_events(system, HandOffStarted)
-        cluster.start("n2", begin=bank.open)
+        cluster.start("n2", on_start=bank.open)
         await cluster.wait_formed("n1", "n2")
         for entity in IDS:
             system.entity_ref("account", entity).tell(Wait(late))

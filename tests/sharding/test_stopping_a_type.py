@@ -56,7 +56,7 @@ class Workers:
         self.saved: list[str] = []
         self.cancelled: list[str] = []
 
-    def begin(self, system: ClusteredActorSystem) -> None:
+    def on_start(self, system: ClusteredActorSystem) -> None:
         """Spawn the types on a node."""
         sharded = Behaviors.sharded(self.worker, num_shards=12, stop_message=self.stop_message)
         for name in self.types:
@@ -107,7 +107,7 @@ def test_messages_between_entities_arrive_while_the_type_stops(stop_message: Sav
 
     async def scenario(cluster: Cluster) -> None:
         workers = Workers(stop_message)
-        await cluster.form("n1", "n2", begin=workers.begin)
+        await cluster.form("n1", "n2", on_start=workers.on_start)
         await trio.sleep(5)
         first, second = cluster.systems["n1"], cluster.systems["n2"]
         entities, dead_letters = entities_by_node(first), [collect_events(system, DeadLetter) for system in (first, second)]
@@ -132,7 +132,7 @@ def test_no_ask_fails_that_is_handled_on_another_node() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         workers, failed = Workers(Save()), list[int]()
-        await cluster.form("n1", "n2", begin=workers.begin)
+        await cluster.form("n1", "n2", on_start=workers.on_start)
         await trio.sleep(5)
         first, second = cluster.systems["n1"], cluster.systems["n2"]
 
@@ -160,7 +160,7 @@ def test_stop_message_comes_before_a_queue_that_takes_too_long() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         workers = Workers(Save())
-        await cluster.form("n1", begin=workers.begin)
+        await cluster.form("n1", on_start=workers.on_start)
         await trio.sleep(2)
         system = cluster.systems["n1"]
         for entity in IDS:
@@ -181,7 +181,7 @@ def test_stop_of_a_type_without_entities_loses_no_message() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         workers = Workers()
-        await cluster.form("n1", "n2", begin=workers.begin)
+        await cluster.form("n1", "n2", on_start=workers.on_start)
         await trio.sleep(5)
         first, second = cluster.systems["n1"], cluster.systems["n2"]
         assert len(entities_by_node(second)) == 2
@@ -206,7 +206,7 @@ def test_slow_entities_get_their_stop_message_before_they_move() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         workers = Workers(Save())
-        await cluster.form("n1", "n2", begin=workers.begin)
+        await cluster.form("n1", "n2", on_start=workers.on_start)
         await trio.sleep(5)
         first = cluster.systems["n1"]
         slow = entities_by_node(first)["n1"]
@@ -229,7 +229,7 @@ def test_second_stop_with_a_shorter_grace_period_is_quicker(stop_message: Save |
 
     async def scenario(cluster: Cluster) -> None:
         workers = Workers(stop_message)
-        await cluster.form("n1", begin=workers.begin)
+        await cluster.form("n1", on_start=workers.on_start)
         await trio.sleep(2)
         system = cluster.systems["n1"]
         system.entity_ref("worker", "a1").tell(Work(1, 50.0))
@@ -256,11 +256,11 @@ def test_entity_that_waits_in_send_does_not_block_moves(types: tuple[str, ...]) 
 
     async def scenario(cluster: Cluster) -> None:
         workers = Workers(send=True, types=types)
-        await cluster.form("n1", settings=settings, begin=workers.begin)
+        await cluster.form("n1", settings=settings, on_start=workers.on_start)
         await trio.sleep(2)
         system = cluster.systems["n1"]
         started, finished = collect_events(system, HandOffStarted), collect_events(system, HandOffFinished)
-        cluster.start("n2", settings=settings, begin=workers.begin)
+        cluster.start("n2", settings=settings, on_start=workers.on_start)
 
         def load(seconds: float) -> None:
             for name in types:
@@ -287,7 +287,7 @@ def test_node_continues_to_leave_after_leave_was_cancelled() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         workers = Workers(Save())
-        await cluster.form("n1", "n2", begin=workers.begin)
+        await cluster.form("n1", "n2", on_start=workers.on_start)
         await trio.sleep(5)
         first, second = cluster.systems["n1"], cluster.systems["n2"]
         for entity in IDS:
@@ -334,14 +334,14 @@ def test_failed_background_task_after_the_stop_message_is_reported() -> None:
 def test_entity_that_gets_its_stop_message_late_causes_no_warning(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: Cluster) -> None:
         gate = trio.Event()
-        begin, saved = saving(gate)
-        await cluster.form("n1", begin=begin)
+        on_start, saved = saving(gate)
+        await cluster.form("n1", on_start=on_start)
         await trio.sleep(2)
         system = cluster.systems["n1"]
         for entity in IDS:
             system.entity_ref("worker", entity).tell("work")
         started = collect_events(system, HandOffStarted)
-        cluster.start("n2", begin=begin)
+        cluster.start("n2", on_start=on_start)
         while not started:  # noqa: ASYNC110 - another task fills the list
             await trio.sleep(0.005)
         gate.set()

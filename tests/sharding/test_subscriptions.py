@@ -131,11 +131,11 @@ def test_message_during_passivation_starts_no_new_subscriber(kind: str) -> None:
 @pytest.mark.parametrize("kind", ["events", "listings"])
 def test_subscription_on_another_node_ends_with_the_entity(kind: str) -> None:
     async def scenario(sim: Simulation) -> None:
-        def begin(node: ClusteredActorSystem) -> None:
+        def on_start(node: ClusteredActorSystem) -> None:
             node.spawn(Behaviors.sharded(cart, num_shards=SHARDS), "cart")
 
         async with cluster(sim) as nodes:
-            await nodes.form("n1", "n2", begin=begin)
+            await nodes.form("n1", "n2", on_start=on_start)
             await trio.sleep(10)
             for node in nodes.systems.values():
                 before = count_subscriptions(node)

@@ -86,12 +86,12 @@ def test_watched_ask_of_another_node_ends_with_the_actor() -> None:
     """Entities on both nodes, and a singleton on the other one."""
 
     async def scenario(sim: Simulation) -> None:
-        def begin(node: ClusteredActorSystem) -> None:
+        def on_start(node: ClusteredActorSystem) -> None:
             node.spawn(Behaviors.sharded(cart, num_shards=SHARDS), "cart")
             node.spawn(Behaviors.singleton(cart("boss")), "boss")
 
         async with cluster(sim) as nodes:
-            await nodes.form("n1", "n2", begin=begin)
+            await nodes.form("n1", "n2", on_start=on_start)
             node = nodes.systems["n2"]
             boss: Any = node.lookup("/boss")
             targets: list[ActorRef[Any]] = [boss, *(node.entity_ref("cart", f"{number}") for number in range(SHARDS))]

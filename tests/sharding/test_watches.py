@@ -77,7 +77,7 @@ def test_watch_waits_for_an_entity_that_is_about_to_start() -> None:
     """Also if other entities start before it."""
     signals: list[Terminated] = []
 
-    def begin(node: ClusteredActorSystem) -> None:
+    def on_start(node: ClusteredActorSystem) -> None:
         node.spawn(Behaviors.sharded(cart, num_shards=SHARDS), "cart")
         if node.node_id == "n1":
             for number in range(10):
@@ -87,7 +87,7 @@ def test_watch_waits_for_an_entity_that_is_about_to_start() -> None:
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, "n1", "n2", "n3") as nodes:
-            await nodes.form("n1", "n2", "n3", begin=begin)
+            await nodes.form("n1", "n2", "n3", on_start=on_start)
             await trio.sleep(0.3)  # before shards move, which ends watches
             assert signals == []
 
@@ -135,13 +135,13 @@ def test_watch_ends_when_the_entity_is_passivated() -> None:
 async def two_nodes(sim: Simulation) -> AsyncGenerator[Cluster]:
     """Run two nodes with carts, a singleton and a broadcast."""
 
-    def begin(node: ClusteredActorSystem) -> None:
+    def on_start(node: ClusteredActorSystem) -> None:
         node.spawn(Behaviors.sharded(cart, num_shards=SHARDS), "cart")
         node.spawn(Behaviors.singleton(cart("boss")), "boss")
         node.spawn(Behaviors.broadcasted(cart("news")), "news")
 
     async with cluster(sim) as nodes:
-        await nodes.form("n1", "n2", begin=begin)
+        await nodes.form("n1", "n2", on_start=on_start)
         yield nodes
 
 
@@ -220,7 +220,7 @@ def test_watches_on_all_nodes_end_with_an_actor_of_a_client(how: str) -> None:
     async def scenario(sim: Simulation) -> None:
         boards = Boards()
         async with cluster(sim) as nodes, trio.open_nursery() as nursery:
-            await nodes.form("n1", "n2", begin=boards.spawn)
+            await nodes.form("n1", "n2", on_start=boards.spawn)
             await trio.sleep(10)  # until the shards are on both nodes
             leave, killed = trio.Event(), trio.CancelScope()
             signals_by_node: dict[str, list[Terminated]] = {"n1": [], "n2": []}
@@ -265,7 +265,7 @@ def test_client_that_reconnects_is_still_watched() -> None:
     async def scenario(sim: Simulation) -> None:
         boards = Boards()
         async with cluster(sim) as nodes:
-            await nodes.form("n1", begin=boards.spawn)
+            await nodes.form("n1", on_start=boards.spawn)
             async with ClusterClient([("n1", PORT)], NAME, env=sim.env("client")) as client:
                 observer: Any = client.spawn(cart("observer"), "observer")
                 carts_of(client).tell(ShardEnvelope("a", Ignore(observer)))

@@ -29,7 +29,7 @@ from tests.workflows.jobs import (
 
 @asynccontextmanager
 async def offices(sim: Simulation, plan: Plan) -> AsyncGenerator[ClusterClient]:
-    async with cluster(sim, "n1", "n2", store=MemoryStore(), begin=plan.serve_on) as nodes:
+    async with cluster(sim, "n1", "n2", store=MemoryStore(), on_start=plan.serve_on) as nodes:
         await nodes.form("n1", "n2")
         async with ClusterClient([("n1", PORT), ("n2", PORT)], NAME, env=sim.env("client")) as client:
             yield client

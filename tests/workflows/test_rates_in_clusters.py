@@ -25,7 +25,7 @@ async def three_nodes(
 ) -> AsyncGenerator[Cluster]:
     sim.network.set_conditions(Conditions(delay=(0.001, 0.004)))
     async with cluster(
-        sim, *NODES, store=MemoryStore(), settings=settings, begin=lambda system: system.serve(Calls, service)
+        sim, *NODES, store=MemoryStore(), settings=settings, on_start=lambda system: system.serve(Calls, service)
     ) as nodes:
         await nodes.form(*NODES)
         await anyio.sleep(5)  # the shards spread
@@ -188,8 +188,8 @@ def test_lower_rate_applies_while_nodes_define_it_differently(caplog: pytest.Log
         old = Service({"rate": Rate(10, per=1)})
         new = Service({"rate": Rate(2, per=1)}, times=old.times)
         async with cluster(sim, "n1", store=MemoryStore()) as nodes:
-            nodes.start("n1", begin=lambda system: system.serve(Calls, old))
-            nodes.start("n2", begin=lambda system: system.serve(Calls, new))
+            nodes.start("n1", on_start=lambda system: system.serve(Calls, old))
+            nodes.start("n2", on_start=lambda system: system.serve(Calls, new))
             await nodes.wait_formed("n1", "n2")
             await anyio.sleep(5)
             await start(nodes.systems["n1"], range(8), 10)
