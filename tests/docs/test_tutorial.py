@@ -3,7 +3,7 @@
 | Block | The test |
 | --- | --- |
 | `python title="a.py"` | writes the file |
-| `sh title="Terminal 1"` | starts or kills the server of this terminal; a server that still runs gets Ctrl-C first |
+| `sh title="Terminal 1"` | starts or kills the server of this terminal; a server that still runs is stopped first |
 | `text title="Terminal 1 shows"` | waits until the current server prints these lines; no later one may repeat the first |
 | `console` | runs each command, and compares its output; three dots stand for any string |
 """
@@ -11,7 +11,6 @@
 import os
 import re
 import shlex
-import signal
 import socket
 import subprocess
 import sys
@@ -74,7 +73,7 @@ class Reader:
             self.kills += 1
             return
         if previous := self.servers.get(terminal):
-            previous.send_signal(signal.SIGINT)
+            previous.terminate()  # like Ctrl-C, but a test run in the background may ignore SIGINT
             assert previous.wait(60) == 0, self.output_of(terminal)
         with (self.folder / f"{terminal}.log").open("ab") as log:
             self.offsets[terminal] = len(self.output_of(terminal))
@@ -101,11 +100,11 @@ def test_commands_of_the_tutorial_print_the_documented_output(page: Path, tmp_pa
     shown_once: list[tuple[str, str]] = []
     with ExitStack() as stack:
         reader = Reader(tmp_path, stack)
-        for language, title, text in BLOCK.findall(page.read_text(encoding="utf-8")):
+        for language, title, text in BLOCK.findall(page.read_text(encoding="utf-8").replace("\\\n", "")):
             if language == "python":
                 (tmp_path / title).write_text(text, encoding="utf-8")
             elif language == "sh" and title:
-                for command in text.replace("\\\n", "").splitlines():
+                for command in text.splitlines():
                     reader.enter(title, command)
             elif language == "text":
                 terminal, lines = title.removesuffix(" shows"), text.splitlines()
