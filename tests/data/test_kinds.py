@@ -204,7 +204,7 @@ def test_items_that_cannot_be_used_are_left_out_and_logged_once(caplog: pytest.L
         things = nodes.systems["n1"].data.set("things", object)
         await things.add("ann")
         for payload in (b"\xc1", node.codec.encode([1]), node.codec.encode("bob").replace(b"str", b"int")):
-            node.change_here(ValueChange("things", "", "set", "add", payload))
+            node.replicator.change_here(ValueChange("things", "", "set", "add", payload))
             assert things.value == {"ann"}
 
     with_client(scenario)

@@ -610,7 +610,7 @@ def test_value_too_large_for_a_joining_node_is_logged(caplog: pytest.LogCaptureF
             await nodes.wait_formed("n1", "n2")
             data = services_of(nodes.systems["n2"]).data
             with pytest.raises(NotEnoughNodesError):
-                await data.catch_up("majority", 5.0)
+                await data.quorums.catch_up("majority", 5.0)
             with pytest.raises(NotEnoughNodesError, match="n2 has not received all shared values in time"):
                 await nodes.systems["n2"].data.flag("on").switch(False)
             assert nodes.agreed("n1", "n2")
