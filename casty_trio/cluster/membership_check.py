@@ -73,5 +73,5 @@ class MembershipCheck:
         since = self.replies_count_since(now)
         kept = {uid: at for uid, at in others.items() if self.pending is None or uid not in self.pending.down}
         replied = 1 + sum(at >= since for at in kept.values())  # with this node
-        most_stay = 2 * (1 + len(kept)) > 1 + len(others)
-        return 2 * replied > 1 + len(others if most_stay else kept)
+        majority_stays = 2 * (1 + len(kept)) > 1 + len(others)
+        return 2 * replied > 1 + len(others if majority_stays else kept)

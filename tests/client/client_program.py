@@ -40,7 +40,7 @@ async def program(port: int, prefix: str, report: Callable[..., None]) -> None:
 
 
 async def report_errors(client: ClusterClient, carts: Carts, prefix: str, report: Callable[..., None]) -> None:
-    """Report the names and texts of typical errors."""
+    """Report the names and messages of typical errors."""
     basket: ActorRef[ShardEnvelope[Msg]] = client.entity_ref("basket", num_shards=3)
     attempts: list[tuple[Any, Any, float]] = [
         (carts, entity_request(f"{prefix}-bad", Fail, "kaputt"), 5.0),

@@ -10,7 +10,7 @@ from tests.sim.shop import Ctx
 
 @dataclass(frozen=True)
 class News:
-    """A text for the followers of a newspaper."""
+    """A string for the followers of a newspaper."""
 
     text: str
 

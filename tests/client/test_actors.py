@@ -421,7 +421,7 @@ def test_node_learns_the_end_of_a_watched_local_actor_over_a_full_connection() -
 
 
 def test_failure_of_a_watched_local_actor_is_shortened() -> None:
-    """A text above the limit for messages does not end the client."""
+    """A string above the limit for messages does not end the client."""
 
     def fail(ctx: Ctx, message: str) -> None:
         raise ValueError("x" * 5_000_000)
