@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from casty_trio import Behaviors, ClusteredActorSystem, NodeDownedError, UsageError
-from casty_trio.cluster.service import ClusterService
+from casty_trio.cluster.member_connections import MemberConnections
 from casty_trio.cluster_runtime.polling import POLL_INTERVAL
 from casty_trio.errors import SettingsError, SystemClosedError, WaitTimeoutError
 from casty_trio.testing import Conditions, Simulation, TestProbe
@@ -471,13 +471,13 @@ def test_log_says_why_no_party_can_continue(caplog: pytest.LogCaptureFixture) ->
 
 def test_leaving_coordinator_waits_until_all_parties_have_got_their_release(monkeypatch: pytest.MonkeyPatch) -> None:
     """Messages about topics are lost while a connection is full."""
-    write, full = ClusterService.write, False
+    write, full = MemberConnections.write, False
 
-    def write_if_not_full(self: ClusterService, uid: int, kind: int, *arguments: Any, **keywords: Any) -> None:
-        if not (full and kind == FrameKind.TOPICS and self.runtime.node_id == "n1"):
+    def write_if_not_full(self: MemberConnections, uid: int, kind: int, *arguments: Any, **keywords: Any) -> None:
+        if not (full and kind == FrameKind.TOPICS and self._runtime.node_id == "n1"):
             write(self, uid, kind, *arguments, **keywords)
 
-    monkeypatch.setattr(ClusterService, "write", write_if_not_full)
+    monkeypatch.setattr(MemberConnections, "write", write_if_not_full)
 
     async def scenario(sim: Simulation) -> None:
         nonlocal full
