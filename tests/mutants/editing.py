@@ -42,7 +42,7 @@ class Edit(NamedTuple):
     new: str
 
     def apply(self) -> bytes:
-        """Write the file, and return its former content."""
+        """Write the file, and return its previous content."""
         before = self.path.read_bytes()
         self.path.write_bytes(before[: self.start] + self.new.encode() + before[self.end :])
         return before
