@@ -45,11 +45,11 @@ def sources_of_other_tests() -> Iterator[str]:
             yield path.read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize(("section", "key"), KEYS)
-def test_every_key_is_used_and_tested(section: str, key: str) -> None:
+def test_every_key_is_used_and_tested() -> None:
     """L14: the package reads it as an attribute, and a test of its effect contains it."""
-    assert any(re.search(rf"\.{key}\b", text) for text in package_sources()), f"nothing reads {section}.{key}"
-    assert any(re.search(rf"\b{key}\b", text) for text in sources_of_other_tests()), f"no test is about {section}.{key}"
+    keys = {key for _, key in KEYS}
+    assert not keys.difference(*(re.findall(r"\.(\w+)", text) for text in package_sources())), "nothing reads these keys"
+    assert not keys.difference(*(re.findall(r"\w+", text) for text in sources_of_other_tests())), "they have no test"
 
 
 def test_documented_example_contains_all_keys_and_defaults() -> None:

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from uuid import UUID  # noqa: TID251 - the type, not a source of ids
 
 from casty_trio.errors import UnsupportedTypeError
+from casty_trio.model.cron_and_intervals import Cron, Every
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.pydantic_models import generic_origin
 
@@ -98,6 +99,11 @@ def message(name: str, *, upcasters: Sequence[Upcaster] = (), removed_fields: Se
 def set_wire_name(cls: type, name: str) -> None:
     """Give a class a wire name. Unlike with `message`, only codecs that have registered the class can decode it."""
     setattr(cls, _ATTRIBUTE, name)
+
+
+# Stored timers and schedules contain these names, so they must not depend on a module. `model` cannot import this folder.
+set_wire_name(Cron, "casty_trio.Cron")
+set_wire_name(Every, "casty_trio.Every")
 
 
 def upcasters_of(cls: type) -> tuple[Upcaster, ...]:

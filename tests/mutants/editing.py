@@ -7,8 +7,9 @@ stands for any expression. As the only item of a list, for example of arguments 
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -54,7 +55,8 @@ def find(package: Path, change: Change) -> Edit:
     Raises:
         MismatchError: there is no such function or code, or more than one.
     """
-    functions = [found for path in sorted(package.rglob("*.py")) for found in _functions(path, change.function)]
+    paths = _files_by_name(package).get(change.function.partition(".")[0], ())
+    functions = [found for path in paths for found in _functions(path, change.function)]
     if len(functions) != 1:
         raise MismatchError(f"{len(functions)} functions are called {change.function}")
     [(path, function)] = functions
@@ -73,18 +75,25 @@ def find(package: Path, change: Change) -> Edit:
     return Edit(path, start, end, new)
 
 
+@cache
+def _files_by_name(package: Path) -> dict[str, set[Path]]:
+    """The files that define each top-level class or function. Mutants change no such names."""
+    files: dict[str, set[Path]] = {}
+    for path in package.rglob("*.py"):
+        for name in re.findall(r"^(?:class|def|async def) (\w+)", path.read_text(), re.MULTILINE):
+            files.setdefault(name, set()).add(path)
+    return files
+
+
 def _functions(path: Path, name: str) -> Iterator[tuple[Path, ast.AST]]:
     """The definitions of a qualified name in a file."""
-    text = path.read_text()
-    if f"def {name.rpartition('.')[2]}(" not in text:
-        return
-    nodes: list[ast.AST] = [_parse_file(text)]
+    nodes: list[ast.AST] = [_parse_file(path.read_text())]
     for part in name.split("."):
         nodes = [child for node in nodes for child in ast.iter_child_nodes(node) if getattr(child, "name", None) == part]
     yield from ((path, node) for node in nodes)
 
 
-@cache
+@lru_cache(maxsize=10)  # more trees would slow down the garbage collections of all later tests
 def _parse_file(text: str) -> ast.Module:
     return ast.parse(text)
 
