@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import Any
 
 import anyio
 
@@ -55,7 +56,7 @@ class LocalFollowers:
         for follower in self._by_topic.get(topic, ()):
             follower.report(missed, in_gap)
 
-    def send(self, topic: str, message: object) -> None:
+    def send(self, topic: str, message: Any) -> None:
         """Give a message to all followers of a topic. A message that cannot be decoded counts as missed."""
         if topic not in self._by_topic:
             return

@@ -280,7 +280,7 @@ MUTANTS = [
     ),
     _mutant(
         "E5-revision",
-        "a state that has changed gets the index of the former one",
+        "a state that has changed gets the index of the previous one",
         "entities/test_find.py::test_state_that_changes_while_it_is_indexed_gets_its_new_value",
         (
             "_extend_index",
@@ -529,7 +529,7 @@ MUTANTS = [
     ),
     _mutant(
         "D15-early",
-        "the row of a deleted actor is removed at once",
+        "the row of a deleted actor is removed immediately",
         "durable/test_cleanup.py::test_row_of_a_deleted_entity_keeps_out_previous_owners_until_it_is_removed",
         ("Cleanup.remove_empty_rows", "self._age", "0"),
     ),
@@ -601,7 +601,7 @@ MUTANTS = [
     ),
     _mutant(
         "W7",
-        "two nodes that dial each other at once keep both connections",
+        "two nodes that dial each other concurrently keep both connections",
         "remote/test_message_order.py::test_two_nodes_that_dial_each_other_keep_one_connection",
         ("CrossingDials.accept", "own_uid < ....uid", "False"),
     ),
@@ -1091,7 +1091,7 @@ MUTANTS = [
     ),
     _mutant(
         "E3-concurrent",
-        "an ask looks for its answer before earlier changes are stored",
+        "an ask looks for its stored reply before earlier changes are stored",
         "durable/test_idempotency_keys.py::test_concurrent_asks_with_one_key_take_effect_once",
         ("MessageHandler._read_reply", "await self._actor.wait_stored()", "None"),
     ),
@@ -1133,7 +1133,7 @@ MUTANTS = [
     ),
     _mutant(
         "E4-moves",
-        "a follower keeps waiting on the former owner of its shard",
+        "a follower keeps waiting on the previous owner of its shard",
         "entities/test_followers.py::test_idle_follower_goes_with_its_shard_to_a_new_node",
         ("ShardQueries.end_moved", "not shards.has_shard(shard)", "False"),
     ),
@@ -1179,7 +1179,7 @@ MUTANTS = [
     ),
     _mutant(
         "M3-silent",
-        "an answer waits for a frozen member",
+        "a reply waits for a frozen member",
         "monitoring/test_cluster_inspection.py::test_silent_member_delays_no_reply_and_changes_no_counter",
         ("ClusterView._part", "timeout", "5.0"),
     ),

@@ -8,10 +8,10 @@ from typing import Any, Final
 
 from tests.doc_tables import DOCS, write_between
 
-__all__ = ["BEGIN", "END", "KINDS", "PAGE", "RESTART", "Summary", "update_page"]
+__all__ = ["END", "KINDS", "PAGE", "RESTART", "START", "Summary", "update_page"]
 
 PAGE: Final = DOCS / "reference/reliability.md"
-BEGIN: Final = "<!-- entities: written by python -m tests.sharding.processes --update-docs, not by hand -->"
+START: Final = "<!-- entities: written by python -m tests.sharding.processes --update-docs, not by hand -->"
 END: Final = "<!-- end of entities -->"
 RESTART: Final = "rolling restart"
 KINDS: Final = (RESTART, "kill an owner", "kill the oldest")
@@ -69,4 +69,4 @@ class Summary:
 def update_page(page: Path, summary: Summary, where: str) -> None:
     """Write the summary into the page."""
     sentences = [f"- {sentence}" for sentence in summary.sentences()]
-    write_between(page, BEGIN, END, "\n".join([f"{where}.", "", *sentences, "", *summary.table()]))
+    write_between(page, START, END, "\n".join([f"{where}.", "", *sentences, "", *summary.table()]))

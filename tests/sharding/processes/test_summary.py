@@ -10,7 +10,7 @@ import pytest
 from tests.run_results import keep
 from tests.sharding.processes import __main__ as session
 from tests.sharding.processes.asking_node import percentile
-from tests.sharding.processes.summary import BEGIN, END, KINDS, PAGE, RESTART, Summary
+from tests.sharding.processes.summary import END, KINDS, PAGE, RESTART, START, Summary
 
 
 def line(number: int, kind: str, figures: dict[str, float], failure: str | None = None) -> dict[str, Any]:
@@ -50,9 +50,9 @@ def test_zero_rounds_only_print_the_summary(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The exit code is 1 if the results contain a failed step."""
-    assert BEGIN in PAGE.read_text(encoding="utf-8")
+    assert START in PAGE.read_text(encoding="utf-8")
     results, page = tmp_path / "results.jsonl", tmp_path / "page.md"
-    page.write_text(f"{BEGIN}\nold\n{END}", encoding="utf-8")
+    page.write_text(f"{START}\nold\n{END}", encoding="utf-8")
     monkeypatch.setattr(session, "PAGE", page)
     for each in LINES:
         keep(results, each)
