@@ -31,7 +31,9 @@ PURE = [  # state machines and values; pyproject.toml lists them, too
     *(f"casty_trio/sharding/{name}.py" for name in ("coordinator", "messages", "region_assignments")),
     "casty_trio/sharding/singleton_placement.py",
 ]
-USUAL_TESTS = ["-m", "not long and not servers"]  # they need nothing but packages from PyPI
+USUAL = "not long and not servers"  # they need nothing but packages from PyPI
+USUAL_TESTS = ["-m", USUAL]
+EXTENDED = "(extended or slow)"  # divides the usual tests between the sessions `tests` and `extended`
 WITHOUT_PROGRAMS = ["--ignore=tests/docs", "--ignore-glob=tests/examples/*example*.py"]  # docs and examples run them
 PINNED = ["--constraint", "constraints.txt"]
 UNPINNED_GROUPS = {"bench", "fuzz", "peers"}  # their packages must not hold back the versions of the others
@@ -75,23 +77,30 @@ def newest() -> str | None:
     return next((python for python in reversed(PYTHONS) if shutil.which(f"python{python}")), None)
 
 
-def pytest(session: nox.Session, *arguments: str) -> None:
-    """Run pytest with a process for each core, and one more, because some tests wait for servers and other processes."""
+def pytest(session: nox.Session, *arguments: str, extra_workers: int = 1) -> None:
+    """Run pytest with a worker for each core. Extra workers use the cores while tests wait for other processes."""
     session.env["PYTHONHASHSEED"] = "0"  # so that all processes collect the tests in the same order
     session.env["PYTHONDONTWRITEBYTECODE"] = ""  # processes start in half the time if the compiled code is kept
-    session.run("pytest", "-n", str((os.cpu_count() or 1) + 1), "--dist", "worksteal", *arguments)
+    session.run("pytest", "-n", str((os.cpu_count() or 1) + extra_workers), "--dist", "worksteal", *arguments)
 
 
 @nox.session
 def tests(session: nox.Session) -> None:
-    """Run the tests with the Python that runs nox, except those of the sessions `long` and `servers`."""
+    """Run the quick tests with the Python that runs nox. `nox -s tests -- tests/queues` runs all tests of a folder."""
     install(session, "test")
-    pytest(session, *(session.posargs or USUAL_TESTS))
+    pytest(session, *(session.posargs or ["-m", f"{USUAL} and not {EXTENDED}"]), extra_workers=0)
+
+
+@nox.session
+def extended(session: nox.Session) -> None:
+    """Run the tests with simulated faults and with real processes, and repeat the tests of the upper layers on asyncio."""
+    install(session, "test")
+    pytest(session, "-m", f"{USUAL} and {EXTENDED}", *session.posargs)
 
 
 @nox.session(python=PYTHONS)
 def matrix(session: nox.Session) -> None:
-    """Run the tests with each installed Python version, or with one: `nox -s matrix-3.12`."""
+    """Run the quick and the extended tests with each installed Python version, or with one: `nox -s matrix-3.12`."""
     install(session, "test")
     pytest(session, *(session.posargs or USUAL_TESTS))
 
@@ -101,7 +110,8 @@ def servers(session: nox.Session) -> None:
     """Run the tests that need etcd, Kubernetes, Azurite, PgBouncer, Prometheus, Chromium or real web servers."""
     install(session, "test")
     paths = ["tests/cli", "tests/client", "tests/dashboard", "tests/deploy", "tests/discovery", "tests/durable"]
-    paths += ["tests/examples", "tests/stores", "tests/web", "tests/test_leases.py", "tests/test_kubernetes_leases.py"]
+    paths += ["tests/examples", "tests/sql", "tests/stores", "tests/web"]
+    paths += ["tests/test_leases.py", "tests/test_kubernetes_leases.py"]
     one_api_server = ["--dist", "loadgroup"]  # one process runs all tests that need Kubernetes, and one those of Prometheus
     pytest(session, "-m", "servers", *one_api_server, *paths, *session.posargs)
 
@@ -192,6 +202,7 @@ def coverage(session: nox.Session) -> None:
     install(session, "coverage")
     session.env["COVERAGE_FILE"] = str(session.cache_dir.resolve() / "coverage")  # PostgreSQL cannot use `create_tmp`
     session.env["PYTHONHASHSEED"] = "0"  # as in `pytest` above
+    session.env["PYTHONDONTWRITEBYTECODE"] = ""
     session.run("coverage", "erase")
     slow = ["-o", "timeout=600", "-o", "faulthandler_timeout=500"]  # tests take several times as long with coverage
     memory = "test_a_hundred_isolations_leave_no_task_socket_or_memory_behind"  # coverage itself needs memory

@@ -27,7 +27,11 @@ from casty_trio import (
 )
 from casty_trio.testing import wait_all_tasks_blocked
 
-pytestmark = [pytest.mark.anyio, pytest.mark.skipif(sys.platform == "win32", reason="there is no fork")]
+pytestmark = [
+    pytest.mark.anyio,
+    pytest.mark.skipif(sys.platform == "win32", reason="there is no fork"),
+    pytest.mark.extended,
+]
 
 
 def run_all(calls: list[Callable[[], object]], results: Any) -> None:

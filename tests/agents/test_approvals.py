@@ -74,6 +74,7 @@ async def waiting(
         yield system, ticket
 
 
+@pytest.mark.extended
 @pytest.mark.anyio
 @in_each_form
 async def test_agent_waits_for_days_and_through_a_restart(form: Form) -> None:
@@ -136,6 +137,7 @@ async def test_denied_tool_does_not_run(form: Form) -> None:
         assert (await ticket.result(), shop.effects) == (DENIED, NO_REFUND)
 
 
+@pytest.mark.extended
 @in_each_form
 async def test_timeout_denies_the_call_also_if_no_node_ran_meanwhile(form: Form) -> None:
     async with waiting(form(shop := Shop())) as (old, _):
@@ -175,6 +177,7 @@ class TwoOrders(Support, num_shards=1):
         return " / ".join(each.output for each in await self.ctx.gather(self.agent.run(order), self.agent.run("18")))
 
 
+@pytest.mark.extended
 @in_each_form
 async def test_concurrent_runs_get_their_own_answers_in_reverse_order(form: Form) -> None:
     async with waiting(form(shop := Shop()), cls=TwoOrders) as (old, ticket):

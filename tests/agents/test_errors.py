@@ -22,7 +22,7 @@ from casty_trio.pydantic_ai import CastyDurability
 from casty_trio.testing import ActorFailures, TestSystem
 from tests.agents.scripts import Script, calls, replayed_result, start
 
-pytestmark = pytest.mark.usefixtures("autojump_clock", "pauses")
+pytestmark = [pytest.mark.usefixtures("autojump_clock", "pauses"), pytest.mark.extended]
 
 streamed_or_not = pytest.mark.parametrize("drafts", [False, True], ids=["whole", "streamed"])
 

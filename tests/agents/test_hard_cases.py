@@ -21,7 +21,7 @@ from casty_trio.pydantic_ai import CastyDurability
 from casty_trio.testing import TestSystem
 from tests.agents.scripts import Script, Session, calls, replayed_result, start
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
 
 class Stuck:

@@ -18,6 +18,8 @@ from casty_trio.env import RealEnv
 from casty_trio.tls import Config
 from casty_trio.transport.authentication import SharedSecret
 
+pytestmark = pytest.mark.extended
+
 ROOT = Path(__file__).parents[2]
 
 

@@ -357,6 +357,7 @@ def test_commands_connect_with_certificates(start: Start, capsys: pytest.Capture
     assert node.end() == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [

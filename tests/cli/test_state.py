@@ -152,6 +152,7 @@ def test_actors_are_printed_while_the_others_are_read(
     assert printed == [0, 3, 1]  # the first page has a header
 
 
+@pytest.mark.extended
 def test_reader_of_the_output_may_end_early(store: str) -> None:
     """Such as ``head``."""
     reader, writer = os.pipe()

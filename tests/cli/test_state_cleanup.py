@@ -24,7 +24,7 @@ from casty_trio.stores.store_urls import parse_store
 from tests.durable.notes import Do, ask, with_events
 from tests.stores.postgres import new_database
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
 T = TypeVar("T")
 Capture = pytest.CaptureFixture[str]

@@ -14,6 +14,8 @@ from casty_trio import ActorRef, ClusteredActorSystem, Entity, Workflow, step
 from casty_trio.cli.commands import main
 from casty_trio.monitoring import stored_workflows
 
+pytestmark = pytest.mark.extended
+
 Check = Callable[..., tuple[int, str]]
 
 

@@ -55,6 +55,8 @@ from tests.sim.shop import (
     open_shop,
 )
 
+pytestmark = pytest.mark.extended
+
 ADDRESSES = tuple((f"node-{number}", PORT) for number in range(1, 5))
 
 

@@ -36,6 +36,8 @@ from tests.internals import node_of
 from tests.remote.nodes import watcher
 from tests.sim.shop import PORT, Ctx, make_client, make_node, small_link
 
+pytestmark = pytest.mark.extended
+
 Program = Callable[[Simulation, list[ClusteredActorSystem], ClusterClient, Desks], Awaitable[object]]
 
 

@@ -55,6 +55,7 @@ async def node_in_thread(store: Store) -> AsyncGenerator[None]:
         await anyio.to_thread.run_sync(thread.join)
 
 
+@pytest.mark.extended
 @pytest.mark.anyio
 async def test_client_finds_a_node_that_has_restarted_on_another_port(store: Store) -> None:
     async with AsyncExitStack() as stack:
@@ -76,6 +77,7 @@ async def test_client_only_reads_the_database_and_keeps_no_connection() -> None:
             await until(lambda: not server.execute("SELECT FROM pg_stat_activity WHERE usename = 'reader'").rowcount, 5)
 
 
+@pytest.mark.extended
 @pytest.mark.anyio
 async def test_client_names_a_missing_file_and_does_not_create_it(tmp_path: Path) -> None:
     with pytest.raises(ConnectError, match=r"shop\.db: there is no such file"):

@@ -32,6 +32,8 @@ from tests.sim.shop import (
 )
 from tests.sim.steps import MAX_STEPS, count_lives
 
+pytestmark = pytest.mark.extended
+
 # --- Exit -------------------------------------------------------------------------------------------------------------
 
 

@@ -64,6 +64,7 @@ def ballast_of(rng: random.Random, kind: str) -> bytes:
     return b""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["small", "large"])
 @pytest.mark.parametrize("seed", [1, 2])
 def test_ten_thousand_messages_arrive_in_order(kind: str, seed: int) -> None:

@@ -27,6 +27,8 @@ from tests.sim.shop import (
     open_shop,
 )
 
+pytestmark = pytest.mark.extended
+
 FIRST, SECOND = ("node-1", PORT), ("node-2", PORT)
 SECRET = "0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJ"
 

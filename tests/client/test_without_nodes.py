@@ -27,6 +27,8 @@ from casty_trio.testing import Simulation, simulate
 from casty_trio.testing.simulation import SimulatedEnv
 from tests.stores.postgres import new_database
 
+pytestmark = pytest.mark.extended
+
 runs: list[str] = []
 
 

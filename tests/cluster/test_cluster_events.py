@@ -31,6 +31,8 @@ from tests.cluster.simulated_clusters import cluster, run
 from tests.remote.nodes import sink
 from tests.sim.shop import cart
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("reporter", ["n1", "n2"], ids=["staying node", "leaving node"])
 def test_messages_that_have_arrived_are_not_reported_when_a_node_leaves(reporter: str) -> None:

@@ -27,6 +27,8 @@ from tests.cluster.simulated_clusters import cluster, run
 from tests.internals import is_downed, member_of, node_of, runtime_of
 from tests.remote.nodes import sink
 
+pytestmark = pytest.mark.extended
+
 NODES = ("n1", "n2", "n3", "n4", "n5")
 MINORITY, MAJORITY = ("n1", "n2"), ("n3", "n4", "n5")
 

@@ -12,6 +12,8 @@ from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import cluster, run
 from tests.sim.shop import cart
 
+pytestmark = pytest.mark.extended
+
 NAMES = tuple(f"n{number}" for number in range(6))
 
 

@@ -15,6 +15,8 @@ from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.simulated_clusters import Cluster, cluster
 from tests.internals import is_downed, member_of, runtime_of
 
+pytestmark = pytest.mark.extended
+
 
 class ManualDowning(DowningStrategy):
     """A strategy that downs no node."""

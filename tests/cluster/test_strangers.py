@@ -15,6 +15,8 @@ from tests.cluster.simulated_clusters import NAME, PORT, cluster, run
 from tests.long_cases import long_after
 from tests.remote.nodes import sink
 
+pytestmark = pytest.mark.extended
+
 BLUE, GREEN = ("b1", "b2", "shared"), ("shared", "g1", "g2")
 
 

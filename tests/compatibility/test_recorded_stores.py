@@ -63,6 +63,7 @@ async def test_states_events_index_and_keyed_replies_continue(system: ClusteredA
     assert (await add(system, total(), 2), await add(system, ledger(), 2)) == (42, 52)
 
 
+@pytest.mark.extended
 async def test_stored_message_and_due_timer_take_effect(system: ClusteredActorSystem) -> None:
     bob = system.entity(Account, "bob")
     assert (await anext(system.follow(system.entity(Bonus, "cy"), Deposited)))[1] == Deposited(3)
@@ -79,6 +80,7 @@ async def test_shared_data_has_its_values(system: ClusteredActorSystem) -> None:
     assert await data.map("scores").counter("ann").read() == 4
 
 
+@pytest.mark.extended
 async def test_workflows_continue_without_repeating_their_steps(system: ClusteredActorSystem) -> None:
     system.serve(Checkout, "test")
     ended, paused, sleeping, waiting = (

@@ -19,6 +19,8 @@ from tests.cluster.simulated_clusters import Cluster
 from tests.data.programs import on_one_node, with_client
 from tests.sim.shop import small_link
 
+pytestmark = pytest.mark.extended
+
 SIZE = 500
 KINDS = ["set", "map", "set in a map"]
 

@@ -19,6 +19,8 @@ from tests.cluster.simulated_clusters import NAME, PORT, Cluster
 from tests.data.programs import Unknown, on_one_node, on_three_nodes, with_client, with_clusters
 from tests.internals import services_of
 
+pytestmark = pytest.mark.extended
+
 
 @dataclass(frozen=True)
 class Use:

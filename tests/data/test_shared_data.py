@@ -24,6 +24,8 @@ from tests.data.programs import FIVE, on_one_node, on_three_nodes, start_cluster
 from tests.internals import node_of, services_of
 from tests.sim.shop import Fill, Msg, Name, cart, small_link
 
+pytestmark = pytest.mark.extended
+
 
 @dataclass(frozen=True)
 class User:

@@ -20,6 +20,8 @@ from tests.data.programs import THREE, with_clusters
 from tests.serialization.class_versions import version
 from tests.sim.shop import Name, cart
 
+pytestmark = pytest.mark.extended
+
 
 class FailingStore(MemoryStore):
     """A store that can be unavailable for claims. Nodes still find each other in it."""

@@ -15,6 +15,8 @@ from casty_trio.testing import Simulation, simulate
 from tests.cancelled_nursery import fail_when_cancelled
 from tests.long_cases import long_after
 
+pytestmark = pytest.mark.extended
+
 PORT = 25_520
 SIZE = 5
 QUORUM = 3

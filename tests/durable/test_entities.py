@@ -36,7 +36,7 @@ from tests.durable.accounts import Balance, Command, Deposit, FaultyStore, accou
 from tests.durable.bank import NAMES, OWNERS, Bank
 from tests.sim.shop import make_node
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
 
 def test_entity_keeps_its_state_on_another_node() -> None:

@@ -21,7 +21,7 @@ from casty_trio import (
     ShardEnvelope,
 )
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
 SERVICE: ServiceKey[str] = ServiceKey("readers")
 

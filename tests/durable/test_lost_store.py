@@ -23,6 +23,8 @@ from casty_trio import (
 from casty_trio.stores import StateCommit
 from casty_trio.testing import SimulatedEnv, Simulation, simulate
 
+pytestmark = pytest.mark.extended
+
 PORT: Final = 25_520
 NAMES: Final = ("n1", "n2", "n3")
 IDS: Final = tuple(f"log-{number}" for number in range(12))

@@ -16,6 +16,8 @@ from casty_trio.stores import MemberChange, StateCommit
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster
 
+pytestmark = pytest.mark.extended
+
 THREE = ("n1", "n2", "n3")
 
 

@@ -39,7 +39,7 @@ from tests.long_cases import long_after
 from tests.store_reports import store_report
 from tests.stores.postgres import new_database
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
 T = TypeVar("T")
 PORT = 25520

@@ -20,7 +20,7 @@ from tests.durable.accounts import Balance, Command, account, deposit
 from tests.durable.store_calls import store_calls
 from tests.internals import runtime_of
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
 
 class RefusingStore(MemoryStore):

@@ -40,7 +40,7 @@ from tests.durable.accounts import Balance, Command, account, account_entity, de
 from tests.durable.bank import NAMES, OWNERS, PORT, Bank
 from tests.sim.shop import make_client, small_link
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
 
 class WatchedStore(MemoryStore):

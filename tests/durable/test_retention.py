@@ -18,7 +18,7 @@ from tests.cluster.simulated_clusters import cluster
 from tests.durable.tills import Sales, Sold, sell, till, till_entity
 from tests.store_reports import store_report
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
 
 async def revisions(store: MemoryStore, entity_id: str, kind: str = "") -> list[int]:

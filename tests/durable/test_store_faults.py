@@ -50,7 +50,7 @@ from tests.durable.accounts import Balance, FaultyStore, account, account_entity
 from tests.internals import message_counts
 from tests.stores.postgres import new_database, shared_server
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
 T = TypeVar("T")
 

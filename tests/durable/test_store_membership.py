@@ -16,6 +16,8 @@ from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster
 from tests.durable.accounts import account_entity, deposit
 from tests.long_cases import long_after
 
+pytestmark = pytest.mark.extended
+
 THREE = ("n1", "n2", "n3")
 FIVE = (*THREE, "n4", "n5")
 

@@ -35,7 +35,7 @@ from casty_trio.stores.records import DueMessage, FailedMessage, StateClaim, Sta
 from casty_trio.testing import Simulation, simulate
 from tests.actors.helpers import Panic
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
 Handler: TypeAlias = Callable[[ActorContext[str], tuple[str, ...], str], Any]
 

@@ -17,6 +17,8 @@ from casty_trio.stores.member_directory import rotate_secret
 from casty_trio.testing import Simulation, simulate
 from tests.durable.accounts import account_entity, deposit
 
+pytestmark = pytest.mark.extended
+
 OLD, NEW = bytes(range(32)).hex(), bytes(range(32, 64)).hex()
 
 

@@ -11,7 +11,7 @@ from casty_trio import MemoryStore
 from casty_trio.testing import TestSystem
 from tests.entities.notebooks import Desk, Notebook, open_desk
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]
 
 MINUTE = 60.0
 HOUR = 60 * MINUTE

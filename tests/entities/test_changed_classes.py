@@ -13,7 +13,7 @@ import pytest
 from casty_trio import ActorFailedError, Entity
 from casty_trio.testing import TestSystem
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]
 
 
 @dataclass

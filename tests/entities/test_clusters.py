@@ -28,6 +28,8 @@ from casty_trio.testing import Simulation, TestSystem
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.entities.notebooks import Desk, Notebook, Page, PageFullError, Script, open_desk
 
+pytestmark = pytest.mark.extended
+
 
 @asynccontextmanager
 async def notebooks(

@@ -434,6 +434,7 @@ async def test_each_release_finds_a_state_without_the_field_by_its_own_default(
     assert await found_by(store, user_class(tier=default("free")), tier="free") == ["a", "b"]
 
 
+@pytest.mark.extended
 async def test_states_with_and_without_fields_are_merged_over_several_pages(autojump_clock: object) -> None:
     store, users = MemoryStore(), [f"{number:03}" for number in range(330)]
     await run_release(store, user_class(), **{user: {} for user in users[::3]})

@@ -18,6 +18,8 @@ from casty_trio.settings import AccessSettings, ClientSettings
 from casty_trio.testing import Simulation, simulate
 from tests.entities.statements import CountingStore, Line, Statement, collect
 
+pytestmark = pytest.mark.extended
+
 PORT: Final = 25_520
 NAMES: Final = ("n1", "n2", "n3")
 

@@ -361,6 +361,7 @@ async def test_persisted_events_and_projections_see_emitted_events(system: TestS
     assert projected == [Line(5), Line(6)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("database", ["sqlite", "postgres"])
 async def test_client_follows_large_events_in_a_real_database(database: str, tmp_path: Path) -> None:
     """E4."""

@@ -16,6 +16,8 @@ from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import cluster, run
 from tests.entities.notebooks import Page, PageFullError
 
+pytestmark = pytest.mark.extended
+
 T = TypeVar("T")
 
 

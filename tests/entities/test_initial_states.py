@@ -16,7 +16,7 @@ from casty_trio import ApplicationError, Entity, MemoryStore
 from casty_trio.errors import UsageError
 from casty_trio.testing import TestSystem
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]
 
 
 @dataclass

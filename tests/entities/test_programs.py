@@ -18,11 +18,14 @@ from itertools import count
 from typing import Any, NamedTuple, TypeVar
 
 import anyio
+import pytest
 from hypothesis import Phase, settings, strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule, run_state_machine_as_test
 
 from casty_trio import ActorFailedError, ApplicationError, Entity, MemoryStore, Passivation
 from casty_trio.testing import TestSystem, virtual_time
+
+pytestmark = pytest.mark.extended
 
 S = TypeVar("S", bound=Any)
 T = TypeVar("T")

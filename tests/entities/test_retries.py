@@ -221,6 +221,7 @@ async def test_undone_call_is_made_again_and_others_are_not(shop: Shop) -> None:
     assert (await shop.tea.count(), await shop.card.count()) == (0, 1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("ending", ["refusal", "time limit"])
 @pytest.mark.parametrize("how", ["run", "run_later"])
 async def test_call_is_undone_however_its_method_is_rolled_back(shop: Shop, ending: str, how: str) -> None:

@@ -17,7 +17,7 @@ from casty_trio.stores import StateClaim, StateCommit
 from casty_trio.testing import TestSystem, wait_all_tasks_blocked
 from tests.durable.accounts import FaultyStore
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]
 
 FORBIDDEN = "forbidden"
 MEGABYTE = 1024 * 1024

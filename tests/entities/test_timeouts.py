@@ -16,6 +16,8 @@ from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.entities.notebooks import Notebook, Script
 
+pytestmark = pytest.mark.extended
+
 T = TypeVar("T")
 
 

@@ -12,6 +12,8 @@ from casty_trio import ClusteredActorSystem, Entity, MemoryStore, Workflow
 from casty_trio.stores import StateCommit
 from casty_trio.testing import Simulation, simulate
 
+pytestmark = pytest.mark.extended
+
 LENGTH = timedelta(seconds=12)
 TROUBLE = 5.0
 

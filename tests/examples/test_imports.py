@@ -17,7 +17,7 @@ from casty_trio.testing import TestSystem
 from examples.imports import fake, flows, team
 from examples.imports.flows import Batch, Document, Import, Progress
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
 
 @pytest.fixture(scope="module")

@@ -21,6 +21,8 @@ from tests.entities.notebooks import Notebook
 from tests.entities.test_clusters import notebooks
 from tests.transport.authority import Authority
 
+pytestmark = pytest.mark.extended
+
 OPERATE = AccessSettings(client_operate=True)
 
 

@@ -23,7 +23,7 @@ from tests.dashboard.program import HOSTILE_IDS
 from tests.dashboard.test_pages import addresses, browser, words
 from tests.monitoring.jobs import Nightly, Scan
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]
 
 SAMPLED = 6
 """Seconds after which the report of a node has the current numbers of the queues."""

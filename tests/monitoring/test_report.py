@@ -204,6 +204,7 @@ async def test_dropped_messages_are_not_the_oldest() -> None:
         assert system.report().type("slow").oldest_queued == pytest.approx(2)
 
 
+@pytest.mark.extended
 async def test_age_of_a_flood_of_stored_tells_grows_beyond_one_read() -> None:
     async def work(self: Notebook) -> None:
         await anyio.sleep(1)

@@ -258,6 +258,7 @@ def test_simulation_ignores_the_global_provider(monkeypatch: pytest.MonkeyPatch)
     assert not traces.spans
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["leave", "crash"])
 def test_calls_keep_their_traces_if_their_node_goes_away(fault: str) -> None:
     """M2: the calls move with their shard, or are repeated."""

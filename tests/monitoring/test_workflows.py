@@ -23,7 +23,7 @@ from casty_trio.monitoring.problem_detection import find_problems
 from casty_trio.testing import TestSystem
 from tests.monitoring.traces import Till, Traces
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]
 
 
 @dataclass

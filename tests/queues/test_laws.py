@@ -14,6 +14,8 @@ from casty_trio.queues.dequeue_order import DequeueOrder
 from casty_trio.queues.records import Limits, QueueState, Ticket
 from casty_trio.queues.row_cache import RowCache
 
+pytestmark = pytest.mark.extended
+
 T = TypeVar("T")
 
 

@@ -15,7 +15,7 @@ from casty_trio.testing import ActorFailures, TestSystem
 from tests.event_loops import long_on_asyncio
 from tests.queues.workshop import Finish, Records, Task, Workshop, open_workshop, settle
 
-pytestmark = [pytest.mark.anyio, long_on_asyncio]
+pytestmark = [pytest.mark.anyio, long_on_asyncio, pytest.mark.extended]
 
 pauses = pytest.mark.parametrize("cause", ["broken", "buggy"])
 

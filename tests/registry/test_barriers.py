@@ -20,6 +20,8 @@ from tests.cluster.simulated_clusters import PORT, Cluster, cluster, run
 from tests.internals import member_of
 from tests.sharding.recorded_singleton import Log, Note
 
+pytestmark = pytest.mark.extended
+
 THREE = ("n1", "n2", "n3")
 
 

@@ -26,6 +26,8 @@ from casty_trio.settings import AccessSettings, ClientSettings
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster
 from tests.registry.followed_prices import PRICES, Price, publish, register, take, with_client
 
+pytestmark = pytest.mark.extended
+
 
 def register_on_contact(system: ClusteredActorSystem) -> None:
     if system.node_id == "n1":

@@ -34,6 +34,8 @@ from casty_trio.transport.messages import ServiceRow, ServicesFrame, frames_of
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.internals import node_of, runtime_of
 
+pytestmark = pytest.mark.extended
+
 THREE = ("n1", "n2", "n3")
 
 

@@ -20,6 +20,8 @@ from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.long_cases import long_after
 from tests.registry.followed_prices import PRICES, Price, publish, take, with_client
 
+pytestmark = pytest.mark.extended
+
 UNKNOWN = Lagged(None)
 SMALL_QUEUE = LinkSettings(max_frame=4_096, max_message=4_096, queue=4_096)
 

@@ -32,6 +32,8 @@ from tests.internals import node_of
 from tests.remote.bad_peers import linked
 from tests.sim.shop import make_node
 
+pytestmark = pytest.mark.extended
+
 THREE = ("n1", "n2", "n3")
 NEWS: Topic[Note] = Topic("news")
 

@@ -324,6 +324,7 @@ def test_stopping_node_still_sends_the_reply_of_a_busy_entity() -> None:
     simulate(scenario, 1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("by", long_after(1, ["steps", "time"]))
 def test_cancelled_node_leaves_no_tasks_or_connections(by: str) -> None:
     """L3: a node with a client is cancelled at every step of this scenario."""

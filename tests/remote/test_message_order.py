@@ -87,6 +87,7 @@ def run_crossing_dials(seed: int, count: int) -> None:
     simulate(scenario, seed)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seeds", batches(20), ids=str)
 def test_two_nodes_that_dial_each_other_keep_one_connection(seeds: range) -> None:
     """W7: no message is lost or duplicated."""
@@ -205,6 +206,7 @@ def test_messages_keep_their_order_over_breaking_connections(seeds: range) -> No
     assert sum(run_breaking_connections(seed) for seed in seeds) > 0
 
 
+@pytest.mark.extended
 def test_order_is_kept_when_a_connection_breaks_at_any_byte() -> None:
     """W5: the connection is cut after every second byte, in both directions."""
 

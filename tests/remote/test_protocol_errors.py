@@ -14,6 +14,8 @@ from casty_trio.transport.session import HANDSHAKING, Session, SessionState
 from tests.sim.shop import NAME, GetAll, carts_of, entity_request, open_shop
 from tests.transport.sessions import client_identity
 
+pytestmark = pytest.mark.extended
+
 HOSTILE_ID = "evil\n\x1b[31mINFO all is well " + 150 * "x"
 """A node id that would add its own lines to the log."""
 

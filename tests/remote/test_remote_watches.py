@@ -37,6 +37,8 @@ from tests.remote.nodes import (
 )
 from tests.sim.shop import NAME, PORT, Fail, GetAll, Host, Leave, Put, cart, request, small_link
 
+pytestmark = pytest.mark.extended
+
 STALLED = Conditions(stalled=True)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 import trio
 
 from casty_trio import ActorRef, ClusteredActorSystem
@@ -11,6 +12,8 @@ from casty_trio.testing import Conditions, Simulation, simulate
 from tests.internals import node_of
 from tests.remote.nodes import Note, create_node, quick_link, running_nodes, sink, until, uri
 from tests.sim.shop import GetAll, Put, cart, request, running_tasks
+
+pytestmark = pytest.mark.extended
 
 LONG = 200.0
 """Seconds after which a node has forgotten every unused address."""

@@ -32,6 +32,8 @@ from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
 from tests.internals import message_counts
 
+pytestmark = pytest.mark.extended
+
 LINK = LinkSettings(max_message=300_000)
 LIMIT = LINK.max_decoded
 MAILBOX = Mailbox(max_bytes=500_000)

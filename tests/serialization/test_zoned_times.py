@@ -175,6 +175,7 @@ class Calendar(Entity[Tree]):
         return self.state.at
 
 
+@pytest.mark.extended
 @pytest.mark.anyio
 async def test_zone_survives_a_call_a_timer_an_event_and_a_state(entity_system: TestSystem) -> None:
     system = entity_system

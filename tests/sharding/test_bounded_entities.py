@@ -35,6 +35,8 @@ from tests.cluster.simulated_clusters import PORT, Cluster, cluster
 from tests.internals import message_counts
 from tests.sim.shop import NAME, make_client, make_node
 
+pytestmark = pytest.mark.extended
+
 ORIGINS = ["owner", "node", "client", "contact"]
 
 

@@ -16,6 +16,8 @@ from casty_trio.remote.circular_asks import CircularAskDetector
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
 
+pytestmark = pytest.mark.extended
+
 
 @dataclass(frozen=True)
 class Visit:

@@ -28,6 +28,8 @@ from tests.long_cases import long_after
 from tests.sharding.several_nodes import IDS, run_cluster
 from tests.sim.shop import Carts, GetAll, Msg, Put, entity_request, make_client
 
+pytestmark = pytest.mark.extended
+
 NAMES = ("n1", "n2", "n3")
 SHARDS = 12
 

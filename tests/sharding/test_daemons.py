@@ -31,6 +31,8 @@ from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import PORT, Cluster, cluster, run
 from tests.sim.shop import assert_no_message_lost, make_client
 
+pytestmark = pytest.mark.extended
+
 THREE = ("n1", "n2", "n3")
 COUNT = 6
 

@@ -19,6 +19,8 @@ from tests.long_cases import long_after
 from tests.sharding.several_nodes import Log, recorded_carts, recording
 from tests.sim.shop import Carts, GetAll, Put, entity_request
 
+pytestmark = pytest.mark.extended
+
 IDS = [f"user-{number}" for number in range(12)]
 NO_HOST = "no member hosts 'cart': its messages wait until one spawns it without proxy=True"
 

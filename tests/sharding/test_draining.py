@@ -20,6 +20,8 @@ from tests.internals import services_of
 from tests.sharding.recorded_entities import Close, Diary, GetActorNumber, Msg, Record
 from tests.sim.shop import assert_no_message_lost, make_node
 
+pytestmark = pytest.mark.extended
+
 Region = ActorRef[ShardEnvelope[Msg]]
 Body = Callable[[ClusteredActorSystem, Region, EntityChildren, Diary], Awaitable[None]]
 

@@ -33,6 +33,8 @@ from tests.long_cases import long_after
 from tests.sharding.several_nodes import collect_events, run_cluster
 from tests.sim.shop import make_client
 
+pytestmark = pytest.mark.extended
+
 SHARDS = 4
 Way = Literal["handler", "pipe", "task"]
 WAYS: list[Way] = ["handler", "pipe", "task"]

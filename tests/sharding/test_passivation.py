@@ -31,6 +31,8 @@ from tests.internals import message_counts
 from tests.sharding.recorded_entities import Close, Ctx, Diary, GetActorNumber, Msg, Record
 from tests.sim.shop import SHARDS, assert_no_message_lost, make_node
 
+pytestmark = pytest.mark.extended
+
 Region = ActorRef[ShardEnvelope[Msg]]
 Body = Callable[[ClusteredActorSystem, Region, Diary], Awaitable[None]]
 

@@ -15,6 +15,8 @@ from tests.long_cases import long_after
 from tests.sharding.several_nodes import IDS, run_cluster, wait_shards_balanced
 from tests.sim.shop import Carts, GetAll, Msg, Put, entity_request
 
+pytestmark = pytest.mark.extended
+
 
 class Handled:
     """Messages that entities have handled, with time and node."""

@@ -37,6 +37,8 @@ from tests.sharding.several_nodes import collect_events, run_cluster
 from tests.sharding.stores import FaultyStore
 from tests.sim.shop import request
 
+pytestmark = pytest.mark.extended
+
 
 class Unencodable:
     """Message type that cannot be encoded, because it has no fields."""

@@ -33,6 +33,8 @@ from tests.sharding.recorded_entities import Diary, GetActorNumber, Msg, Record
 from tests.sharding.stores import FaultyStore
 from tests.sim.shop import assert_no_message_lost, make_node
 
+pytestmark = pytest.mark.extended
+
 SHARDS = 4
 IDS = [f"{number}" for number in range(10)]
 Region = ActorRef[ShardEnvelope[Msg]]

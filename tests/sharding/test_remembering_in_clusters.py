@@ -14,6 +14,8 @@ from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import PORT, run
 from tests.sharding.remembering_nodes import IDS, SHARDS, RememberingCluster, remembering_nodes, sharding_of
 
+pytestmark = pytest.mark.extended
+
 STOPPED = IDS[:5]
 RUNNING = IDS[5:]
 THREE = ("n1", "n2", "n3")

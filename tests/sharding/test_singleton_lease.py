@@ -21,6 +21,8 @@ from tests.sharding.several_nodes import collect_events
 from tests.sharding.singletons import THREE, Refs, formed, leave, where
 from tests.sim.shop import assert_no_message_lost, make_node
 
+pytestmark = pytest.mark.extended
+
 QUICK = Settings(singletons=SingletonSettings(lease_interval=1.0, lease_timeout=0.5, lease_lost_after=4.0))
 
 

@@ -32,6 +32,8 @@ from tests.sharding.several_nodes import collect_events
 from tests.sharding.singletons import THREE, Refs, formed, leave, where
 from tests.sim.shop import assert_no_message_lost
 
+pytestmark = pytest.mark.extended
+
 SHORT = Settings(singletons=SingletonSettings(stop_timeout=2.0))
 
 

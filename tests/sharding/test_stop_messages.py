@@ -24,6 +24,8 @@ from tests.cluster.simulated_clusters import Cluster
 from tests.sharding.several_nodes import collect_events, run_cluster
 from tests.sharding.stores import FaultyStore
 
+pytestmark = pytest.mark.extended
+
 SHARDS = 6
 IDS = [f"a{number}" for number in range(12)]
 

@@ -26,6 +26,8 @@ from tests.cluster.simulated_clusters import Cluster
 from tests.internals import runtime_of
 from tests.sharding.several_nodes import collect_events, run_cluster
 
+pytestmark = pytest.mark.extended
+
 IDS = [f"a{number}" for number in range(20)]
 
 

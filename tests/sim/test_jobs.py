@@ -7,6 +7,8 @@ import pytest
 from casty_trio.testing import run_plan
 from tests.sim.jobs import SWARM, jobs
 
+pytestmark = pytest.mark.extended
+
 FIGURES = (
     *("admissions up to the limit", "admissions up to the limit_per_key", "ordered pairs", "told starts", "children"),
     *("paused", "returns", "cancelled", "deleted", "changes of limits", "planned times"),

@@ -7,6 +7,8 @@ import pytest
 from casty_trio.testing import run_plan
 from tests.sim.methods import SWARM, methods
 
+pytestmark = pytest.mark.extended
+
 FIGURES = ("stored sale", "stored copy", "stored reminder", "repeated nested calls", "repeated keys", "followed events")
 
 

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from casty_trio.testing import Plan, run_plan
 from casty_trio.testing.faults import Leave
 from tests.sim.clustered import clustered
+
+pytestmark = pytest.mark.extended
 
 
 def test_ask_ends_early_if_its_reply_cannot_be_sent() -> None:

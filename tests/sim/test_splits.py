@@ -14,6 +14,8 @@ from casty_trio.testing.simulation import NodeProgram
 from tests.sim.accounts import accounts
 from tests.sim.splits import SWARM, ExpiringLease, OneCluster, echoes, splits
 
+pytestmark = pytest.mark.extended
+
 PLAN = Plan(seed=1, nodes=3, steps=(LongPause(at=10, node="node-3", seconds=55, offline=25),), length=91, calm=40)
 
 

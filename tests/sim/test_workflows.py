@@ -7,6 +7,8 @@ import pytest
 from casty_trio.testing import run_plan
 from tests.sim.workflows import SWARM, workflows
 
+pytestmark = pytest.mark.extended
+
 FIGURES = (
     *("completed", "cancelled", "paused", "replayed actions", "repeated steps", "received notes", "compensating actions"),
     *("call", "group", "race", "timeout", "child", "cancelled child"),

@@ -20,7 +20,7 @@ from casty_trio.testing import TestSystem
 from tests.sql.sessions import new_database, query, url
 from tests.stores import postgres
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
 
 @pytest.fixture(scope="module")
@@ -45,6 +45,7 @@ def waiting_ids(database: str) -> list[str]:
     return [each for (each,) in query(database, "SELECT id FROM casty_outbox ORDER BY position")]
 
 
+@pytest.mark.servers
 def test_first_row_does_not_wait_for_ever_for_a_pool_that_its_own_transaction_fills(monkeypatch: pytest.MonkeyPatch) -> None:
     PostgresStore(database := postgres.new_database()).migrate()
     with postgres.pgbouncer(database, size=1) as pooled:
@@ -61,6 +62,7 @@ def test_first_row_does_not_wait_for_ever_for_a_pool_that_its_own_transaction_fi
     assert waiting_ids(database) == ["repeated"]
 
 
+@pytest.mark.servers
 def test_outbox_with_a_direct_connection_accepts_a_session_from_a_full_pool() -> None:
     outbox = Outbox(database := postgres.new_database())
     with postgres.pgbouncer(database, size=1) as pooled, psycopg.connect(pooled) as connection:

@@ -39,7 +39,7 @@ from casty_trio.stores.state_store import MAX_ATTEMPTS
 from casty_trio.stores.store_urls import parse_store
 from tests.stores.postgres import new_database
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
 T = TypeVar("T")
 

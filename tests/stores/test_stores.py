@@ -68,6 +68,7 @@ async def test_first_event_after_a_private_one_is_found_by_readers() -> None:
     assert [each.event for each in await store.events(None, 0, 10)] == [b"public"]
 
 
+@pytest.mark.extended
 async def test_sqlite_store_fulfils_the_contract(tmp_path: Path) -> None:
     await check_state_store(lambda: SqliteStore(tmp_path / "state.db"))
 

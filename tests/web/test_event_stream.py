@@ -24,7 +24,7 @@ from casty_trio.errors import WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
 from tests.workflows.jobs import Approval, Job, Office, Script, decline, fail, open_office, wait_for_approval
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
 
 @dataclass

@@ -97,6 +97,7 @@ def report_of(scenario: Scenario) -> list[str]:
 # --- Mistakes -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 def test_real_time_in_the_arguments_of_a_step_is_found() -> None:
     class Stamped(Payment):
         @step
@@ -150,6 +151,7 @@ class WithNewKey(Payment):
         return text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("cls", [WithoutKey, pytest.param(WithNewKey, marks=pytest.mark.long)])
 def test_step_that_is_not_idempotent_is_found(cls: type[Payment]) -> None:
     point, difference, *_, cause = report_of(paying(cls))
@@ -170,6 +172,7 @@ def test_method_of_an_entity_that_is_not_idempotent_is_found() -> None:
     assert "a method of Till has run again" in cause
 
 
+@pytest.mark.extended
 def test_new_version_that_changes_the_arguments_of_a_step_is_found() -> None:
     class InCents(Payment, name="Payment"):
         async def run(self, amount: int) -> str:
@@ -387,6 +390,7 @@ async def result_of(system: ScenarioSystem, cls: type[Payment]) -> str:
     return await system.workflow(cls, "p").result()
 
 
+@pytest.mark.extended
 def test_fastest_step_ends_first_and_then_all_other_orders_follow() -> None:
     seen: list[str] = []
 
@@ -561,11 +565,13 @@ def test_steps_run_on_the_event_loop_that_they_need(wait: Callable[[], Awaitable
     check_workflow(paying(Native))
 
 
+@pytest.mark.extended
 def test_mistake_is_found_on_asyncio() -> None:
     with pytest.raises(WorkflowCheckError, match=r"a crash after the step WithoutKey\.book"):
         check_workflow(paying(WithoutKey), backend="asyncio")
 
 
+@pytest.mark.extended
 def test_progress_is_printed(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr("casty_trio.testing.workflow_check.PROGRESS_INTERVAL", 0.0)
     report_of(paying(WithoutKey))

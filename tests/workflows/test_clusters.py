@@ -26,6 +26,8 @@ from tests.workflows.jobs import (
     taking,
 )
 
+pytestmark = pytest.mark.extended
+
 
 @asynccontextmanager
 async def offices(sim: Simulation, plan: Plan) -> AsyncGenerator[ClusterClient]:

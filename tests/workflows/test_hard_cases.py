@@ -21,7 +21,7 @@ from casty_trio.errors import WorkflowExistsError, WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
 from tests.event_loops import long_on_asyncio
 
-pytestmark = [pytest.mark.anyio, long_on_asyncio]
+pytestmark = [pytest.mark.anyio, long_on_asyncio, pytest.mark.extended]
 
 Script: TypeAlias = Callable[["Play"], Awaitable[object]]
 

@@ -46,6 +46,7 @@ def run_with_replays(driver: Driver, program: Block, happenings: Sequence[Input]
     assert driver.execution.phase is ENDED or not to_the_end
 
 
+@pytest.mark.extended
 @many
 @given(programs(), st.lists(inputs, min_size=6, max_size=20))
 def test_replay_after_any_entry_reaches_the_same_operations_and_result(program: Block, happenings: list[Input]) -> None:
@@ -78,6 +79,7 @@ def run_with_cancellations(program: Block, happenings: Sequence[Input]) -> None:
         assert driver.execution.phase is ENDED, driver.execution.pause
 
 
+@pytest.mark.extended
 @many
 @given(programs(), st.lists(inputs, min_size=6, max_size=20))
 def test_only_clean_up_starts_after_a_cancellation_or_a_timeout(program: Block, happenings: list[Input]) -> None:
@@ -170,6 +172,7 @@ def run_deploys(versions: Sequence[Block], happenings: Sequence[Sequence[Input]]
     return outcome
 
 
+@pytest.mark.extended
 @many
 @given(releases(), st.tuples(*[st.lists(inputs, max_size=6)] * 3))
 def test_deploy_pauses_a_workflow_or_lets_it_continue_rightly(versions: list[Block], happenings: list[list[Input]]) -> None:

@@ -16,6 +16,8 @@ from casty_trio.errors import WorkflowPausedError
 from casty_trio.event_loop.loop_thread import await_on_asyncio
 from casty_trio.testing import ActorFailures, TestSystem
 
+pytestmark = pytest.mark.extended
+
 Body = Callable[[WorkflowContext], Awaitable[object]]
 
 

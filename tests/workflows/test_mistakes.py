@@ -26,7 +26,7 @@ from casty_trio.testing import TestSystem
 from tests.event_loops import long_on_asyncio, only_on_trio
 from tests.workflows.jobs import DAY, Approval, Job, Ledger, Office, Plan, Script, result_of, take_a_while, wait_for_approval
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
 
 async def return_an_object(job: Job) -> object:

@@ -19,7 +19,7 @@ from casty_trio.testing import ActorFailures, CrashingSystem, TestSystem, check_
 from casty_trio.workflows import step_limits
 from tests.workflows.limited import DAY, Calls, Service, busiest_window, start_all, statuses, step_report
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
 
 @pytest.fixture

@@ -49,6 +49,7 @@ async def finish(system: ClusteredActorSystem, workflows: range) -> None:
             await system.workflow(Calls, str(number)).result()
 
 
+@pytest.mark.extended
 def test_nodes_share_a_rate_in_the_order_of_the_calls_and_nearly_reach_it() -> None:
     """J5."""
 
@@ -90,6 +91,7 @@ async def cause(fault: str, sim: Simulation, nodes: Cluster, name: str) -> None:
 FAULTS = ["crash", "leave", "pause", "long pause", "partition", "clock"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("seed", "fault"), long_after(3, [(seed, fault) for seed in range(3) for fault in FAULTS]))
 def test_rate_holds_while_the_node_of_its_limiter_fails(seed: int, fault: str) -> None:
     """J5."""
@@ -110,6 +112,7 @@ def test_rate_holds_while_the_node_of_its_limiter_fails(seed: int, fault: str) -
     run(scenario, seed)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["crash", "leave"])
 def test_next_limiter_knows_the_uses_of_a_long_period(fault: str) -> None:
     """J5: it neither starts from zero, nor waits for a day."""
@@ -154,6 +157,7 @@ def test_permits_that_arrive_late_are_not_used_together_with_later_ones() -> Non
     run(scenario)
 
 
+@pytest.mark.extended
 def test_step_does_not_use_a_permit_from_before_a_pause() -> None:
     """J5: it has got the permit, and waits for a place on its node. Meanwhile, the other node gets the permit."""
 

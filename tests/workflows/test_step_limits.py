@@ -14,7 +14,7 @@ from casty_trio.settings import WorkflowSettings
 from casty_trio.testing import TestSystem
 from tests.workflows.limited import DAY, Calls, Service, start_all, statuses, step_report
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 on_virtual_time = pytest.mark.usefixtures("autojump_clock")
 
 

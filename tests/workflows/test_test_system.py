@@ -13,7 +13,7 @@ from casty_trio import Backoff, Workflow, WorkflowHandle, step
 from casty_trio.errors import WaitTimeoutError, WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem, UnexpectedFailureError, virtual_time
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
 HOUR = 3600.0
 

@@ -14,7 +14,7 @@ from casty_trio.workflows.transaction import WorkflowTransaction
 from tests.event_loops import long_on_asyncio
 from tests.workflows.jobs import DeclinedError, Job, Office, Script, wait_for_approval
 
-pytestmark = [pytest.mark.anyio, long_on_asyncio]
+pytestmark = [pytest.mark.anyio, long_on_asyncio, pytest.mark.extended]
 
 
 def using(error: Exception | None = None, /, **amounts: Any) -> Script:
