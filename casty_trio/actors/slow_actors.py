@@ -62,7 +62,7 @@ class SlowActors:
     # --- Handlers -----------------------------------------------------------------------------------------------------
 
     def start_handler(self, cell: WatchedActor, now: float, timeout: float) -> None:
-        """The actor awaits the result of a handler. After ``timeout`` seconds, the handler is cancelled."""
+        """Start to time an actor's handler, in order to log it if it is slow, and cancel it after ``timeout`` seconds."""
         self._started_at[cell] = now
         if now + self._slow_after < self._next_check.deadline:
             self._check_at(now + self._slow_after)
@@ -71,7 +71,7 @@ class SlowActors:
             self._watch_deadline(limit)
 
     def end_handler(self, cell: WatchedActor) -> None:
-        """The handler has ended, or the actor waits for something that is no handler."""
+        """Stop timing an actor's handler, and cancel its time limit."""
         self._started_at.pop(cell, None)
         if cell in self._limits:
             self._limits.pop(cell).close()

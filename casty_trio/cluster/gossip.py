@@ -409,7 +409,7 @@ class Gossip:
     # --- The table of the store ---------------------------------------------------------------------------------------
 
     def _is_unlisted(self, cluster: int) -> bool:
-        """Whether this node has a store, and a cluster is not the one in it."""
+        """Whether the store's table of members belongs to another cluster id. False without a store, and for the id 0."""
         return self.table is not None and cluster not in (0, self.table.cluster)
 
     def _follow_table(

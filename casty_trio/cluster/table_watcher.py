@@ -132,7 +132,7 @@ class TableWatcher:
         self._split = None
 
     def why_down(self, view: MembershipView) -> str:
-        """The reason why this member is down by the table; empty if it is not."""
+        """The reason why the store's table of members no longer counts this node as a member; empty if it does."""
         if self.was_restored:
             return "the store has lost changes, as after the restore of a backup"
         if self.own_row is None or self.table.cluster != view.cluster:

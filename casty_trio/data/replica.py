@@ -234,7 +234,7 @@ class Replica:
 
     @property
     def removed(self) -> tuple[EntryId, ...]:
-        """Entries that were removed before they have arrived."""
+        """The ids of the entries whose removal has reached this node before the entries themselves."""
         return tuple(self._removed)
 
     def change(self, change: ValueChange, time: int, *, by_client: bool = False) -> list[Edit]:

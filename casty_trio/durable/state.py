@@ -182,7 +182,7 @@ class DurableState:
         return encoded if self._unknown is None else self._unknown.add_to(encoded)
 
     def differs(self, encoded: bytes | None) -> bool:
-        """Whether an encoding describes another state than that after the last message."""
+        """Whether an encoded state differs from the state that the last message has left."""
         current = self._encoded
         if encoded == current:
             return False

@@ -118,7 +118,7 @@ class Transaction:
     def roll_back(self, failure: BaseException | None = None, sends: Sequence[HeldCall] = ()) -> Outcome:
         """Restore the state, drop all sends, and return a new `outcome` that contains only the given ``sends``.
 
-        Without a failure, the runner may still add a reply, and `finish`.
+        If ``failure`` is None, the transaction stays usable: the caller may add a reply to it, and then call `finish`.
         """
         drop_calls(self.outcome.held)
         self.outcome, self._new_state = Outcome(self._revision, held=list(sends), failure=failure), None

@@ -180,7 +180,7 @@ class EntityIndex:
 
 
 def _fits(value: object, member: Any) -> bool:
-    """Whether a field with this type can be equal to a value."""
+    """Whether a searched value has a type that the indexed field can contain."""
     if get_origin(member) is Literal:
         return any(type(value) is type(each) and value == each for each in get_args(member))
     if isinstance(value, bool):

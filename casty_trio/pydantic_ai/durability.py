@@ -23,6 +23,8 @@ from pydantic_ai.durable_exec import (
     replay_scope,
 )
 from pydantic_ai.models import Model, ModelRequestContext
+from pydantic_ai.models.test import TestModel
+from pydantic_ai.providers import infer_provider_class
 from pydantic_ai.tools import AgentDepsT
 
 from casty_trio import StepKeywords, current_workflow, step
@@ -101,6 +103,8 @@ class CastyDurability(BaseDurabilityCapability[AgentDepsT]):
 
     def for_agent(self, agent: AbstractAgent[AgentDepsT, Any]) -> AbstractCapability[AgentDepsT]:
         _prepare_schemas()
+        if isinstance(agent.model, str):
+            _import_model_libraries(agent.model)
         pending_calls = PendingCalls.for_handlers_in(agent.root_capability)
         return CombinedCapability([UnhandledErrors(), *pending_calls, super().for_agent(agent)])
 
@@ -144,6 +148,16 @@ def _prepare_schemas() -> None:
     for annotation in (ModelResponse, CallToolResult):
         with suppress(ValidationError):
             CODEC.load(annotation, None)
+
+
+def _import_model_libraries(name: str) -> None:
+    """Import the provider's SDK for a model such as ``"openai:gpt-5"``, and the prices of all models.
+
+    A durable agent creates a named model only in its runs. There, these imports would block the node for seconds.
+    """
+    TestModel()  # the first model of any kind loads the prices, and this one needs no credentials
+    with suppress(ImportError, ValueError):  # a resolver of the program may know the name; otherwise, the run reports it
+        infer_provider_class(name.partition(":")[0])
 
 
 def _workflow_id(_: RunContext[Any]) -> str:

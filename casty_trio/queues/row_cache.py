@@ -45,7 +45,7 @@ class RowCache:
         return len(self._values) + len(self._written) + len(self._bounds) > MAX_CACHED
 
     def is_cached(self, key: bytes) -> bool:
-        """Whether `get` needs no read."""
+        """Whether `get` can return an item without reading the store."""
         return key in self._written or self._known_until(key) is not None
 
     async def prefetch(self, keys: Iterable[bytes]) -> None:

@@ -207,7 +207,7 @@ class Feeds:
             source.outbox.put(feed.number, Follow(feed.number, feed.topic, late=feed.is_ready))
 
     def _lose(self, source: Source) -> None:
-        """Expect nothing more from a source, and report a gap unless it has stopped in order."""
+        """Stop expecting messages from a publishing node. Report a gap to followers, unless it has shut down cleanly."""
         source.outbox, source.is_lost = None, not source.has_stopped
         for feed in self._by_number.values():
             has_missed = feed.is_ready and (source.is_lost or source in feed.unconfirmed)

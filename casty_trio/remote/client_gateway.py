@@ -69,7 +69,7 @@ class ClientActorRef(WatchableRef[Any]):
 
     @property
     def key(self) -> tuple[str, int]:
-        """Path and incarnation in the client."""
+        """The path and the incarnation by which the client identifies this actor."""
         return self.client_path, self._incarnation
 
     def belongs_to(self, runtime: object) -> bool:

@@ -150,7 +150,7 @@ class RebalanceThrottle:
         return min(self.movable_at(shard), self._attempts.of(shard)[1] + LEAVING_PAUSE)
 
     def movable_at(self, shard: int) -> float:
-        """The time from which a shard may move; minus infinity if it has not tried to."""
+        """The earliest time for the next move of a shard. The pause doubles with each attempt; the first one has none."""
         times, last = self._attempts.of(shard)
         return last + min(self._min_stay * 2.0 ** min(times - 1, 30), self._max_stay)
 
@@ -784,7 +784,7 @@ class ShardCoordinator:
                 self._send(uid, message)
 
     def _assignments_after(self, number: int) -> tuple[Assignment, ...]:
-        """The assignments after a number, in order."""
+        """The shard assignments with a sequence number above ``number``, oldest first."""
         new = takewhile(lambda assignment: assignment.number > number, reversed(self.assignments.values()))
         return tuple(new)[::-1]
 

@@ -192,6 +192,6 @@ class LocalShards:
 
 
 def part_way(part: float, until: float) -> float:
-    """The point in time after a part of the time between now and `until`."""
+    """Return the time at which the fraction ``part`` (0 to 1) of the period from now to ``until`` has passed."""
     now = current_time()
     return now + (until - now) * part

@@ -109,7 +109,7 @@ class MoveSchedule:
         return True
 
     def is_short_of_time(self, now: float) -> bool:
-        """Whether this node leaves, and half of the time for the work is over."""
+        """Whether this node leaves, and its entities have used half of their time to finish their work."""
         return now >= self._short_from
 
     def is_work_over(self, now: float) -> bool:

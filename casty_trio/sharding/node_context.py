@@ -147,7 +147,7 @@ class NodeContext:
         await self._changed.wait()
 
     async def wait_until(self, is_done: Callable[[], bool], until: float = math.inf) -> None:
-        """Wait until something is done, or until a point in scheduler time. It looks again after each change."""
+        """Wait until ``is_done()`` is true, or until the scheduler time ``until``. Each `notify` repeats the test."""
         with anyio.CancelScope(deadline=until):
             while not is_done():
                 await self.wait_changed()

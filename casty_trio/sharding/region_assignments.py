@@ -303,7 +303,7 @@ class RegionAssignments:
         return self._is_up_to_date and not self.has_hosts
 
     def is_abandoned(self, shard: int) -> bool:
-        """Whether no node has a shard, and none may be given it."""
+        """Whether a shard has no owner, and no node could become its owner."""
         return self.has_no_hosts and not self.routes[shard] and shard not in self._pending
 
     def is_settled(self, youngest: int) -> bool:

@@ -255,7 +255,7 @@ class RememberedEntities:
             self._store.release(shard)
 
     def _next_call(self, shard: int) -> _StoredIds | None:
-        """The ids of a shard if the store has to be called for them."""
+        """Return the remembered ids of a shard that runs here if they are unclaimed or have unstored changes; else None."""
         ids = self._owned.get(shard)
         may_call = not self._closed and self._router.assignments.accepts(shard)
         return ids if may_call and ids is not None and (ids.changes or not ids.is_claimed) else None

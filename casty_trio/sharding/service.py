@@ -109,7 +109,7 @@ class ShardingService:
 
     @asynccontextmanager
     async def open(self) -> AsyncGenerator[None]:
-        """Wake regions and coordinators when a time has come."""
+        """Run the background tasks of sharding: the timer of regions and coordinators, and the clean-up of queries."""
         async with self._node.nursery.open():
             self._node.nursery.start_soon(self._node.timer.run, "sharding")
             self._node.nursery.start_soon(partial(self.queries.end_moved, self._node.wait_changed), "queries")

@@ -292,7 +292,7 @@ class SingletonState:
         return self._advance(now)
 
     def stopped(self, now: float) -> list[SendToMember]:
-        """Go to IDLE, and grant the waiting claims. Call it when no actor runs, and the successor has the messages."""
+        """Release the singleton to the nodes that wait for it, after its actor has ended and its messages were sent on."""
         if self.phase is SingletonPhase.STOPPING:
             self.phase = SingletonPhase.IDLE
             claims, self._claims = self._claims, {}

@@ -213,8 +213,6 @@ TLS_RECORDS: Final = (b"\x15\3", b"\x16\3")
 
 
 class SessionState(enum.Enum):
-    """The states of a session."""
-
     AWAIT_WELCOME = "the peer has not replied to HELLO"
     AWAIT_READY = "CONFIRM is sent"
     AWAIT_HELLO = "an acceptor at its start"

@@ -134,7 +134,7 @@ class PermitPool:
         self._spread_until = -math.inf  # when the permits so far would have been lent at even intervals
 
     def lend(self, report: PermitReport, now: float) -> Grant:
-        """Take the report of a node, and give it the free permits for which its steps are first in line."""
+        """Record a node's report on its steps, and grant it the free permits for which these steps are first in line."""
         own_rate = Rate(report.count, per=report.per)
         node = self._nodes.setdefault(report.node, _Borrower(own_rate))
         if report.number <= node.number:  # repeated or overtaken
