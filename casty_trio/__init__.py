@@ -20,7 +20,7 @@ from casty_trio.actors.shutdown_signals import SignalScope
 from casty_trio.actors.system_shutdown import ShutdownHook
 from casty_trio.client.client import ClusterClient
 from casty_trio.client.sync_client import SyncClient, SyncEntity, SyncWorkflowHandle
-from casty_trio.cluster.downing import (
+from casty_trio.cluster.split_brain_strategies import (
     Decision,
     DownAll,
     DowningStrategy,

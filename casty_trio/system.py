@@ -19,7 +19,7 @@ from casty_trio.actors.refs import ReplySlot
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.shutdown_signals import SignalScope, termination_signals
 from casty_trio.actors.system_shutdown import Phase, ShutdownHook
-from casty_trio.cluster.downing import DowningStrategy
+from casty_trio.cluster.split_brain_strategies import DowningStrategy
 from casty_trio.cluster_runtime.life_cycle import Health
 from casty_trio.cluster_runtime.runtime import ClusterRuntime
 from casty_trio.discovery.lookups import Addresses

@@ -25,7 +25,7 @@ from casty_trio.cli.node_process import NodeProcess, Programs
 from casty_trio.cli.option_parser import Subcommands, split_commas
 from casty_trio.cli.state import create_store
 from casty_trio.cli.workers import MAX_WORKERS, Supervisor, follow_supervisor, options_of_worker, worker_number
-from casty_trio.cluster.downing import DowningStrategy, KeepLease, KeepMajority, KeepOldest
+from casty_trio.cluster.split_brain_strategies import DowningStrategy, KeepLease, KeepMajority, KeepOldest
 from casty_trio.discovery import from_text
 from casty_trio.discovery.lookups import DEFAULT_PORT
 from casty_trio.entities.entity import Entity

@@ -25,8 +25,8 @@ from casty_trio.model.events import ContactPointAdded, ContactPointRemoved, Cont
 from casty_trio.model.failures import unwrap_group
 from casty_trio.model.member import Member, MemberStatus
 from casty_trio.transport.connector import RETRY, describe_dial_error
+from casty_trio.transport.handshake_and_session import PERMANENT, UNTRUSTED
 from casty_trio.transport.link import ABORT_TIMEOUT, Link
-from casty_trio.transport.session import PERMANENT, UNTRUSTED
 
 log: Log = library_logger("client")
 

@@ -31,8 +31,8 @@ from casty_trio.model.traced_message import bare_message
 from casty_trio.serialization.codec import Codec
 from casty_trio.settings import Settings
 from casty_trio.transport.connector import Connector
+from casty_trio.transport.handshake_and_session import Dial, Identity, Offer, uid_of
 from casty_trio.transport.link import Link
-from casty_trio.transport.session import Dial, Identity, Offer, uid_of
 
 if TYPE_CHECKING:
     from casty_trio.stores.member_directory import StoreDirectory

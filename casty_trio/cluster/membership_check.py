@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from casty_trio.cluster.downing import (
+from casty_trio.cluster.split_brain_strategies import (
     Decision,
 )
 

@@ -31,7 +31,7 @@ from typing import Annotated, Final, TypeVar
 import msgspec
 from msgspec import Meta
 
-from casty_trio.cluster.downing import removal_margin
+from casty_trio.cluster.split_brain_strategies import removal_margin
 from casty_trio.model.member import Count, Member, MemberStatus, by_address
 from casty_trio.serialization.protocol_messages import encode_message
 from casty_trio.settings import ClusterSettings

@@ -27,7 +27,6 @@ from msgspec.structs import astuple
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster import failure_detector, messages
-from casty_trio.cluster.downing import DowningStrategy
 from casty_trio.cluster.failure_detector import FailureDetector
 from casty_trio.cluster.gossip import (
     Gossip,
@@ -52,6 +51,7 @@ from casty_trio.cluster.messages import (
     SurveyReply,
 )
 from casty_trio.cluster.split_brain_resolver import SplitBrainResolver
+from casty_trio.cluster.split_brain_strategies import DowningStrategy
 from casty_trio.cluster.state_machines import EffectQueue, WakeupTimer
 from casty_trio.cluster.store_contact import StoreContact
 from casty_trio.errors import ProtocolError

@@ -20,13 +20,13 @@ from typing import Final
 import anyio
 
 from casty_trio.actors.service_nursery import ServiceNursery
-from casty_trio.cluster import downing
-from casty_trio.cluster.downing import Downing, DowningStrategy, KeepLease, Situation, StoreDecides
+from casty_trio.cluster import split_brain_strategies as downing
 from casty_trio.cluster.downing_lease import probe_lease, request_lease
 from casty_trio.cluster.failure_detector import FailureDetector
 from casty_trio.cluster.gossip import Gossip
 from casty_trio.cluster.membership_check import MIN_REPLY_VALIDITY, MembershipCheck
 from casty_trio.cluster.membership_view import MembershipView, unreachable_pairs, unreachable_uids
+from casty_trio.cluster.split_brain_strategies import Downing, DowningStrategy, KeepLease, Situation, StoreDecides
 from casty_trio.cluster.store_contact import StoreContact
 from casty_trio.cluster.table_watcher import Suspects
 from casty_trio.model.events import ClusterState

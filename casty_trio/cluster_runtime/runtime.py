@@ -29,10 +29,10 @@ from typing import Literal
 
 from casty_trio.actors.mailbox_items import InDoubtMessage, MessagesWaiting
 from casty_trio.actors.runtime import ActorRuntime
-from casty_trio.cluster.downing import DowningStrategy, KeepMajority, StoreDecides
 from casty_trio.cluster.member_events import current_events
 from casty_trio.cluster.seed_discovery import SeedDiscovery
 from casty_trio.cluster.service import ClusterService
+from casty_trio.cluster.split_brain_strategies import DowningStrategy, KeepMajority, StoreDecides
 from casty_trio.cluster_runtime.actors import ClusterActors
 from casty_trio.cluster_runtime.clients import ClientSubscriptions
 from casty_trio.cluster_runtime.hooks import ConnectionHooks

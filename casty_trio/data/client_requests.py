@@ -12,7 +12,7 @@ import anyio
 from casty_trio.actors.refs import Carrier, ReplySlot
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.service_nursery import ServiceNursery
-from casty_trio.data.replica import Replica
+from casty_trio.data.crdt_replica import Replica
 from casty_trio.errors import DecodeError, RequestRefusedError, SystemClosedError
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.shared_data import Level, Position, ValueChange, ValueChanges

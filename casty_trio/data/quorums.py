@@ -15,8 +15,8 @@ import anyio
 from anyio.lowlevel import checkpoint
 
 from casty_trio.cluster.service import ClusterService
-from casty_trio.data import replica as protocol
-from casty_trio.data.replica import Replica, VersionMap
+from casty_trio.data import crdt_replica as protocol
+from casty_trio.data.crdt_replica import Replica, VersionMap
 from casty_trio.data.replication import Replicator
 from casty_trio.errors import NotEnoughNodesError, SystemClosedError
 from casty_trio.model.member import MemberStatus

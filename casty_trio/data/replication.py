@@ -17,8 +17,8 @@ import anyio
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster.service import ClusterService
 from casty_trio.cluster.state_machines import WakeupTimer
-from casty_trio.data import replica as protocol
-from casty_trio.data.replica import Edit, Message, Replica, VersionMap, Versions
+from casty_trio.data import crdt_replica as protocol
+from casty_trio.data.crdt_replica import Edit, Message, Replica, VersionMap, Versions
 from casty_trio.data.storage import DataStorage, Request
 from casty_trio.durable.store_calls import StoreCalls
 from casty_trio.errors import LinkClosedError, MessageTooLargeError

@@ -24,9 +24,9 @@ from anyio.lowlevel import checkpoint
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster.service import ClusterService
 from casty_trio.data.client_requests import ClientRequests
-from casty_trio.data.kinds import KindChecker
+from casty_trio.data.crdt_replica import Place, Replica
+from casty_trio.data.kind_conflicts import KindChecker
 from casty_trio.data.quorums import Quorums
-from casty_trio.data.replica import Place, Replica
 from casty_trio.data.replication import Replicator
 from casty_trio.data.view_cache import ViewCache
 from casty_trio.durable.store_calls import StoreCalls

@@ -22,7 +22,7 @@ import anyio
 import msgspec
 from anyio.lowlevel import checkpoint
 
-from casty_trio.data.replica import Replica, StatePart, VersionMap, pack, unpack
+from casty_trio.data.crdt_replica import Replica, StatePart, VersionMap, pack, unpack
 from casty_trio.durable.store_calls import StoreCalls
 from casty_trio.errors import CastyError, ProtocolError, StoreUnavailableError, SystemClosedError
 from casty_trio.logs import PrefixedLog

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from casty_trio.data.replica import Place, Replica
+from casty_trio.data.crdt_replica import Place, Replica
 from casty_trio.model.shared_data import Position, ValueName
 from casty_trio.model.shared_views import ItemReader, View
 

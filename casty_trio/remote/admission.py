@@ -24,7 +24,7 @@ from casty_trio.event_loop import running_loop
 from casty_trio.logs import ThrottledLogger
 from casty_trio.model.statistics import AccessStatistics
 from casty_trio.settings import AccessSettings
-from casty_trio.transport.session import REFUSALS
+from casty_trio.transport.handshake_and_session import REFUSALS
 
 COUNTED_CODES: Final = frozenset({*REFUSALS, "timeout", "crowded"})
 """Error codes with a count of their own. All others, which a peer can choose, are counted together."""

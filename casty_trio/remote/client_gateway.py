@@ -34,7 +34,7 @@ from casty_trio.remote.connection import (
 from casty_trio.remote.watches import RemoteWatches, Target
 from casty_trio.transport import messages
 from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.session import PeerLimitError
+from casty_trio.transport.handshake_and_session import PeerLimitError
 
 ABSENT_FOR: Final = 5.0
 """Seconds that a client may be disconnected before the watches of its actors end."""

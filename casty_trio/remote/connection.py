@@ -47,8 +47,8 @@ from casty_trio.serialization.encoded_message import EncodedMessage
 from casty_trio.serialization.refs import REPLY, unpack_reply
 from casty_trio.transport import messages
 from casty_trio.transport.frames import RUNNING_KINDS, FrameKind
+from casty_trio.transport.handshake_and_session import PeerLimitError
 from casty_trio.transport.link import Link
-from casty_trio.transport.session import PeerLimitError
 
 CLIENT_KINDS: Final = frozenset(
     {

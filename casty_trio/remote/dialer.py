@@ -15,8 +15,8 @@ from casty_trio.event_loop import current_time
 from casty_trio.logs import PrefixedLog, ThrottledLogger
 from casty_trio.remote.peers import Peer, Peers
 from casty_trio.transport.connector import RETRY, Admit, describe_dial_error, dial_error_cause
+from casty_trio.transport.handshake_and_session import PERMANENT, UNTRUSTED, Dial
 from casty_trio.transport.link import Link
-from casty_trio.transport.session import PERMANENT, UNTRUSTED, Dial
 
 FINAL_REFUSALS: Final = PERMANENT | UNTRUSTED | {"address", "gone"}
 """Handshake errors after which nothing waits any longer for a node that is no member. Members are dialled again."""

@@ -48,8 +48,8 @@ from casty_trio.serialization.codec import Codec
 from casty_trio.settings import LinkSettings
 from casty_trio.transport.connector import Admit, Connector
 from casty_trio.transport.frames import FrameKind
+from casty_trio.transport.handshake_and_session import Dial, Identity, Offer
 from casty_trio.transport.link import Link
-from casty_trio.transport.session import Dial, Identity, Offer
 
 ACCEPT_PAUSE: Final = 0.1
 """Seconds to wait after the operating system could not accept a connection, for example without file descriptors."""

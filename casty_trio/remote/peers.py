@@ -65,9 +65,9 @@ from casty_trio.serialization.codec import Codec
 from casty_trio.transport import messages
 from casty_trio.transport.crossing_dials import CrossingDials
 from casty_trio.transport.frames import FrameKind
+from casty_trio.transport.handshake_and_session import Dial, Offer
 from casty_trio.transport.link import Link
 from casty_trio.transport.message_buffer import BufferedMessage, MessageBuffer
-from casty_trio.transport.session import Dial, Offer
 
 RESENDABLE: Final = frozenset({FrameKind.ACTOR, FrameKind.DELIVER, FrameKind.ENTITY})
 """Frames that go to the next connection if the last one ended before they were written. REPLY does not: its ask ends."""

@@ -8,8 +8,8 @@ from typing import Any, cast
 import anyio
 
 from casty_trio.actors.service_nursery import ServiceNursery
-from casty_trio.cluster.downing import removal_margin
 from casty_trio.cluster.service import ClusterService
+from casty_trio.cluster.split_brain_strategies import removal_margin
 from casty_trio.errors import UsageError
 from casty_trio.event_loop import current_time, open_nursery
 from casty_trio.model.behavior import Behaviors, Singleton, check_initial_behavior, collect_wrappers

@@ -23,12 +23,12 @@ from casty_trio.model.restart_strategies import Backoff
 from casty_trio.settings import LinkSettings
 from casty_trio.tls import Config
 from casty_trio.transport.authentication import Authenticator, Secrets, SharedSecret, StoredSecret
+from casty_trio.transport.handshake_and_session import NONCE_SIZE, Dial, Identity, Offer, Session
 from casty_trio.transport.link import (
     Link,
     Secure,
     open_link,
 )
-from casty_trio.transport.session import NONCE_SIZE, Dial, Identity, Offer, Session
 from casty_trio.validation import check_instance
 
 Admit = Callable[[Offer], HandshakeError | None]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from casty_trio.errors import HandshakeError
-from casty_trio.transport.session import (
+from casty_trio.transport.handshake_and_session import (
     Dial,
     Offer,
 )

@@ -41,7 +41,7 @@ from casty_trio.transport.frames import (
     Frame,
     FrameKind,
 )
-from casty_trio.transport.session import HANDSHAKING, Offer, Session, SessionState
+from casty_trio.transport.handshake_and_session import HANDSHAKING, Offer, Session, SessionState
 from casty_trio.transport.write_queue import WriteQueue
 
 

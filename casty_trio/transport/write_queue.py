@@ -30,7 +30,7 @@ from casty_trio.transport.frames import (
     kind_name,
     pack_header,
 )
-from casty_trio.transport.session import (
+from casty_trio.transport.handshake_and_session import (
     Session,
     SessionState,
 )

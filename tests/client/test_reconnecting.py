@@ -23,8 +23,8 @@ from casty_trio.settings import ClientSettings, LinkSettings
 from casty_trio.testing import Conditions, SimulatedEnv, Simulation, simulate
 from casty_trio.transport import messages as wire
 from casty_trio.transport.frames import FrameKind
+from casty_trio.transport.handshake_and_session import Identity, Session
 from casty_trio.transport.link import open_link
-from casty_trio.transport.session import Identity, Session
 from tests.internals import node_of
 from tests.long_cases import long_after
 from tests.sim.shop import (

@@ -15,11 +15,11 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from casty_trio.cluster import failure_detector, gossip as effects
-from casty_trio.cluster.downing import Downing, KeepMajority, Situation
 from casty_trio.cluster.failure_detector import FailureDetector
 from casty_trio.cluster.gossip import Gossip, GossipEffect, MembershipEnded, Sender
 from casty_trio.cluster.membership_view import MembershipView, unreachable_pairs, unreachable_uids
 from casty_trio.cluster.messages import DetectorMessage, SendToAddress
+from casty_trio.cluster.split_brain_strategies import Downing, KeepMajority, Situation
 from casty_trio.model.member import Member, MemberStatus
 from casty_trio.settings import ClusterSettings, DetectorSettings
 from tests.cluster.gossip_model import Address, GossipCluster, Node, address

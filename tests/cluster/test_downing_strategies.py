@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 from hypothesis import given, strategies as st
 
-from casty_trio.cluster.downing import (
+from casty_trio.cluster.split_brain_strategies import (
     Decision,
     DownAll,
     Downing,

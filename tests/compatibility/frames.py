@@ -14,7 +14,7 @@ from msgspec import Raw, Struct
 
 from casty_trio.cluster import messages as cluster
 from casty_trio.cluster.membership_view import MembershipView, Observation, SeenView
-from casty_trio.data import replica
+from casty_trio.data import crdt_replica
 from casty_trio.model.member import Member, MemberStatus
 from casty_trio.model.shared_data import Entry, Position, ValueChange
 from casty_trio.model.timeout_reason import Delay
@@ -24,7 +24,7 @@ from casty_trio.sharding import messages as shards, singleton_placement as singl
 from casty_trio.transport import messages as wire
 from casty_trio.transport.authentication import SharedSecret
 from casty_trio.transport.frames import HEADER_SIZE, FrameKind, encode_frame
-from casty_trio.transport.session import Dial, HandshakeRefusal, Identity, Session
+from casty_trio.transport.handshake_and_session import Dial, HandshakeRefusal, Identity, Session
 from tests.compatibility.shop import RECORDINGS
 
 Line = tuple[str, bytes]
@@ -196,14 +196,14 @@ CHANGE = ValueChange(key="scores", field="ann", kind="counter", action="add", pa
 KNOWN = Position(digest=99, last=(11, 2))
 add(
     "DATA",
-    replica.Edits(edits=(replica.Edit(author=11, number=2, added=ENTRY, removed=((11, 1),)),), confirm=True),
-    replica.Versions(versions={11: 2}, wants_reply=True, has_stored=False, unused={12: 3}),
-    replica.Missing(versions={11: 2}),
-    replica.StatePart(number=1, index=0, entries=(((11, 2), ENTRY),), versions={11: 2}, removed=((12, 4),)),
-    replica.ReadRequest(number=1),
-    replica.ReadReply(number=1, versions={11: 2}),
-    replica.StoreRequest(number=1, versions={11: 2}),
-    decode=replica.unpack,
+    crdt_replica.Edits(edits=(crdt_replica.Edit(author=11, number=2, added=ENTRY, removed=((11, 1),)),), confirm=True),
+    crdt_replica.Versions(versions={11: 2}, wants_reply=True, has_stored=False, unused={12: 3}),
+    crdt_replica.Missing(versions={11: 2}),
+    crdt_replica.StatePart(number=1, index=0, entries=(((11, 2), ENTRY),), versions={11: 2}, removed=((12, 4),)),
+    crdt_replica.ReadRequest(number=1),
+    crdt_replica.ReadReply(number=1, versions={11: 2}),
+    crdt_replica.StoreRequest(number=1, versions={11: 2}),
+    decode=crdt_replica.unpack,
 )
 add(
     "DATA",

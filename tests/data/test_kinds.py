@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from casty_trio import ClusterClient, UsageError
-from casty_trio.data import kinds, storage
+from casty_trio.data import kind_conflicts, storage
 from casty_trio.data.journal import Shape
 from casty_trio.errors import RequestRefusedError
 from casty_trio.model.shared_data import SharedData, SharedValue, ValueChange, ValueName
@@ -236,7 +236,7 @@ def test_deleted_map_accepts_other_kinds_under_its_names() -> None:
 
 
 def test_node_remembers_the_kinds_of_a_limited_number_of_empty_values(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kinds, "MAX_USES", 2)
+    monkeypatch.setattr(kind_conflicts, "MAX_USES", 2)
 
     async def scenario(data: SharedData) -> None:
         for name in "abc":
@@ -250,7 +250,7 @@ def test_node_remembers_the_kinds_of_a_limited_number_of_empty_values(monkeypatc
 
 def test_name_that_nodes_have_written_with_two_kinds_accepts_only_these() -> None:
     shapes = [Shape("counter", "", False), Shape("flag", "", False)]
-    checker = kinds.KindChecker(lambda _key, _field: shapes, lambda _name: None)
+    checker = kind_conflicts.KindChecker(lambda _key, _field: shapes, lambda _name: None)
     checker.declare(ValueName("x", "", "counter"))
     checker.check(ValueChange("x", "", "flag", "add"), by_client=False)
     with pytest.raises(UsageError, match="the name belongs to a counter"):

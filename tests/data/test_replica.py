@@ -11,8 +11,8 @@ import pytest
 import trio
 from hypothesis import given, settings, strategies as st
 
-from casty_trio.data import replica
-from casty_trio.data.replica import KEPT_AUTHORS, Edit, Edits, Message, Replica, StatePart, edits_in_parts
+from casty_trio.data import crdt_replica
+from casty_trio.data.crdt_replica import KEPT_AUTHORS, Edit, Edits, Message, Replica, StatePart, edits_in_parts
 from casty_trio.model.shared_data import (
     DataAccess,
     Entry,
@@ -171,7 +171,7 @@ def test_changes_replace_the_same_entries_in_large_values_as_in_small_ones(seed:
     """V2: an index finds them in large values."""
     entries = [node.replica._entries for node in changed_nodes(seed, history_size)]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(replica, "MAX_SCANNED", 0)
+        patch.setattr(crdt_replica, "MAX_SCANNED", 0)
         assert [node.replica._entries for node in changed_nodes(seed, history_size)] == entries
 
 
@@ -224,7 +224,7 @@ def test_reader_gets_the_value_of_the_node_that_it_asks(seed: int, most: int) ->
 def test_item_of_a_large_set_can_be_removed_although_its_class_was_unknown_at_first() -> None:
     known_classes: list[type] = []
     numbers = Replica(1, lambda key, field: None, lambda item: msgspec.msgpack.decode(item) if known_classes else item)
-    for number in range(replica.MAX_SCANNED + 2):
+    for number in range(crdt_replica.MAX_SCANNED + 2):
         numbers.change(ValueChange("numbers", "", "set", "add", msgspec.msgpack.encode(number)), 0)
     known_classes.append(int)
     assert numbers.change(ValueChange("numbers", "", "set", "remove", msgspec.msgpack.encode(5)), 0)

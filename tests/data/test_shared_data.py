@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from casty_trio import ActorRef, Behaviors, ClusteredActorSystem, UsageError
-from casty_trio.data import quorums, replica, replication, service
+from casty_trio.data import crdt_replica, quorums, replication, service
 from casty_trio.errors import EncodeError, NotEnoughNodesError, SettingsError, SystemClosedError
 from casty_trio.model.shared_data import Level, SharedData, SharedSet, SharedValue, ValueName
 from casty_trio.model.shared_views import ItemReader
@@ -183,7 +183,7 @@ def test_items_that_contain_sets_can_be_removed() -> None:
     run(scenario)
 
 
-@pytest.mark.parametrize("size", [0, replica.MAX_SCANNED], ids=["small set", "large set"])
+@pytest.mark.parametrize("size", [0, crdt_replica.MAX_SCANNED], ids=["small set", "large set"])
 @pytest.mark.parametrize(
     ("added", "removed"), [(5, 5.0), (True, 1), (Decimal("101.50"), Decimal("101.5")), (math.nan, math.nan)]
 )
@@ -790,8 +790,8 @@ def test_change_that_waits_for_others_fails_when_its_node_leaves_or_is_down(leav
 
 
 def test_memory_and_counters_have_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replica, "MAX_MEMORY", 100_000)
-    monkeypatch.setattr(replica, "MAX_COUNT", 100)
+    monkeypatch.setattr(crdt_replica, "MAX_MEMORY", 100_000)
+    monkeypatch.setattr(crdt_replica, "MAX_COUNT", 100)
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, "n1") as nodes:

@@ -27,7 +27,7 @@ from casty_trio.settings import ClusterSettings, DetectorSettings, LinkSettings
 from casty_trio.transport import messages as wire
 from casty_trio.transport.authentication import SharedSecret
 from casty_trio.transport.frames import Frame, FrameKind, FrameReader
-from casty_trio.transport.session import HANDSHAKING, REFUSALS, Identity, Session, SessionState
+from casty_trio.transport.handshake_and_session import HANDSHAKING, REFUSALS, Identity, Session, SessionState
 from tests.serialization.generated_messages import CODEC, MESSAGES, FakeRef
 from tests.transport.sessions import client_identity
 

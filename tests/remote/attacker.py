@@ -15,7 +15,7 @@ import msgspec
 from casty_trio.serialization.refs import pack_reply
 from casty_trio.settings import LinkSettings
 from casty_trio.transport.frames import FrameKind, pack_header
-from casty_trio.transport.session import Session, SessionState
+from casty_trio.transport.handshake_and_session import Session, SessionState
 from tests.sim.shop import NAME
 from tests.transport.sessions import client_identity
 

@@ -11,8 +11,8 @@ from anyio.abc import ByteStream
 
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation
+from casty_trio.transport.handshake_and_session import Session
 from casty_trio.transport.link import Link, open_link
-from casty_trio.transport.session import Session
 from tests.sim.shop import NAME, PORT
 from tests.transport.sessions import client_identity
 

@@ -19,9 +19,9 @@ from casty_trio.settings import AccessSettings, LinkSettings
 from casty_trio.statistics import AccessStatistics
 from casty_trio.testing import Conditions, Simulation, simulate
 from casty_trio.transport.frames import FrameKind
+from casty_trio.transport.handshake_and_session import Offer, Session
 from casty_trio.transport.link import open_link
 from casty_trio.transport.messages import CancelFrame, pack
-from casty_trio.transport.session import Offer, Session
 from tests.internals import node_of
 from tests.remote.bad_peers import dial, linked
 from tests.sim.shop import NAME, PORT, Fill, GetAll, Ignore, Put, carts_of, entity_request, make_client, make_node, open_shop

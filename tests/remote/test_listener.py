@@ -19,8 +19,8 @@ from casty_trio.errors import HandshakeError, SettingsError, SystemClosedError
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
 from casty_trio.transport.frames import FrameKind
+from casty_trio.transport.handshake_and_session import Session
 from casty_trio.transport.link import open_link
-from casty_trio.transport.session import Session
 from tests.internals import node_of
 from tests.long_cases import long_after
 from tests.remote.bad_peers import dial

@@ -22,9 +22,9 @@ from casty_trio.serialization import refs
 from casty_trio.settings import AccessSettings, LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from casty_trio.transport.frames import FrameKind
+from casty_trio.transport.handshake_and_session import Identity, Session
 from casty_trio.transport.link import open_link
 from casty_trio.transport.messages import pack_actor
-from casty_trio.transport.session import Identity, Session
 from tests.internals import node_of, runtime_of
 from tests.remote.bad_peers import dial, ended, linked
 from tests.remote.nodes import Hand, running_nodes, until, uri, watcher

@@ -16,7 +16,7 @@ from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
 from casty_trio.transport import messages
 from casty_trio.transport.frames import CONTROL_KINDS, RUNNING_KINDS, FrameKind
-from casty_trio.transport.session import Offer
+from casty_trio.transport.handshake_and_session import Offer
 from tests.internals import node_of, runtime_of
 from tests.remote.bad_peers import linked
 from tests.remote.nodes import Hand, Note, collect_events, peer_of, running_nodes, sink, until, uri, watcher

@@ -10,7 +10,7 @@ import trio
 from casty_trio import ClusterClient, ClusteredActorSystem
 from casty_trio.settings import LinkSettings
 from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.session import HANDSHAKING, Session, SessionState
+from casty_trio.transport.handshake_and_session import HANDSHAKING, Session, SessionState
 from tests.sim.shop import NAME, GetAll, carts_of, entity_request, open_shop
 from tests.transport.sessions import client_identity
 

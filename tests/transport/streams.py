@@ -10,8 +10,8 @@ import anyio.lowlevel
 from anyio.abc import ByteStream
 
 from casty_trio.settings import LinkSettings
+from casty_trio.transport.handshake_and_session import Session
 from casty_trio.transport.link import Link, open_link
-from casty_trio.transport.session import Session
 from tests.transport.sessions import LIMITS, acceptor, dialer
 
 

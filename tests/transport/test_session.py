@@ -13,7 +13,7 @@ from casty_trio.errors import HandshakeError, MessageTooLargeError, ProtocolErro
 from casty_trio.settings import LinkSettings
 from casty_trio.transport.authentication import Authenticator, Side
 from casty_trio.transport.frames import HANDSHAKE_KINDS, RUNNING_KINDS, FrameKind, pack_header
-from casty_trio.transport.session import HANDSHAKING, HandshakeRefusal, Identity, Session, SessionState, uid_of
+from casty_trio.transport.handshake_and_session import HANDSHAKING, HandshakeRefusal, Identity, Session, SessionState, uid_of
 from tests.transport.sessions import (
     ALICE,
     BOB,

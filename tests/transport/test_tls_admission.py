@@ -20,8 +20,8 @@ from casty_trio.settings import LinkSettings
 from casty_trio.tls import Config
 from casty_trio.transport.authentication import SharedSecret
 from casty_trio.transport.frames import FrameKind, pack_header
+from casty_trio.transport.handshake_and_session import Identity, Offer, Session
 from casty_trio.transport.link import Secure, open_link
-from casty_trio.transport.session import Identity, Offer, Session
 from tests.transport.authority import Authority
 from tests.transport.sessions import client_identity
 
