@@ -678,8 +678,10 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
         if is_workflow(cls):
             self._cluster.workflows.serve(cls, args, kwargs)
             self._serve_schedule(cls)
-        else:
+        elif Entity in getattr(cls, "__mro__", ()):
             self._cluster.entities.serve(cls, args, kwargs)
+        else:
+            refuse("the first argument of serve", cls, "a subclass of Entity or Workflow")
 
     def _serve_schedule(self, cls: object) -> None:
         self._cluster.schedules.serve(cls)

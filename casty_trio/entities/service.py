@@ -115,7 +115,10 @@ def constructor_of(cls: Any, args: tuple[object, ...], kwargs: Mapping[str, obje
     try:
         signature_of(cls).bind(*args, **kwargs)
     except TypeError as error:
-        raise UsageError(f"serve({cls.__name__}, ...) passes its further arguments to the constructor: {error}") from None
+        text = f"serve({cls.__name__}, ...) passes its further arguments to the constructor: {error}"
+        if any(isinstance(argument, type) for argument in args):
+            text += ". For several classes, call serve once for each"
+        raise UsageError(text) from None
     return lambda instance: cls.__init__(instance, *args, **kwargs)
 
 

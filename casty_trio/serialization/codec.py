@@ -10,6 +10,7 @@ import math
 import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from types import CoroutineType
 from typing import Any, Final
 
 import cattrs
@@ -395,6 +396,8 @@ class Codec:
             return value.value
         if (builtin := as_builtin(value)) is not value:
             return builtin
+        if cls is CoroutineType:
+            raise EncodeError(f"{value.__qualname__}(...) was never awaited: await it")
         raise EncodeError(f"the type of its field does not allow a {name_of(cls)}: correct the value or the annotation")
 
     def _prepare(self, cls: type, annotation: Any) -> RegisteredType:

@@ -519,7 +519,7 @@ class Database:
         self._guard: FileGuard | None = None
         if read_only:
             if not Path(path).is_file():
-                raise StoreLayoutError(f"{path}: there is no such file")
+                raise StoreLayoutError(f"{path}: there is no such file. Correct the path, or start a node, which creates it")
         elif path != MEMORY:
             # Create the file for its owner alone. SQLite gives its other files the same permissions.
             with suppress(OSError), open(path, "xb", opener=partial(os.open, mode=0o600)):

@@ -1,0 +1,62 @@
+"""The usual mistakes of a first program get errors that name the remedy."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from casty_trio import ClusterClient, Entity, UsageError, Workflow, step
+from casty_trio.errors import ConnectError, WorkflowPausedError
+from casty_trio.testing import TestSystem
+from tests.event_loops import only_on_trio
+
+pytestmark = pytest.mark.anyio
+
+
+@step
+async def greet(name: str) -> str:
+    return f"Hello, {name}"
+
+
+class Greeting(Workflow[str, str]):
+    async def run(self, name: str) -> str:
+        call: Any = greet(name)
+        call.close()  # otherwise Python warns, perhaps during another test
+        text: str = call
+        return text
+
+
+class Visits(Entity[int]):
+    pass
+
+
+@only_on_trio
+async def test_result_without_await_names_the_call() -> None:
+    async with TestSystem() as node:
+        node.serve(Greeting)
+        greeting = node.workflow(Greeting, "ann")
+        await greeting.start("Ann")
+        with pytest.raises(WorkflowPausedError, match=r"greet\(\.\.\.\) was never awaited: await it"):
+            await greeting.result()
+
+
+@only_on_trio
+@pytest.mark.parametrize(
+    ("arguments", "remedy"),
+    [
+        ((Greeting, Visits), "call serve once for each"),
+        (([Greeting, Visits],), "a subclass of Entity or Workflow"),
+        ((greet,), "a subclass of Entity or Workflow"),
+    ],
+    ids=["two classes", "list", "step"],
+)
+async def test_serve_takes_one_class(arguments: Any, remedy: str) -> None:
+    async with TestSystem() as node:
+        with pytest.raises(UsageError, match=remedy):
+            node.serve(*arguments)
+
+
+@only_on_trio
+async def test_client_before_the_first_node_says_to_start_one(tmp_path: Path) -> None:
+    with pytest.raises(ConnectError, match="start a node, which creates it"):
+        await ClusterClient(system_name="shop", store=tmp_path / "shop.db", connect_timeout=1).__aenter__()
