@@ -48,7 +48,10 @@ class ActorHandle:
         self._cell.meter.start_again()
 
     def count_as(self, verdict: str | None) -> None:
-        """Set the outcome under which the metrics count the current call: one of `CALL_OUTCOMES`, or None to skip it."""
+        """Set the result under which the metrics count the current call, such as "ok" or "refused".
+
+        With None, the call is left out of the metrics of its method.
+        """
         if verdict is None:
             self._cell.meter.method = None
         else:
@@ -68,7 +71,10 @@ class ActorHandle:
         self._cell.ref.put_next([MESSAGES_WAITING])
 
     def drop_read_requests(self) -> None:
-        """Remove the requests to read stored messages from the mailbox, because the next read fulfils them all."""
+        """Remove the queued `MessagesWaiting` notices, which tell the actor to read its messages from the store.
+
+        Call this before such a read: one read serves all of them.
+        """
         self._cell.dispatcher.drop_requests()
 
     def put_stored_messages(self, items: list[object]) -> None:
@@ -78,7 +84,7 @@ class ActorHandle:
 
     @property
     def max_bytes(self) -> float:
-        """The limit of the mailbox for decoded messages."""
+        """The memory that the decoded messages in the mailbox may take together."""
         max_bytes: float = self._cell.ref.max_bytes
         return max_bytes
 
@@ -100,7 +106,10 @@ class ActorHandle:
         stash.stored, stash.has_added = item, False
 
     def was_stashed(self, slot: ReplySlot | None, item: StoredItem | None) -> bool:
-        """Whether the handler has put its message into the stash since `watch_stash`."""
+        """Whether the handler has put its message into the stash since `watch_stash`.
+
+        ``slot`` is the ask that has brought the message, and ``item`` its stored form. Both are None for a plain tell.
+        """
         if slot is not None:
             return self.is_in_stash(slot)
         stash = self._cell.extras.stash
@@ -111,7 +120,7 @@ class ActorHandle:
         return slot.held_by is self._cell.ref
 
     def detach_from_stash(self, slot: ReplySlot) -> None:
-        """Separate a stashed message from its ask, because the handler has replied already. The message stays stashed."""
+        """Turn a stashed ask into a plain stashed message, because its handler has replied already."""
         self._cell.extras.stash.detach(slot)
         slot.held_by = self._cell.current
 
@@ -127,13 +136,13 @@ class ActorHandle:
             self._cell.extras.timers.cancel(name)
 
     def restore_timer(self, name: str, delay: float) -> None:
-        """Let the actor read its stored messages when a stored timer is due."""
+        """Start a timer in memory for a timer in the store. After ``delay`` seconds, the actor reads its stored messages."""
         self._cell.extras.timers.restore(name, delay, MESSAGES_WAITING)
 
     def change_timers(self, calls: list[HeldCall]) -> list[HeldCall]:
-        """Apply the timer calls among the held calls of a handler. Returns the calls that still wait for the commit.
+        """Apply the timer changes among a handler's deferred effects. Returns the effects that must wait for the commit.
 
-        Timers are cancelled and get their names now, so that the next handler finds them changed. New timers start to run
+        Timers are cancelled or registered now, so that the next handler sees the change. The countdown of a new timer starts
         only after the commit.
         """
         timers, waiting = self._cell.extras.timers, list[HeldCall]()
@@ -155,11 +164,11 @@ class ActorHandle:
         return self._cell.life.has_to_stop
 
     def on_erased(self) -> None:
-        """Notify the policy of the actor that the erasure of its state is stored."""
+        """Report to the cell that the deletion of the actor's state and events is committed. An entity then passivates."""
         self._cell.policy.on_erased()
 
     def on_changes_lost(self, error: AskError) -> None:
-        """Stop the actor after its changes could not be stored, unless its policy loads the state again."""
+        """Stop the actor, because its changes could not be stored. A singleton restarts with its stored state instead."""
         cell = self._cell
         if not cell.ended and not cell.policy.recovers_lost_changes(error):
             cell.stop(cell.runtime.settings.grace)
@@ -170,13 +179,16 @@ class ActorHandle:
         self._cell.runtime.dead_letter(message, self._cell.ref, reason)
 
     def log_set_aside(self, text: str, *, always: bool = False) -> None:
-        """Log that a message is set aside. Unless ``always``, the number of such lines is limited for each type."""
+        """Log the line ``text``, about a message that is set aside, as an error.
+
+        These lines are rate-limited for each actor type. ``always`` bypasses the limit.
+        """
         runtime = self._cell.runtime
         if always or runtime.repeat_log.allows(f"messages for {family_of(self.path)} that were set aside"):
             runtime.log.error("%s", text)
 
     def log_retry(self, text: str) -> None:
-        """Log that a stored message will be tried again. The number of such lines is limited for each type."""
+        """Log the line ``text``, about the retry of a stored message, as a warning. It is rate-limited per actor type."""
         runtime = self._cell.runtime
         if runtime.repeat_log.allows(f"messages for {family_of(self.path)} that are tried again"):
             runtime.log.warning("%s", text)

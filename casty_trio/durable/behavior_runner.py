@@ -55,7 +55,10 @@ class BehaviorRunner(Runner):
             stop_holding()
 
     def _change_state(self, transaction: Transaction, result: Any) -> None:
-        """Add the new state or the deletion that a handler has returned to the transaction. An equal state is not stored."""
+        """Add the ``result`` of a handler, a new state or a deletion, to the transaction.
+
+        A state that equals the stored one is not written again.
+        """
         state = transaction.storage.state
         if result is DELETED or result is ERASED:
             transaction.store_state(DELETED_STATE)
@@ -70,7 +73,10 @@ class BehaviorRunner(Runner):
             transaction.continue_with(new_state)
 
     def _persist(self, transaction: Transaction, result: Persisted[Any]) -> None:
-        """Add the events that a handler has returned to the transaction, with the resulting state and a due snapshot."""
+        """Apply the events that a handler has returned to the state, and add them to the transaction.
+
+        A snapshot is added, too, if one is due.
+        """
         state, outcome = transaction.storage.state, transaction.outcome
         if not state.is_event_sourced:
             raise UsageError(f"{self._path}: Behaviors.persisted(...) belongs to Behaviors.event_sourced")

@@ -37,11 +37,14 @@ class EndedClaims:
             self._claims[actor.key] = actor.changes.claim
 
     def discard(self, key: Key) -> bool:
-        """Cancel the release for an actor that starts again. Returns whether its claim was waiting here."""
+        """Keep the claim of an actor from being released, because it starts again. Returns whether a release was pending."""
         return self._claims.pop(key, None) is not None
 
     async def release(self) -> None:
-        """Release the waiting claims. If that fails, empty rows stay, and some attempts are recorded in vain."""
+        """Release the collected claims in the store, in batches.
+
+        A failure is ignored. The next owners of these actors then assume a crash, which only costs some extra writes.
+        """
         while self._claims:
             claims = [self._claims.pop(key) for key in list(islice(self._claims, BATCH))]
             with suppress(StoreUnavailableError):

@@ -77,7 +77,10 @@ class Cleanup:
         self._ended: set[tuple[str, str]] = set()  # actors that have ended since the start of the last search
 
     async def advance_age(self, seen: int, seconds: int) -> int:
-        """Raise the age counter of the store to ``seen + seconds``, and return its value; see `stores.age`."""
+        """Advance the store's counter of elapsed seconds, by which rows expire, and return its value.
+
+        ``seen`` is the result of the previous call, and ``seconds`` is the time that has passed since then.
+        """
         if seconds:  # `state rename` cannot see a system without a cluster, so each system checks the name regularly
             await self._calls.retry(self._calls.check_system)
         advance = partial(self._calls.store.advance_age, seen, seconds)
@@ -94,7 +97,10 @@ class Cleanup:
             pass
 
     def on_actor_ended(self, key: tuple[str, str]) -> None:
-        """Record that a durable actor has ended here, so that this node still confirms a deletion from just before."""
+        """Remember that an actor has run on this node until now.
+
+        If an operator has just deleted its state, this node still has to confirm the deletion: no other node would.
+        """
         self._ended.add(key)
 
     async def forget_deleted(self) -> None:
@@ -109,7 +115,11 @@ class Cleanup:
             await self._calls.retry(partial(store.confirm_deletion, deletion.position))
 
     def _forget(self, deletion: Deletion, ended: set[tuple[str, str]]) -> bool:
-        """Drop the state in memory of an actor that an operator has deleted. Returns whether it belongs to this node."""
+        """Reset the running actor whose stored state an operator has deleted.
+
+        Returns whether this node owns the actor, and so has to confirm the deletion. ``ended`` has the kinds and ids of the
+        actors that have just stopped here; they count as owned.
+        """
         key = deletion.kind, deletion.entity_id
         actor = self._actors.get(key)
         if actor is not None and actor.changes.loaded_revision < deletion.revision and not actor.cell.ended:

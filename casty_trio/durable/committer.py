@@ -100,7 +100,10 @@ class Committer:
         return self._changed
 
     def update_actor(self, actor: DurableActor) -> None:
-        """Schedule a commit if an actor has unstored changes. Otherwise, remove the actor if it has ended."""
+        """Schedule a commit if an actor has unstored changes.
+
+        If it has none and has stopped, remove it from the running actors, and schedule the release of its claim.
+        """
         if actor.changes:
             self._changed.setdefault(actor, 0)
             self._wakeup.set()
@@ -121,7 +124,11 @@ class Committer:
                 self._wakeup = anyio.Event()
 
     async def _store_changes(self, actors: list[DurableActor]) -> None:
-        """Make one call of the store for some actors: a commit, or renewed claims if a previous commit has failed."""
+        """Try once to commit the pending changes of some actors.
+
+        If some have a commit in doubt, only find out whether it has taken effect. An actor stops if the store keeps refusing
+        its data.
+        """
         in_doubt = [actor for actor in actors if actor.changes.is_in_doubt]
         commits = [] if in_doubt else self._next_commits(actors)
         called = in_doubt or actors[: len(commits)]
@@ -238,9 +245,10 @@ class Committer:
         self._drop(actor, OutcomeUnknownError(f"{path}: this change may be lost: {reason}"))
 
     def abandon(self, hosted: HostedActor) -> None:
-        """Give up the unstored changes of an actor that has to stop, because it moves to a node that reaches the store.
+        """Stop an actor and drop its unstored changes, so that it can move from this node to one that reaches the store.
 
-        Its asks are repeated. Told messages have no sender that waits, so they go back to the mailbox, and move with it.
+        The asks behind these changes are sent again where that is safe. The tells go back into the mailbox, which moves with
+        the actor.
         """
         cell, actor = hosted.cell, hosted.cell.extras.durable
         if isinstance(actor, DurableActor) and actor.changes:
@@ -259,9 +267,10 @@ class Committer:
 
 
 def _allow_repetitions(actor: DurableActor, *, is_in_doubt: bool) -> None:
-    """Let the asks of this node be repeated at the next owner of an actor; see `ReplySlot.allow_repetition`.
+    """Mark the actor's open asks from local callers as safe to send again, to the actor's next owner.
 
-    If the commit of an ask is in doubt, the next owner recognizes the ask only by an idempotency key. Nested calls have one.
+    ``is_in_doubt`` is whether the last commit may have taken effect. Then the asks that made its changes are marked only if
+    they have an idempotency key, as nested calls do. Otherwise, they could take effect twice.
     """
     cell, changed = actor.cell, [slot for change in actor.changes for slot in change.asks]
     in_doubt = {id(slot) for slot in actor.changes.sent_asks() if is_in_doubt and slot.key is None}

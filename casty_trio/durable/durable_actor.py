@@ -46,7 +46,7 @@ class DurableActor:
 
     Parameters:
         cell: the actor.
-        storage: its state, and its place in the store.
+        storage: its state, and the kind and id under which it is stored.
         runner: runs the code of the program.
         changes: the outcomes that are not stored yet.
         calls: calls the store.
@@ -59,7 +59,7 @@ class DurableActor:
     Attributes:
         key: kind and id under which the state is stored.
         inbox: the messages from the store.
-        running: the attempt whose method awaits now; None at other times.
+        running: this actor and the id of the message whose method is suspended in an ``await``; None at other times.
         unstored_replies: the ids of the asks whose replies are not stored yet.
         loss: the reason why its changes cannot be stored; usually None.
     """
@@ -127,7 +127,7 @@ class DurableActor:
     # --- After the commit ---------------------------------------------------------------------------------------------
 
     def on_stored(self, outcomes: list[Outcome]) -> None:
-        """Send the replies and make the other held calls of outcomes that are stored now."""
+        """Send the replies and messages that have waited for the commit of these outcomes, and start their timers."""
         now = self._clock()
         for outcome in outcomes:
             if outcome.span is not None:
@@ -150,7 +150,10 @@ class DurableActor:
                 drop_calls([call])
 
     def lose(self, error: AskError) -> None:
-        """Give up the unstored changes, and fail or repeat all waiting asks. The actor stops; a singleton restarts."""
+        """Drop the unstored changes, and stop the actor; a singleton restarts instead.
+
+        Each waiting ask is sent again if that is safe. Otherwise, it fails with ``error``.
+        """
         self.loss = error
         for slot in self.cell_handle.queued_asks():
             repeat_or_fail(slot, error)
@@ -175,7 +178,9 @@ class DurableActor:
         return items
 
     async def set_cause_aside(self, reason: str) -> None:
-        """Set aside the stored message that has caused the oldest change, if any, because the store refuses this change.
+        """Set aside the stored message whose change the store refuses, so that it is not delivered again.
+
+        This is the message behind the oldest unstored change. Nothing happens if it did not come from the store.
 
         Raises:
             StoreUnavailableError: the message is not set aside.
@@ -192,7 +197,10 @@ class DurableActor:
         self.report_set_aside(item.message, name, RETRY_ADVICE % stored.position, reason)
 
     def report_set_aside(self, message: object, name: str, advice: str, reason: str) -> str:
-        """Log a message that is set aside, and turn it into a dead letter. Returns the line in the log."""
+        """Log that a message is set aside, and publish it as a dead letter. Returns the logged line.
+
+        In this line, ``name`` identifies the message, as in "the ask <id>", and ``advice`` tells the operator what to do.
+        """
         content = self.runner.method_of(message) or name_of(type(message))
         text = f"{self.cell_handle.path}: {name} ({content}) is set aside, because {reason}. {advice}"
         self.cell_handle.log_set_aside(text, always=reason == HARMED_NODE)
@@ -212,7 +220,7 @@ class DurableActor:
         self.changes.is_empty, self._claim_expires = True, -math.inf
 
     def renew_snapshot(self) -> None:
-        """Store the current state as a snapshot, in place of an outdated one."""
+        """Queue a snapshot of the current state for the next commit, to replace one that this program cannot use."""
         outcome = Outcome(self.changes.revision)
         new_state = self.state.add_snapshot(outcome, self.state.value)
         if outcome.has_snapshot:
@@ -241,7 +249,10 @@ class DurableActor:
 
     @property
     def is_storing(self) -> bool:
-        """Whether the actor still has changes to commit, or a recorded attempt to delete; see `Attempts`."""
+        """Whether the actor still has something to write to the store.
+
+        That is a change, or the removal of the mark that a handler is running, which another owner would count as a crash.
+        """
         return bool(self.changes) or self.attempts.is_ending(self)
 
     async def wait_stored(self, max_changes: int = 0) -> None:
@@ -255,7 +266,10 @@ class DurableActor:
         self._on_changed(self)
 
     async def _read_messages(self, limit: int) -> list[StoredMessage]:
-        """Read the messages that wait in the store, after the commits that delete the handled ones."""
+        """Wait until the pending changes are committed, and then read the actor's messages from the store.
+
+        An earlier read would return messages that are handled already.
+        """
         await self.wait_stored()
         return await self._read_from_store((self.key, limit))
 

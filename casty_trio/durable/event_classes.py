@@ -81,10 +81,10 @@ class EventClasses:
 
     @cached_property
     def _other_typed_dicts(self) -> list[tuple[Field, ...]]:
-        """The fields of all typed dicts in the modules of the selected classes.
+        """The fields of each `TypedDict` in the modules that define the reader's event classes.
 
-        An event that fits one of them is skipped without a warning. Only its keys show that, because it has no class
-        name.
+        A stored dict has no class name. If its keys fit one of these classes, it is a known event, and skipping it needs no
+        warning.
         """
         found: list[tuple[Field, ...]] = []
         for module in self._modules:
@@ -94,7 +94,10 @@ class EventClasses:
         return found
 
     def fits(self, event: Any) -> bool:
-        """Whether a decoded event is no dict, or fits one of the selected typed dicts, if any are selected."""
+        """Whether a decoded event passes the reader's filter for typed dicts.
+
+        It is False only if the reader has asked for `TypedDict` classes, and the event is a dict that matches none of them.
+        """
         # All typed dicts have the same wire name, so `selects` cannot tell them apart.
         cls = type(cast("object", event))
         return cls is not dict or not self._typed_dicts or any(fits_typed_dict(event, each) for each in self._typed_dicts)

@@ -63,7 +63,11 @@ class EventRetention:
         self._is_running = False
 
     def keep(self, kind: str, entity_id: str, seconds: float) -> None:
-        """Set the retention of a sharded type, or that of one actor if ``kind`` is empty."""
+        """Set for how long the events of the sharded type ``kind`` are kept; infinity keeps them for ever.
+
+        If ``kind`` is empty, this applies to the single actor ``entity_id``. The first finite value starts the task that
+        deletes events.
+        """
         retentions, name = (self._types, kind) if kind else (self._actors, entity_id)
         if seconds == math.inf:
             retentions.pop(name, None)
@@ -120,7 +124,10 @@ class EventRetention:
         await anyio.sleep(PAGE_PAUSE)
 
     async def _delete_batch(self, kind: str, ids: list[str], at: float, last: int) -> list[str]:
-        """Delete at most `BATCH` events. Returns the ids of the actors that may have further ones."""
+        """Delete one batch of old events of some actors. Returns the ids of the actors that may have more to delete.
+
+        An event is old if its time is not after ``at`` (seconds since 1970), and its position is not after ``last``.
+        """
         store, limit = self._calls.store, BATCH // len(ids)
         first = await store.covered_events(kind, ids, limit)
         old = [event for event in first if event.at <= at and event.position <= last]

@@ -68,7 +68,11 @@ class EventService:
         return await self._calls.retry(lambda: list_projections(self._store, self._runtime.env.wall_time()))
 
     async def reset_projection(self, name: str, force: bool) -> None:
-        """Let a projection start again with the first event. `ActorSystem.reset_projection` describes the errors."""
+        """Let a projection start again with the first event.
+
+        Without ``force``, this raises a `UsageError` if old events were deleted. An unknown name raises an
+        `UnknownActorError`.
+        """
         if not force and (problem := await self._calls.retry(partial(problem_of_reset, self._store))):
             raise UsageError(f"{problem}: pass force=True if {name!r} does not need them")
         if not await self._calls.retry(partial(reset_projection, self._store, name, self._calls.new_number())):

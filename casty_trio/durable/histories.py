@@ -26,9 +26,10 @@ class _Readers:
 
     Attributes:
         count: their number.
-        reading: the number of those that need the result of a query.
+        reading: the number of tasks that wait for a query of the store, and not for the next commit.
         queries: the number of queries that have started.
-        last: the number of the last query, its ``after`` and its result; only while some tasks are reading.
+        last: the last query, for other tasks to reuse: its number, the revision after which it has read, and its result.
+            None while no task is reading.
     """
 
     __slots__ = ("committed", "count", "last", "queries", "reading", "turn")

@@ -53,13 +53,14 @@ class ActorInbox:
         actor: the actor.
         decode: decodes a message.
         read: reads the actor's messages, up to the limit in its argument; see `StateStore.messages`.
-        on_newer: see `DurableActor`.
+        on_newer: called with the position of a stored message that only a newer version of the program can read.
 
     Attributes:
         current: the message that the actor handles now, if it comes from the store.
-        timers: the names of the timers that wait in the store after all changes so far. For timers that an earlier instance
-            started, only those that are due next. The value is empty, or the message of a `RECURRING` timer.
-        knows_all_timers: whether ``timers`` lacks none.
+        timers: the actor's stored timers by name, including uncommitted changes. Of the timers that were set before the
+            actor started, it has only the next ones. The value is the encoded message for a recurring timer, and otherwise
+            empty.
+        knows_all_timers: whether ``timers`` is complete.
     """
 
     def __init__(
@@ -90,7 +91,10 @@ class ActorInbox:
         self.timers.clear()
 
     def expect_repeats(self) -> None:
-        """Treat the first stored messages as possible causes of the crash of the previous owner; see `Attempts`."""
+        """Mark the first batch of stored messages as suspects, because the previous owner has crashed.
+
+        One of them may have caused the crash. So each attempt to handle them is counted in the store.
+        """
         # That owner can have started only as many messages as an actor reads in one query.
         self._repeats_left = MAX_MESSAGES
 
@@ -141,7 +145,10 @@ class ActorInbox:
         self._actor.put_stored_messages(items)
 
     def _decode_first(self, messages: list[StoredMessage]) -> list[object]:
-        """Decode messages until they fill the memory of the mailbox. The next read returns the others again."""
+        """Decode and return as many of the first messages as the mailbox's memory limit allows.
+
+        The others stay in the store for the next read.
+        """
         items: list[object] = []
         load = MessageLoad(math.inf, min(self._actor.max_bytes, MAX_MEMORY))
         for stored in messages:
@@ -235,7 +242,10 @@ class ActorInbox:
             self._actor.log_retry(text)
 
     def update_timers(self, outcome: Outcome) -> None:
-        """Apply the timers of an outcome to `timers`, and skip the queued messages that the outcome cancels or erases."""
+        """Update `timers` with the timers that a handler has set or cancelled.
+
+        Messages that were read already, and that the handler has cancelled or erased, are marked as handled.
+        """
         cancelled = [item for item in self._unhandled.values() if outcome.removes(item.stored)]
         for item in cancelled:
             self.succeeded(item, outcome)

@@ -104,7 +104,11 @@ class MessageHandler:
         return None if is_stored else self.handle(None, message)
 
     def _handle_in_doubt(self, in_doubt: InDoubtMessage) -> Result:
-        """Handle a message whose commit was in doubt at the previous owner, unless this commit has taken effect."""
+        """Handle a tell that the previous owner has handled, too, without learning whether its commit succeeded.
+
+        The loaded row decides. If the commit has failed, the handler runs. If it has succeeded, the message is dropped. If
+        later commits hide the result, the message becomes a dead letter.
+        """
         try:
             message = self._storage.codec.decode(in_doubt.message)
         except CastyError as error:
@@ -131,9 +135,10 @@ class MessageHandler:
         return await self._repeat_ask(message, slot, ask_id)
 
     async def _read_reply(self, ask_id: AskId) -> bytes | None:
-        """Read the stored reply to an ask. The same read finds out which keys of the next asks are unused.
+        """Read the stored reply to an ask; None if there is none.
 
-        Only this actor uses its keys, and all its changes are stored first. So a key stays unused until its ask is handled.
+        To save queries, this also looks up the idempotency keys of the next asks in the mailbox, and remembers those without
+        a reply. That result stays valid, because only this actor stores replies for these keys.
         """
         await self._actor.wait_stored()
         waiting = {keyed_ask_id(self._actor.key, key) for key in self._cell.queued_keys(REPLY_BATCH - 1)} - {ask_id}
@@ -143,7 +148,11 @@ class MessageHandler:
         return stored
 
     async def _repeat_ask(self, message: object, slot: ReplySlot, ask_id: AskId) -> Result:
-        """Handle a repeated ask without a stored reply as a recorded attempt, or fail it if it is a poison message."""
+        """Handle an ask that was sent again and has no stored reply. It may have crashed the previous owner.
+
+        So the attempt is counted in the store first. After too many unfinished attempts, the ask fails with a
+        `PoisonMessageError`.
+        """
 
         def is_open() -> bool:
             return not slot.closed and not self._cell.is_in_stash(slot)  # nothing works for a message in the stash
@@ -156,7 +165,10 @@ class MessageHandler:
         return None
 
     async def _repeat_stored(self, item: StoredItem) -> Result:
-        """Handle a stored message as a recorded attempt after a crash, or set it aside if it has caused too many crashes."""
+        """Handle a stored message that may have crashed the previous owner.
+
+        The attempt is counted in the store first. After too many unfinished attempts, the message is set aside instead.
+        """
         actor, position = self._actor, item.stored.position
         try:
             async with actor.attempts.repeat(actor, position, lambda: self._inbox.current is item) as may_run:
@@ -229,13 +241,19 @@ class MessageHandler:
         return None
 
     def _attempt(self, ask_id: AskId | None) -> Attempt | None:
-        """Identify the current message for the detection of poison messages; None if it can never be delivered again."""
+        """Return the actor and the id of its current message, under which crashes are counted to find poison messages.
+
+        The result is None if the message is neither stored nor an ask with an id, because it is never delivered again.
+        """
         item = self._inbox.current
         message_id: int | AskId | None = ask_id if item is None else item.stored.position
         return None if message_id is None else (self._actor, message_id)
 
     def _give_up(self, slot: ReplySlot | None, loss: AskError) -> None:
-        """Leave the current message to the next owner."""
+        """Skip the current message, because this actor can no longer commit.
+
+        A stored message stays in the store for the next owner. An ask is sent again if that is safe, or fails with ``loss``.
+        """
         self._inbox.forget_unhandled()
         if slot is not None:
             repeat_or_fail(slot, loss)
@@ -249,9 +267,10 @@ class MessageHandler:
     # --- 3. The outcome -----------------------------------------------------------------------------------------------
 
     def _accept(self, transaction: Transaction, outcome: Outcome) -> Result:
-        """Queue an outcome for the store.
+        """Queue the outcome of a handler for the next commit, and return how the cell continues.
 
-        Its reply and sends wait until all changes that its handler has seen are stored.
+        The reply and the sends wait until all changes so far are stored. If the handler has failed, its error is raised in
+        the cell.
         """
         slot, item = transaction.slot, transaction.item
         if outcome.failure is not None:
@@ -279,7 +298,10 @@ class MessageHandler:
         return self._wait_with_newest(transaction, outcome)
 
     def _remove_messages(self, outcome: Outcome, cause: StoredItem | None) -> None:
-        """Apply the timers and the deletion of an outcome to the timers and stored messages in memory."""
+        """Bring the timers and the inbox in memory up to date after a handler has changed timers or deleted the state.
+
+        ``cause`` is the stored message that was handled, if any. An erasure spares the messages that were stored after it.
+        """
         if outcome.cancels_timers:  # this cancels the earlier timers, but not those of this handler
             self._cell.cancel_timers(self._inbox.timers)
             outcome.timers = dict.fromkeys(self._inbox.timers) | outcome.timers
@@ -297,9 +319,10 @@ class MessageHandler:
             self._cell.on_erased()
 
     def _add_reply(self, outcome: Outcome, slot: ReplySlot, ask_id: AskId | None) -> None:
-        """Add the reply of an ask to the commit, unless ``ask_id`` is None. An unhandled ask fails after the commit.
+        """Add the reply of an ask to the commit, so that a repetition of the ask gets the same reply.
 
-        An ask that was stashed without a reply is left alone.
+        ``ask_id`` is None if the reply need not be stored. If the handler has returned ``unhandled``, the ask fails after
+        the commit. An ask that was stashed without a reply stays open.
         """
         if outcome.is_stashed:
             if held_reply(slot, outcome.held) is None:
@@ -333,7 +356,11 @@ class MessageHandler:
         return outcome.then
 
     def _fail(self, outcome: Outcome, slot: ReplySlot | None, item: StoredItem | None) -> Result:
-        """Queue the record of a failed attempt for the store, if it has one, and raise the failure in the cell."""
+        """Raise the exception of a failed or cancelled handler in the cell.
+
+        First, queue what has to be stored despite the rollback, such as the retry of the stored message ``item``. If the
+        exception has to wait for a commit, return an awaitable that raises it afterwards.
+        """
         error, outcome.failure = outcome.failure, None
         assert error is not None
         failure = as_failure(error)

@@ -28,11 +28,11 @@ class Outcome(msgspec.Struct, eq=False):
         state_revision: ``revision``, or `UNCHANGED` if the stored state stays as it is.
         events: new events.
         tags: the tags of each event.
-        has_private_events: see `StateCommit`. It is the same for all events of an actor.
+        has_private_events: whether the events are hidden from projections. It is the same for all events of an actor.
         index: the indexed fields of ``state``; see `StateCommit`.
-        items: see `StateCommit`. They change only together with the state.
+        items: changes of the key-value rows that the actor keeps beside its state. They change only together with the state.
         has_snapshot: whether ``state`` is a snapshot, which may be left out.
-        erases_until: see `StateCommit`.
+        erases_until: unless 0, the commit deletes the actor's events and timers, and its messages up to this position.
         messages: new messages for other actors.
         timers: the timers that were set, each with its message, or cancelled (None).
         replies: the stored replies to asks that may be repeated, and the records of failed attempts.
@@ -40,8 +40,8 @@ class Outcome(msgspec.Struct, eq=False):
 
         failure: the exception or the cancellation for which the transaction was rolled back.
         refusal: the reason why a message without a caller is refused for good; usually empty.
-        verdict: one of the `CALL_OUTCOMES`, for the metrics. It does not count after a failure.
-        then: the instruction for the cell.
+        verdict: the result for the metrics, such as "ok" or "refused". It is ignored after a failure.
+        then: how the actor continues, such as ``Behaviors.same()`` or ``Behaviors.stopped()``.
         is_stashed: whether the handler has put the message into the stash, so that it comes again.
 
         handled: positions of stored messages that were handled.

@@ -138,14 +138,18 @@ class PendingCommits(list[Outcome]):
     def refused(self, *, was_alone: bool) -> None:
         """Record that the store has refused the data of the current commit, which has had no effect.
 
-        If its transaction had no other actors (``was_alone``), its changes are committed one by one, to find the cause.
+        ``was_alone`` is whether the transaction had no commits of other actors. Then the cause is one of this actor's
+        changes, so they are committed one by one to find it.
         """
         self.is_in_doubt = False
         if was_alone:
             self._singles = max(self._singles, self._sent)
 
     def renewed_claim(self) -> StateClaim:
-        """The claim that finds out whether a failed commit has taken effect. It is the same for each attempt."""
+        """Return a claim that replaces the current one after a commit in doubt. Repeated calls return the same claim.
+
+        Once the store has written it, that commit can no longer take effect, and the row shows whether it has.
+        """
         # With ``previous``, the store refuses it if another owner has the row. Otherwise, an old owner could stop the
         # current one.
         return replace(self.claim, number=self._number, previous=self.claim.number)
@@ -167,7 +171,10 @@ class PendingCommits(list[Outcome]):
         return []
 
     def sent_asks(self) -> list[ReplySlot]:
-        """The asks whose own changes are in the latest commit. Reads and later changes have certainly had no effect."""
+        """Return the asks whose changes are in the commit that was last sent to the store.
+
+        If that commit is in doubt, only these asks may have taken effect.
+        """
         return [change.asks[0] for change in self[: self._sent] if change.is_caused_by_ask]
 
     def told(self) -> Iterator[tuple[object, tuple[int, int] | None]]:

@@ -87,9 +87,9 @@ class Attempts:
         self._ending: list[tuple[AttemptingActor, MessageId]] = []  # the records that this node is going to delete
 
     def is_ending(self, actor: AttemptingActor | None = None) -> bool:
-        """Whether this node still has to delete a recorded attempt of an actor; with None, of any actor.
+        """Whether the store still marks a handler of ``actor`` as running, and this node has yet to delete that mark.
 
-        Another owner would count such a record as a crash.
+        With None, any actor counts. If the actor moved now, its next owner would count the mark as a crash.
         """
         return any(actor in (None, each) for each, _ in self._ending)
 
@@ -97,12 +97,16 @@ class Attempts:
     async def repeat(
         self, actor: AttemptingActor, message: int | AskId, is_working: Callable[[], bool] = lambda: False
     ) -> AsyncGenerator[bool]:
-        """Record a repeated attempt for the duration of the block, after all other repeated attempts have ended.
+        """Count an attempt to handle a redelivered message in the store, and clear the count after the block.
+
+        If the process dies in the block, the count stays. A node runs one such block at a time, so that a crash is blamed on
+        one message.
 
         Parameters:
             actor: the actor.
             message: the position of a stored message, or the id of an ask.
-            is_working: returns whether the work for the message continues after the block; see `FOLLOW_UP`.
+            is_working: returns whether work for the message continues after the block, as for an ask without a reply. The
+                count is then cleared later.
 
         Yields:
             Whether the handler may run. Otherwise, the message is set aside now.
@@ -152,9 +156,11 @@ class Attempts:
         *,
         awaits_method: bool = True,
     ) -> None:
-        """Delete the record of an attempt in a background task, when the work for its message has ended.
+        """Start a task that clears the stored count of attempts for a message, when the work for the message has ended.
 
-        The task then closes ``turn``, which may hold the semaphore that other repeated attempts wait for.
+        The task waits for the running method if ``awaits_method``, and then at most `FOLLOW_UP` seconds while
+        ``is_working()``. At its end, it closes ``turn``, which may hold the semaphore that other redelivered messages wait
+        for.
         """
 
         async def end() -> None:
@@ -176,7 +182,10 @@ class Attempts:
             await self._calls.retry(partial(self._calls.store.record_attempts, actor.changes.claim, message_id, count))
 
     def attempt_of(self, context: Context) -> Attempt | None:
-        """The attempt for which the task with this context works, if its actor belongs to this system."""
+        """Return the actor and the id of the message that the task with these context variables is handling.
+
+        The result is None if the task handles no message that could come again, or belongs to another system.
+        """
         attempt = context.get(current_attempt)
         return attempt if attempt is not None and attempt[0].attempts is self else None
 

@@ -40,7 +40,10 @@ LAST_SAVE_TIMEOUT: Final = 1.0
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """The row of a projection. It contains the tag, so that other processes can find the next event."""
+    """The stored progress of a projection: the position of its last handled event, and the tag that it selects.
+
+    With the tag, a process without the projection's code can compute its lag.
+    """
 
     position: int = 0
     tag: str | None = None
@@ -53,14 +56,14 @@ def projection_actor(
     read_after: Callable[[int], EventReader[Any]],
     member: Callable[[], int],
 ) -> Behavior[Any]:
-    """Return the actor of a projection.
+    """Return the behaviour of the actor that runs a projection. After a failure, it restarts with a back-off.
 
     Parameters:
         name: the name under which the position is stored.
         projection: the projection.
         calls: calls the store.
         read_after: returns a reader of its events after a position.
-        member: returns the `StateClaim.member`, which changes when the node joins its cluster again.
+        member: returns the uid of this node in the cluster, for the claim. It changes when the node joins again.
     """
 
     async def run(ctx: ActorContext[Any]) -> None:

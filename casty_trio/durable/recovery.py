@@ -69,7 +69,11 @@ class StateRecovery:
         return revision
 
     async def _replay(self, requests: list[tuple[Key, int]]) -> list[list[StoredEvent]]:
-        """Read the next events of one actor after a revision."""
+        """Read the next batch of events of one actor from the store.
+
+        ``requests`` has exactly one pair: the actor's key, and the revision after which to read. Argument and result are
+        lists because `BatchedCalls` needs that.
+        """
         [(key, revision)] = requests
         call = partial(checked_list, self._store.replay, *key, revision, EVENT_BATCH, of=StoredEvent)
         return [await self._calls.attempt("replay", call)]

@@ -18,7 +18,7 @@ from casty_trio.stores.state_store import MAX_KEY_BYTES, is_storable
 
 
 def _storable_ids(ids: Collection[str], shard_type: str, log: PrefixedLog) -> list[str]:
-    """The ids of new entities that can be remembered. Logs each of the others."""
+    """Return the ids that a store can keep, and log a warning for each other one, such as an id that is too long."""
     for each in filterfalse(is_storable, ids):
         text = "%s: the entity %.200a is not remembered: ids have at most %d bytes, and no NUL characters"
         log.warning(text, shard_type, each, MAX_KEY_BYTES)

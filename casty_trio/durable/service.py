@@ -71,7 +71,7 @@ The search for actors that an operator has deleted follows each release."""
 
 
 class PersistenceService:
-    """The durable actors of one system. `CurrentBehavior` calls `start_actor` for a durable behaviour.
+    """Starts the durable actors of one system, and owns the tasks that commit their changes and deliver their messages.
 
     Parameters:
         runtime: the actors of the system.
@@ -79,7 +79,8 @@ class PersistenceService:
         codec: encodes states and events.
         message_codec: encodes messages. They may contain refs to any actors.
         wake_entity: called with kind and id of an entity for which messages wait. Returns whether it belongs to this node.
-        forget_entity: see `Cleanup`.
+        forget_entity: called with kind and id of an entity that an operator has deleted, and whether it has stored a new
+            state since. Returns whether the entity belongs to this node.
 
     Attributes:
         attempts: finds poison messages.
@@ -143,7 +144,10 @@ class PersistenceService:
         return [cell.busy_since for cell in self._loading if cell.busy_since is not None]
 
     async def find(self, query: StateQuery) -> StatePage | list[UnindexedState]:
-        """Read a page of states. If the index is incomplete, return at most one state that it lacks instead."""
+        """Read a page of the stored states that match a query.
+
+        If some states are not indexed yet by the fields of the query, return a list with at most one of them instead.
+        """
         page = await self.calls.retry(partial(self._store.find, query))
         if page is not None:
             return page
@@ -236,7 +240,9 @@ class PersistenceService:
         return actor, stored
 
     async def check_not_stored(self, cell: ActorCell[Any]) -> None:
-        """Check that an entity has no stored state, if it is not durable here although its type is known as durable.
+        """Check that an entity that starts without durability has no state in the store.
+
+        It may have one if its type is durable in the version of the program that other nodes run.
 
         Raises:
             UsageError: it has one, and would continue without it.
@@ -263,7 +269,10 @@ class PersistenceService:
         self._cleanup.on_actor_ended(key)
 
     def check_claims(self) -> None:
-        """Stop all actors whose states another owner has loaded. The cluster calls this after a merge."""
+        """Stop all actors whose states another node has claimed meanwhile.
+
+        The cluster calls this when an entity may have run on two nodes, as after two clusters have merged.
+        """
         self.committer.check_claims()
 
     def abandon(self, hosted: HostedActor) -> None:
@@ -346,7 +355,11 @@ class PersistenceService:
 
 
 def _identity(cell: ActorCell[Any], behavior: Durable[Any]) -> tuple[Key, int, tuple[int, int]]:
-    """The key of an actor's state, and the cluster and fencing token of its owner."""
+    """Return the kind and id under which an actor's state is stored, the id of its cluster, and its fencing token.
+
+    An actor that is no entity has an empty kind, and zeros for cluster and token. A missing or invalid id raises a
+    `UsageError`.
+    """
     entity: EntityInfo | None = None
     with suppress(UsageError):
         entity = cell.context.entity

@@ -70,7 +70,10 @@ def origin_of(stored: bytes | None, revision: int) -> Origin:
 
 
 def is_outdated(codec: StateCodec, behavior: Durable[Any], stored: bytes | None) -> bool:
-    """Whether a stored state is a snapshot of other types, or of another version of the policy."""
+    """Whether a stored state is a snapshot that has to be rebuilt from the events.
+
+    That is so if the fields of the state's classes or `SnapshotEvery.version` have changed since it was stored.
+    """
     snapshot = _read_snapshot(stored)
     if snapshot is None or behavior.on_event is None:
         return False

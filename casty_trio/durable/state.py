@@ -144,7 +144,10 @@ class DurableState:
             self.load(None, self._snapshot_revision)
 
     def move_to(self, revision: int) -> None:
-        """Count the events until the next snapshot from this revision, after an actor without a state has got a new row."""
+        """Set the revision from which the events until the next snapshot are counted.
+
+        Call this when the row of an actor without a state was claimed again, because its revision may have jumped.
+        """
         self._snapshot_revision = revision
 
     def encoded(self) -> bytes | None:
@@ -160,11 +163,12 @@ class DurableState:
     # --- Changes ------------------------------------------------------------------------------------------------------
 
     def encode(self, state: object, *, may_keep: bool = False) -> NewState:
-        """Encode a new state. The result contains a copy, as a later start would read it.
+        """Encode a new state. The result has the bytes, and a copy of the state that was decoded from them.
 
         Parameters:
             state: the state.
-            may_keep: whether the object itself may stay if its encoding is unchanged. The copy costs most of a read.
+            may_keep: whether to return the object itself instead of a copy if the bytes are unchanged. This makes read-only
+                methods much faster.
 
         Raises:
             EncodeError: the state cannot be stored, or the actor could not start with it.
@@ -227,7 +231,10 @@ class DurableState:
         return True
 
     def _keep(self, encoded: bytes | None, snapshot_revision: int) -> None:
-        """Keep an encoded state for `restore`, instead of the previous one and its events."""
+        """Make ``encoded`` the state from which a rollback starts, and drop the events that were kept for rollbacks.
+
+        None stands for the initial state. ``snapshot_revision`` is the revision of the last stored snapshot.
+        """
         self._encoded = encoded
         self._snapshot_revision = snapshot_revision
         self._events = []
@@ -245,7 +252,7 @@ class DurableState:
         return state
 
     def is_outdated(self, encoded: bytes | None) -> bool:
-        """Whether a stored state is a snapshot that has to be built again."""
+        """Whether a stored state is a snapshot of other state classes, or of another `SnapshotEvery.version`."""
         return is_outdated(self._codec, self._behavior, encoded)
 
     def is_snapshot_due(self, revision: int) -> bool:
@@ -254,7 +261,10 @@ class DurableState:
         return policy is not None and revision - max(self._snapshot_revision, self._failed_snapshot) >= policy.n_events
 
     def add_snapshot(self, outcome: Outcome, state: object) -> NewState:
-        """Add a snapshot of a state to an outcome, if it can be stored."""
+        """Add a snapshot of ``state`` to an outcome, and return the state with which the actor continues.
+
+        If the state cannot be encoded, this is reported, and the outcome gets no snapshot.
+        """
         try:
             outcome.state, state = self._encode_snapshot(state)
         except EncodeError as error:
@@ -269,7 +279,10 @@ class DurableState:
         return encode_snapshot(self._codec, self._behavior, state, origin_of(self._encoded, self._snapshot_revision))
 
     def _add_events(self, events: tuple[bytes, ...]) -> None:
-        """Keep events for `restore`. If they take more memory than the state, keep the state instead."""
+        """Keep new events in memory, because a rollback replays them on the last encoded state.
+
+        When they have grown much larger than that state, encode the current state, and drop them.
+        """
         self._events += events
         self._event_bytes += sum(map(len, events))
         if self._event_bytes > max(KEPT_EVENTS, 4 * len(self._encoded or b"")):

@@ -459,7 +459,10 @@ class StoreCalls:
         return f": {cause}" if (cause := self.store.explain_delay()) else ""
 
     def log_hang(self) -> None:
-        """Log that a call has had no reply for long, and later its end. Call this regularly after `wait_in_use`."""
+        """Log a warning if a call of the store has run for `LOGGED_HANG` seconds, and a notice when the store replies again.
+
+        This checks only once, so call it regularly while the store is in use.
+        """
         now = current_time()
         oldest = min(self._calls.values(), default=now)
         if self._problem:  # `_failed` has logged it, and `_succeeded` logs its end
@@ -476,7 +479,10 @@ class StoreCalls:
             self._hangs_since = None
 
     async def wait_in_use(self) -> None:
-        """Wait until a call of the store starts. Returns immediately while a call runs, fails or is reported as hanging."""
+        """Wait until the store is in use, so that a task that monitors it need not poll while the system is idle.
+
+        It is in use while a call runs, and until the end of an outage or a hang has been noted.
+        """
         if not (self._calls or self._problem) and self._hangs_since is None:
             await self._call_started.park()
 

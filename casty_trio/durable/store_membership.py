@@ -222,9 +222,10 @@ class StoreMembership:
     # --- From the table to the membership -----------------------------------------------------------------------------
 
     def _apply(self, started_at: float, known: set[int]) -> None:
-        """Pass the table of members that was just read to the cluster, or down this node if the table demands it.
+        """Pass the table of members that was just read to the cluster. If it shows that this node is down, down it instead.
 
-        ``known`` are the uids of the members at ``started_at``, the start of the read.
+        ``started_at`` is the time at which the read has started. ``known`` has the uids of the members at that time: a
+        member that has joined later may be missing from the table.
         """
         cluster, watcher = self._cluster, self._watcher
         view = cluster.gossip.view

@@ -73,7 +73,7 @@ class StoredMessageDelivery:
         reads: reads the messages of one actor up to a limit. Concurrent reads share one call of the store.
         set_aside: the number of messages that are set aside in the whole store, at most `MAX_COUNTED`.
         retrying: the same for the messages that have failed, and are tried again.
-        outbox_emptied_at: when the outbox was last found empty, in scheduler time; None on a system that moves no rows.
+        outbox_emptied_at: when the outbox was last found empty, in scheduler time; None if this system does not read it.
     """
 
     def __init__(
@@ -135,7 +135,10 @@ class StoredMessageDelivery:
         self._log.warning(str(error), "stored messages wait: %s", error)
 
     def request_full_search(self) -> None:
-        """Let the searches start with the oldest message again, as soon as they have reached the newest one."""
+        """Make the periodic search for due messages start again with the oldest one, after its current pass.
+
+        Call this when the node has got further entities, whose messages the search has skipped so far.
+        """
         self._has_more_actors = True
 
     def wake_actor(self, kind: str, entity_id: str, position: int) -> bool:

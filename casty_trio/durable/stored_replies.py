@@ -25,9 +25,10 @@ class KeyedReply(msgspec.Struct, frozen=True, array_like=True):
     """The stored reply to an ask with an idempotency key.
 
     Attributes:
-        fingerprint: the fingerprint of the arguments; see `AskKey`.
+        fingerprint: a hash of the arguments, which detects a key that is reused for another call.
         reply: the encoded reply; empty if there was none.
-        last_round: the last `AskKey.round` that gets this reply; None if all do.
+        last_round: the highest retry number of the caller (`AskKey.round`) that gets this reply. A later retry runs the
+            handler again. None if all retries get it.
     """
 
     fingerprint: bytes
@@ -46,10 +47,11 @@ def encode_reply(reply: HeldCall | None, codec: StateCodec) -> bytes:
 def keyed_reply(
     actor: tuple[str, str], key: AskKey, reply: HeldCall | None, codec: StateCodec, *, is_final: bool
 ) -> StoredReply:
-    """Build the stored reply to an ask with an idempotency key. ``actor`` is the kind and id of the asked actor.
+    """Build the row that stores the reply to an ask with an idempotency key.
 
-    Unless the reply ``is_final``, a retry with a higher `AskKey.round` is handled again, and replaces the reply. Raises
-    an `EncodeError` if the reply cannot be stored.
+    ``actor`` is the kind and id of the asked actor. ``reply`` is the deferred send of the reply; None if there is none. With
+    ``is_final``, every repetition of the ask gets this reply. Otherwise, as for a read, a calling method that has failed may
+    ask for a fresh one. Raises an `EncodeError` if the reply cannot be stored.
     """
     try:
         encoded = b"" if reply is None else codec.encode(reply.args[0])
@@ -61,9 +63,10 @@ def keyed_reply(
 
 
 def repeat_reply(path: str, slot: ReplySlot, stored: bytes, codec: StateCodec) -> bool:
-    """Send the stored reply to a repeated ask. The ask fails if the reply is unreadable, or its key was reused.
+    """Send the stored reply to a repeated ask of the actor at ``path``. Returns whether the ask is settled.
 
-    Returns False and does nothing if the reply is valid only for a lower `AskKey.round`. The ask is then handled again.
+    The ask fails if the reply is unreadable, or if its idempotency key was used with other arguments. False means that the
+    handler has to run again: the first call had no effect, and the retrying caller wants a fresh reply.
     """
     try:
         if slot.key is not None:

@@ -86,7 +86,9 @@ class Transaction:
         self._new_state = new_state
 
     def store_state(self, new_state: NewState, revisions: int = 1) -> None:
-        """Store a state, and raise the revision. A state without an encoding deletes the stored one.
+        """Add a new state to the outcome, for the next commit, and raise the actor's revision by ``revisions``.
+
+        If ``new_state.encoded`` is None, the commit deletes the stored state.
 
         Raises:
             EncodeError: the change could lose a stored field that this release does not know. The caller has to roll back.
@@ -99,7 +101,8 @@ class Transaction:
         """End the transaction successfully: add its sends and timers to the outcome, and make the new state current.
 
         Parameters:
-            is_final: whether a later round of the same key gets this reply, too; see `AskKey.round`.
+            is_final: whether every repetition with the same idempotency key gets this reply. With False, as for a read, a
+                calling method that has failed may ask for a fresh one.
 
         Raises:
             UsageError: a message, a timer or the reply cannot be stored. The caller has to roll back.
@@ -136,7 +139,7 @@ class Transaction:
                 held[place] = self._store_timer(call)
 
     def _store_message(self, call: HeldMessage) -> HeldCall:
-        """Store a message for an entity. Returns the call that tells the entity to read it, after the commit."""
+        """Add a message for an entity to the commit. Returns the deferred send that tells the entity to read it."""
         storage, messages = self.storage, self.outcome.messages
         key = call.recipient.shard_type, call.recipient.entity_id
         check_key(storage.path, "the id of an entity", key[1])
@@ -146,7 +149,11 @@ class Transaction:
         return HeldCall(call.func, MessagesWaiting(may_start=len(messages) <= MAX_STARTED))
 
     def _store_timer(self, call: HeldTimer) -> HeldCall:
-        """Store a timer that was set or cancelled. Returns the call for the timer in memory, which only wakes the actor."""
+        """Add the start or the cancellation of a timer to the commit. Returns the matching change of the timer in memory.
+
+        A timer that fires once has its message in the store, so its timer in memory only wakes the actor. A periodic timer
+        is not stored.
+        """
         storage, timers = self.storage, self.outcome.timers
         if not call.name:
             raise UsageError(f"{storage.path}: a timer needs a name")

@@ -52,7 +52,8 @@ class EntityAccess(ABC):
     def history(self, entity: EntityShape, /, *event_types: type[T], after: int = 0) -> AsyncIterator[tuple[int, T]]:
         """Iterate over the stored events of an entity, with their numbers. This does not start the entity, or wait for it.
 
-        The iteration ends with the events that were stored at its first step. `follow` has the parameters and the errors.
+        It yields the events of the classes ``event_types`` with a number above ``after``. Events that are stored after the
+        iteration has started are left out. The errors are those of `follow`.
 
         Examples:
             >>> lines = [line async for _, line in system.history(ann, Line)]
@@ -63,7 +64,8 @@ class EntityAccess(ABC):
         """Iterate over the stored events of an entity and then over its new ones, with their numbers.
 
         Each event comes once and in order. The numbers rise, and may skip. The iteration waits while nodes or the store are
-        away, and ends when this system stops. You can leave it at any time. After a cancelled step, it loses no event.
+        away, and ends when this system stops. You can leave it at any time. A cancelled wait for the next event loses no
+        event.
 
         Parameters:
             entity: a proxy; see `entity`.
@@ -71,10 +73,10 @@ class EntityAccess(ABC):
             after: the number of the last event that you have. With 0, it starts with the oldest event that exists.
 
         Raises:
-            EventsDeletedError: from a step, if later events than the last one were deleted before they were read.
-            StateVersionError: from a step, if a newer version of the program has stored the event.
-            DecodeError: from a step, if the event does not match its class.
-            UnknownActorError: from the first step, if no node serves the type.
+            EventsDeletedError: during the iteration, if events were deleted before they were read.
+            StateVersionError: during the iteration, if a newer version of the program has stored the event.
+            DecodeError: during the iteration, if the event does not match its class.
+            UnknownActorError: at the start of the iteration, if no node serves the type.
             SettingsError: an argument has the wrong type.
 
         Examples:

@@ -113,7 +113,9 @@ class EntityContext:
     def find(
         self, cls: type[EntityBase[S]], /, *, prefix: str = "", after: str = "", **fields: object
     ) -> AsyncIterator[tuple[str, S]]:
-        """Iterate over stored ids and states; see `ClusteredActorSystem.find`. The running method has stored nothing yet.
+        """Iterate over the ids and stored states of the matching entities of a class; see `ClusteredActorSystem.find`.
+
+        The results do not show the changes of the running method, which are not committed yet.
 
         Examples:
             >>> open_orders = [order_id async for order_id, _ in self.ctx.find(Order, customer=self.ctx.id, status="open")]
@@ -314,7 +316,10 @@ class EntityContext:
 
 
 def start_ticks(ctx: EntityContext, tick: Tick) -> None:
-    """Set a recurring timer with a given next time, for an entity that keeps this time in its state."""
+    """Set a recurring timer as ``ctx.schedule`` does, but let it fire first at ``tick.due``.
+
+    This is for an entity that computes the next time itself, and keeps it in its state.
+    """
     running = ctx._running("self.ctx.schedule")  # pyright: ignore[reportPrivateUsage] # it is private only for programs
     with _holding(running.held):
         RecurringTimers(ctx._actor, ctx._gateway).start(running, tick)  # pyright: ignore[reportPrivateUsage] # the same
@@ -322,7 +327,7 @@ def start_ticks(ctx: EntityContext, tick: Tick) -> None:
 
 @contextmanager
 def _holding(calls: list[HeldCall]) -> Generator[None]:
-    """Add the sends of the block to a list, from whichever task of the method they come."""
+    """Collect the sends and timer changes of the block in ``calls``, instead of making them. The block must not await."""
     start_holding(calls)
     try:
         yield
@@ -331,7 +336,10 @@ def _holding(calls: list[HeldCall]) -> Generator[None]:
 
 
 def seconds_until(what: str, when: float | timedelta | datetime, now: float) -> float:
-    """Check a delay or a point in time, and return the seconds until then. ``now`` is in seconds since 1970."""
+    """Check a delay or a point in time, and return the seconds until then.
+
+    ``now`` is in seconds since 1970. ``what`` names the argument in the `SettingsError` for an invalid value.
+    """
     if isinstance(when, datetime):
         if when.utcoffset() is None:
             refuse(what, when, "a datetime with a time zone, such as datetime.now(UTC)")

@@ -37,14 +37,14 @@ class ObjectClass(NamedTuple):
     """An entity class, and how a node constructs its objects.
 
     Attributes:
-        construct: calls the constructor of the program with a new object.
-        shared: the ids of the arguments of the constructor. They belong to all entities, so they are no part of one.
+        construct: runs ``__init__`` on a new, empty instance.
+        shared: the `id` of each argument of the constructor. All entities share these objects, so they are not searched for
+            references to a state.
         slots: the names of the attributes in ``__slots__``.
         has_caches: whether a member is decorated with `functools.cache`, which keeps values outside the object.
         resources: the names of the resources.
-        manages_itself: whether the class keeps its attributes right by itself. Neither of the two rules applies then,
-            and its methods do not wait for earlier commits.
-            Its events are private, too; see `StateCommit.has_private_events`.
+        manages_itself: whether the class keeps its attributes consistent with its state by itself. Then its object is never
+            constructed again, its methods do not wait for earlier commits, and projections do not see its events.
     """
 
     cls: Any
@@ -94,10 +94,10 @@ class EntityObject:
         object_class.construct(self.instance)
 
     def before_method(self, loads: int, of_resources: Mapping[str, object]) -> None:
-        """Construct the object again if it is out of date.
+        """Construct the instance again before a method runs, if its attributes may refer to an old state.
 
         Parameters:
-            loads: `DurableState.loads`.
+            loads: how often the state object has been replaced, as by a rollback. A new count makes the instance outdated.
             of_resources: the attributes that open resources have set. A new object takes them over.
         """
         if self._class.manages_itself:
@@ -147,7 +147,7 @@ class EntityObject:
         self._vars.update(of_resources)
 
     def _own(self) -> dict[str, object]:
-        """The attributes, except ``ctx``, the resources, and the arguments of the constructor."""
+        """Return the instance's attributes by name, except ``ctx``, the resources and the constructor's arguments."""
         items = self._vars | {name: getattr(self.instance, name, None) for name in self._class.slots}
         others, shared = ("ctx", *self._class.resources), self._class.shared
         return {name: value for name, value in items.items() if name not in others and id(value) not in shared}

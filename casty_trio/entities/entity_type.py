@@ -37,11 +37,11 @@ VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWO
 
 
 class Method:
-    """One public method of an entity class.
+    """Describes one public method of an entity class, and encodes and decodes its arguments and its result.
 
     Parameters:
         owner: the name of the class; empty for a function, which has no ``self``.
-        max_bytes: that of the entity's `Mailbox`. A call waits there encoded, so the limit applies to its arguments here.
+        max_bytes: the memory limit of the entity's mailbox, which also limits the decoded arguments of one call.
 
     Attributes:
         name: its name.
@@ -121,7 +121,9 @@ class Method:
             raise InvalidCallError(f"{self} has got a wrong argument: {error}") from error
 
     def decode_arguments(self, arguments: Mapping[str, bytes], *, stored: bool) -> dict[str, Any]:
-        """Decode the arguments of a `Call`. ``stored`` is whether the call comes from the store; see `Codec.decode`.
+        """Decode the arguments of a call, by name.
+
+        ``stored`` is whether the call comes from the store. Then no memory limit applies and no validators run.
 
         Raises:
             InvalidCallError: an argument is missing or unknown, or does not fit its annotation; or the arguments are too
@@ -162,7 +164,10 @@ class Method:
         return names.keys() <= self.parameters.keys()
 
     def check_fields(self, arguments: Mapping[str, bytes]) -> None:
-        """Raise an `UnknownTypeNameError` if a stored argument has a field that this release would drop."""
+        """Raise an `UnknownTypeNameError` if an argument of a stored call has a field that its class lacks here.
+
+        Another version of the program has stored such a call, and decoding it would lose the field.
+        """
         for name, encoded in arguments.items():
             if problem := self.parameters[name].describe_unknown_field(encoded):
                 raise UnknownTypeNameError(f"a tell or a timer for {self} needs another release: {problem}")
@@ -239,7 +244,7 @@ class EntityType:
 
     @cached_property
     def state_members(self) -> frozenset[str] | None:
-        """The names of the methods and properties of the classes in the state; see `members_of_classes`."""
+        """The names of the methods and properties of the classes in the state; None if a class cannot be inspected."""
         return members_of_classes(self.state_type)
 
     def check_state(self, state: object) -> None:

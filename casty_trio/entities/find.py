@@ -38,7 +38,11 @@ MAX_FIELDS: Final = 64
 
 @message(QUERY_PREFIX + "Find")
 class FindQuery(ShardQuery, frozen=True):
-    """Asks for the next `FoundStates` of a type. The attributes are those of `StateQuery`."""
+    """Requests one page of the states of an entity type. The reply is `FoundStates`.
+
+    A state matches if its indexed fields have the ``values``, and its id starts with ``prefix`` and is greater than
+    ``after``.
+    """
 
     values: IndexValues
     prefix: str
@@ -50,8 +54,8 @@ class FoundStates(msgspec.Struct, frozen=True):
     """The reply to a `FindQuery`.
 
     Attributes:
-        states: see `StatePage`. If the index is not ready, at most one: the first state that it lacks.
-        after: see `StatePage`.
+        states: pairs of id and encoded state. If the index is not ready, at most one: the first state that it lacks.
+        after: the id after which the next page starts; None for the last page.
         is_ready: whether the index of each state has the fields of the query.
     """
 
@@ -64,7 +68,7 @@ async def read_page(persistence: PersistenceService, kind: str, query: FindQuery
     """Read the page of states that a `FindQuery` requests from the store.
 
     Raises:
-        RequestRefusedError: the store could not take the query.
+        RequestRefusedError: the query has too many fields, or a string that is too long or cannot be stored.
     """
     fields = [field for field, _ in query.values]
     if len(fields) > MAX_FIELDS or not all(map(is_storable, (query.prefix, query.after, *fields))):
@@ -76,9 +80,10 @@ async def read_page(persistence: PersistenceService, kind: str, query: FindQuery
 
 
 class FoundEntities(AsyncIterator[tuple[str, S]]):
-    """The iterator of `EntityAccess.find`. It holds one page, and nothing that has to be closed.
+    """The async iterator that ``find`` returns. It buffers one page of states, and need not be closed.
 
-    After an error or a cancellation, the next step continues where it was. A state that cannot be read is reported once.
+    After an error or a cancellation, the iteration can continue where it was. An unreadable state raises once, and is then
+    skipped.
     """
 
     def __init__(self, gateway: EntityGateway, cls: Any, prefix: str, after: str, fields: Mapping[str, object]) -> None:
@@ -112,8 +117,8 @@ class FoundEntities(AsyncIterator[tuple[str, S]]):
     async def _read_next_page(self, query: FindQuery) -> None:
         """Fetch the next matching states into the buffer, in the order of their ids.
 
-        A keyword that equals a default needs a further query, for the states that lack the field. The pages of all
-        queries are merged up to the id that each has reached.
+        A search for the default value of a field also has to find old states that were stored without this field. That takes
+        a further query. The results are merged up to the lowest id at which one of the pages ends.
         """
         # A commit adds an absent field. The search for the values comes last, so that it finds such an entity.
         absent = {values: await self._read(replace(query, values=values)) for values in self._absent}

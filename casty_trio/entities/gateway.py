@@ -22,7 +22,7 @@ Ask = Callable[[ActorRef[Any], Callable[[Any], Any], float, bool], Awaitable[Any
 
 
 class EntityGateway:
-    """The entity types that one node or client knows, and its way to their entities.
+    """Gives proxies what they need from their node or client: the entity types, the codecs, and a way to ask entities.
 
     Attributes:
         codec: encodes arguments, results, states and events.
@@ -31,7 +31,8 @@ class EntityGateway:
         errors: encodes application errors.
         log: the log of the system.
         local_queries: the handlers for the types that this node serves, by the name of the type and the class of the query.
-        wrapped_types: the data of a higher layer about its own classes, which it runs as entities.
+        wrapped_types: a cache for `workflows.handle`: for each workflow class, its description and the entity class that
+            runs it.
     """
 
     def __init__(
@@ -51,9 +52,11 @@ class EntityGateway:
     async def query(
         self, type_name: str, entity_id: str, query: ShardQuery, *, is_known: bool = False, needs_owner: bool = False
     ) -> Any:
-        """Send a query to a node that serves a type, and return its reply; see `ask_query`.
+        """Send a query about an entity type to a node that serves the type, and retry until there is a reply.
 
-        This node handles the query if it can. Otherwise, or with ``needs_owner``, the owner of the entity's shard does.
+        This node handles the query if it can. Otherwise, or with ``needs_owner``, the owner of the shard of ``entity_id``
+        does. If no node serves the type, this raises an `UnknownActorError`. With ``is_known``, for a type that has replied
+        before, it waits instead.
         """
         handler = None if needs_owner else self.local_queries.get((type_name, type(query)))
         if handler is not None:

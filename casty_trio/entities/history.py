@@ -25,13 +25,13 @@ T = TypeVar("T")
 
 
 class EntityEvents(AsyncIterator[tuple[int, T]]):
-    """Iterates over the events of one entity with their numbers. No node keeps anything for it between two steps.
+    """Iterates over the events of one entity with their numbers. Only the iterator keeps its position, and no node does.
 
     Parameters:
         target: the entity.
         types: the classes of the events that it returns.
         after: the number of the last event that the program has; 0 for none.
-        follows: whether it waits for new events. Otherwise, it ends with those that were stored at its first step.
+        follows: whether it waits for new events. Otherwise, it ends with those that were stored when the iteration started.
         reports_deletion: whether it raises `EventsDeletedError` for a deleted entity also if it has returned all its events.
         wait_stored: awaited before the first read. A method of a pipelined entity starts before earlier events are stored.
     """
@@ -119,7 +119,7 @@ class EntityEvents(AsyncIterator[tuple[int, T]]):
         self._has_read, self._was_empty = True, page.is_empty
 
     def _check_complete(self, page: StoredHistory) -> None:
-        """Raise an `EventsDeletedError` if events may be missing between the last one and a page."""
+        """Raise an `EventsDeletedError` if events may be missing between the last one read and the new ``page``."""
         if self._after < page.deleted:
             reason = f"those up to {page.deleted} were deleted"
         elif self._after < page.origin and not self._was_empty:  # the store has removed the row, with its `deleted`

@@ -96,7 +96,7 @@ class EntityIndex:
     def values_of(self, state: object) -> IndexValues:
         """Return the name and the hashed value of each indexed field of a state.
 
-        No search by a field finds the state None.
+        If the state is None, each field gets a marker that matches no search.
         """
         if state is None:
             return tuple((name, NO_VALUE) for name in self.stored_names.values())
@@ -104,9 +104,10 @@ class EntityIndex:
         return self._values(state, [field for field, default in omitted if getattr(state, field) is default.value])
 
     def values_of_stored(self, encoded: bytes) -> IndexValues:
-        """Like `values_of`, for an encoded state of any release. A field that the bytes lack gets `ABSENT`.
+        """Decode a stored state, and return the name and the hashed value of each indexed field.
 
-        See `decode` for errors.
+        A field that was not stored, as by an older release, gets the marker `ABSENT` instead of its default. The errors are
+        those of `decode`.
         """
         state = self.decode(encoded)
         if state is None or not self._defaults:
@@ -118,7 +119,10 @@ class EntityIndex:
         return self._values(state, [field for field in absent if not self._is_computed(field, state, encoded)])
 
     def _is_computed(self, field: str, state: object, encoded: bytes) -> bool:
-        """Whether a field that is not stored follows from the other fields, as through ``__post_init__``."""
+        """Whether a field that ``encoded`` lacks is computed from the other fields, as by ``__post_init__``.
+
+        That is assumed if its value in the decoded ``state`` is not the default, and a second decoding gives the same value.
+        """
         digest = self._digest_of(state, field)
         return not self._is_default(field, digest) and digest == self._digest_of(self.decode(encoded), field)
 
@@ -138,13 +142,17 @@ class EntityIndex:
         return all(state is not None and self._digest_of(state, field) == _digest(value) for field, value in given.items())
 
     def absent_values(self, given: Mapping[str, object]) -> list[IndexValues]:
-        """Return a further search for each keyword of ``find`` that is a default. It finds the states without this field."""
+        """Return the extra index searches that find states which were stored before a searched field existed.
+
+        ``given`` has the fields and values that were passed to ``find``. Such a state is decoded with the field's default,
+        so there is one search for each given value that equals its default.
+        """
         defaults = [field for field, value in given.items() if self._is_default(field, _digest(value))]
         others = self.wanted_values({field: value for field, value in given.items() if field not in defaults})
         return [((self.stored_names[field], ABSENT), *others) for field in defaults]
 
     def wanted_values(self, given: Mapping[str, object]) -> IndexValues:
-        """Check the keywords of a call of ``find``, and return them for the store.
+        """Check the fields and values that were passed to ``find``, and return them as index names and hashed values.
 
         Raises:
             UsageError: a field is not indexed.

@@ -37,7 +37,7 @@ class ArgumentsFromJson(ShardQuery, frozen=True):
 
 @message("casty_trio.EncodedArguments")
 class EncodedArguments(msgspec.Struct, frozen=True):
-    """The arguments for a `Call`, and their fingerprint for an `AskKey`."""
+    """The reply to `ArgumentsFromJson`: the encoded arguments, and their hash, which detects a reused idempotency key."""
 
     arguments: dict[str, bytes]
     fingerprint: bytes

@@ -21,10 +21,10 @@ from casty_trio.transport.messages import QUERY_PREFIX, ShardQuery
 
 @message("casty_trio.Returned")
 class Returned(WithEncodedValues, frozen=True, omit_defaults=True):
-    """The result of a method.
+    """The reply to a call whose method has returned. ``value`` is the encoded result.
 
     Attributes:
-        has_effect: whether the method has done more than reading. Only a call with a key learns this.
+        has_effect: whether the method has done more than reading. It is set only for calls with an idempotency key.
     """
 
     value: bytes
@@ -40,7 +40,7 @@ class Raised(WithEncodedValues, frozen=True, omit_defaults=True):
         text: its error message, for a caller that cannot decode the rest.
         args: its encoded ``args``.
         fields: its encoded attributes.
-        has_effect: whether a nested call of the method has taken effect. Only a call with a key learns this.
+        has_effect: whether a nested call of the method has taken effect. It is set only for calls with an idempotency key.
     """
 
     classes: tuple[str, ...]
@@ -68,8 +68,8 @@ class Call(WithEncodedValues, frozen=True, omit_defaults=True):
         method: the name of the method.
         arguments: the encoded arguments by name, without those that the caller has left out.
         reply_to: the caller; None for a tell or a timer.
-        id: the random ``call_id`` of a stored message. An ask has its own id. With both ``reply_to`` and ``id``, the
-            caller is a workflow, and gets a `stored_reply`.
+        id: the random ``ctx.call_id`` of a call that travels through the store; empty for an ask. With both ``reply_to`` and
+            ``id``, the caller is a workflow, and the reply travels through the store, too.
         planned: the time for which a recurring timer makes the call; None for other calls.
     """
 
@@ -82,7 +82,7 @@ class Call(WithEncodedValues, frozen=True, omit_defaults=True):
 
 @message("casty_trio.Tick")
 class Tick(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The next time of a recurring timer. Times are seconds since 1970.
+    """The stored message that an entity gets when a recurring timer is due. Times are seconds since 1970.
 
     Attributes:
         name: the name of the timer.
@@ -107,7 +107,11 @@ def stored_reply(call_id: str, reply: bytes) -> Call:
 
 @message(QUERY_PREFIX + "ReadEvents")
 class ReadEvents(ShardQuery, frozen=True):
-    """Asks for the next events of an entity. The reply is a `StoredHistory`. `Histories.read` describes the fields."""
+    """Requests the events of an entity after the number ``after``. The reply is a `StoredHistory`.
+
+    ``seen`` is the entity's revision in the previous reply. If it is unchanged, the reply waits for a commit. With None, it
+    does not wait.
+    """
 
     after: int
     seen: int | None = None

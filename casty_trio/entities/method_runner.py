@@ -59,7 +59,10 @@ CONTINUE: Final = OneForOneStrategy(decider=lambda failure: Directive.resume)
 
 
 class Invocation(msgspec.Struct):
-    """A call whose arguments fit its method, with the transaction and the attempt that belong to it."""
+    """The data of one execution of a method: the call, its decoded arguments, and its transaction.
+
+    ``run`` collects what the method does. ``has_key`` is whether the call has an idempotency key.
+    """
 
     transaction: Transaction
     call: Call
@@ -267,7 +270,11 @@ class MethodRunner(Runner):
         return outcome
 
     def _store_changes(self, transaction: Transaction, method: Method, run: RunningMethod, *, is_referred_to: bool) -> bool:
-        """Add the state and the events of a method to its transaction. Returns whether it has changed anything."""
+        """Add the state and the events of a method to its transaction. Returns whether it has changed anything.
+
+        ``is_referred_to`` is whether attributes of the instance may refer to the state. The state is then checked for
+        changes even if the method has not used ``self.state``, and is not replaced by a copy.
+        """
         state, outcome = transaction.storage.state, transaction.outcome
         if run.deletes:
             if run.events:
@@ -293,7 +300,10 @@ class MethodRunner(Runner):
         return has_changed
 
     def _store_state(self, transaction: Transaction, new_state: NewState, events: list[bytes]) -> None:
-        """Add a new state with its index and its events to a transaction. So the events never have to be replayed."""
+        """Add a new state, its indexed values and the emitted events to a transaction.
+
+        The whole state is stored each time, so an entity never replays its events.
+        """
         transaction.store_state(new_state, max(1, len(events)))
         outcome = transaction.outcome
         outcome.events, outcome.tags = tuple(events), ((),) * len(events)
@@ -329,7 +339,10 @@ class MethodRunner(Runner):
         return outcome
 
     def _record_failure(self, invocation: Invocation) -> None:
-        """Store the nested calls of an attempt that was rolled back, if its call may come again."""
+        """Add a record of the nested calls of a failed method to the commit, so that a retry does not double their effects.
+
+        The record is left out for an ask without an idempotency key whose nested calls have had no effect.
+        """
         transaction, nested = invocation.transaction, invocation.run.nested
         # Any ask may be repeated after a fault. That is soon, so only its effects are worth a commit.
         if invocation.has_key or transaction.item is not None or nested.has_effects:
@@ -356,9 +369,10 @@ class MethodRunner(Runner):
 
 
 class WatchedMethod(WrappedCoroutine):
-    """Wraps the coroutine of a method, and records whether it awaits anything but an entity, such as an HTTP request.
+    """Wraps the coroutine of a method, and records whether it awaits anything other than a call of an entity.
 
-    That counts as an effect, so a retry gets the stored reply: a stale result is less harmful than a second payment.
+    Such an await may be a payment by HTTP. So the method does not count as read-only, and a caller that retries gets the
+    stored reply instead of running it again.
     """
 
     __slots__ = ("_run",)
@@ -398,7 +412,7 @@ def _encode_result(method: Method, result: object) -> bytes:
 
 
 def _mentions(error: ApplicationError, values: list[object]) -> bool:
-    """Whether an error shows one of these values to the caller."""
+    """Whether the `str` or `repr` of one of the values occurs in the message, arguments or attributes of an error."""
     shown = f"{error} {error.args!r} {fields_of(error)!r}"
     return any(str(value) in shown or repr(value) in shown for value in values)
 

@@ -55,7 +55,7 @@ LEFT_OUT_ADVICE: Final = (
 
 
 class CalledMethod(NamedTuple):
-    """A method of one entity."""
+    """The target of a nested call: the type and id of an entity, and the name of its method."""
 
     type_name: str
     entity_id: str
@@ -66,10 +66,11 @@ class CalledMethod(NamedTuple):
 
 
 class CallName(NamedTuple):
-    """Identifies a nested call in all attempts.
+    """Identifies a nested call, in the same way in each retry of the calling method.
 
     Attributes:
-        number: counts the calls of this method; the idempotency key, if the call has one of the program.
+        number: 1 for the first call of ``target``, 2 for the second, and so on. If the program has given the call an
+            idempotency key, that key.
     """
 
     target: CalledMethod
@@ -80,10 +81,11 @@ class EarlierCall(msgspec.Struct, frozen=True, array_like=True):
     """The stored record of one call that a failed attempt of a method has made to another entity.
 
     Attributes:
-        fingerprint: the fingerprint of its arguments.
-        has_effect: whether it has, or may have, an effect that the next attempt has to take over.
-        round: the round whose reply the next attempt has to get; None if it asks again.
-        undone: how often it was undone.
+        fingerprint: a hash of its arguments.
+        has_effect: whether it has, or may have, changed something, so that the next attempt must not leave it out.
+        round: the retry number (`AskKey.round`) that the next attempt sends to get the same reply again; None if it may get
+            a fresh reply.
+        undone: how often ``ctx.undo_on_rollback`` has undone it.
     """
 
     fingerprint: bytes = b""
@@ -93,7 +95,7 @@ class EarlierCall(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FailureRecord(msgspec.Struct):
-    """The nested calls of the failed attempts of one call.
+    """The stored record of the calls that a method has made to other entities before it failed. Its retry reads it.
 
     Attributes:
         attempts: the number of failed attempts.
@@ -111,8 +113,8 @@ class NestedCall:
 
     Attributes:
         handling: the exception that the caller was handling when it made the call.
-        started: the position of its start among the starts and ends of all calls; 0 before it is sent.
-        ended: the position of its end; 0 while it has no reply.
+        started: when it was sent, by a counter that rises at each start and end of a nested call; 0 before it is sent.
+        ended: when its reply has arrived, by the same counter; 0 before.
         has_effect: whether it has, or may have, taken effect.
         has_returned: whether its reply is a result, and no refusal.
         is_undone: whether a rollback undoes it.
@@ -134,11 +136,12 @@ class NestedCalls:
     """Gives idempotency keys to the calls that one attempt of a method makes to other entities, and records them.
 
     Parameters:
-        call_id: identifies the outer call; the same in each attempt.
-        keep: see `AskKey`.
+        call_id: identifies the call of the method itself, the *outer* call; the same in each attempt.
+        keep: extra seconds for which the called entities keep their replies.
         position: the position of the stored message that has caused the outer call, directly or not; 0 for none.
-        outer_round: the `AskKey.round` of the outer call. If that is asked again, so are its nested reads.
-        read_record: reads the encoded `FailureRecord` for a ``call_id``; None if no attempt can have failed before.
+        outer_round: the retry number of the outer call. If its caller wants a fresh reply, nested reads get fresh ones, too.
+        read_record: reads the stored record of the calls that failed attempts have made, by ``call_id``; None if no attempt
+            can have failed before.
 
     Attributes:
         task_id: the `id` of the task of the method. The task itself would make a cycle through its context.
@@ -178,7 +181,11 @@ class NestedCalls:
     # --- During the attempt -------------------------------------------------------------------------------------------
 
     def add(self, target: CalledMethod, fingerprint: bytes, idempotency_key: str | None) -> NestedCall:
-        """Count a new call. Each method of each entity has its own count, so different calls may start in any order."""
+        """Register a nested call before it is sent, and give it a number. ``fingerprint`` is a hash of its arguments.
+
+        Each method of each entity has its own numbers, so a retry may call different targets in another order. An
+        ``idempotency_key`` of the program replaces the number.
+        """
         if idempotency_key is None:
             self._counts[target] = self._counts.get(target, 0) + 1
         call = NestedCall(CallName(target, idempotency_key or self._counts[target]), fingerprint, sys.exception())
@@ -232,9 +239,11 @@ class NestedCalls:
         return AskKey(text, call.fingerprint, self.keep, self.position, number)
 
     def _match(self, target: CalledMethod, number: int, fingerprint: bytes) -> CallName:
-        """Return the name of a failed attempt's call with the same arguments, or else the next unused name.
+        """Choose the identity of a nested call, from which its idempotency key is derived.
 
-        Arguments count before numbers, because concurrent calls may start in another order.
+        If a failed attempt has called ``target`` with the same hash of arguments (``fingerprint``), that call's identity is
+        reused: concurrent calls may start in another order. Otherwise, the call gets the first number from ``number`` on
+        that is not taken.
         """
         if equal := self._unmatched.get((target, fingerprint)):
             return equal.pop(0)
@@ -243,9 +252,10 @@ class NestedCalls:
         return CallName(target, number)
 
     def _check_new_call(self, target: CalledMethod, record: FailureRecord) -> None:
-        """Raise an `UnsafeRetryError` if a call replaces a failed attempt's call of this method on another entity.
+        """Raise an `UnsafeRetryError` if a retry calls a method on a different entity than the failed attempt did.
 
-        An example is a retry that would charge a different card.
+        An example is a retry that would charge another card. ``record`` lists the calls of the failed attempts. Only those
+        count that have had an effect, and that this attempt has not repeated.
         """
         if id(running_loop().current_task()) != self.task_id:
             return  # a concurrent task may still repeat the earlier call; `check_end` finds out
@@ -262,7 +272,10 @@ class NestedCalls:
         raise self.refusal
 
     def undo_latest(self, target: CalledMethod) -> bool:
-        """Note that a rollback undoes the latest call of a method that has returned. Returns False if there is none."""
+        """Mark the last successful call of ``target`` as one that a rollback undoes, so that a retry makes it anew.
+
+        Returns False if no unmarked successful call is left.
+        """
         calls = [call for call in self._calls if call.name.target == target and call.has_returned and not call.is_undone]
         if calls:
             max(calls, key=lambda call: call.ended).is_undone = True
@@ -296,9 +309,10 @@ class NestedCalls:
             )
 
     def record_failure(self, failure: BaseException | None) -> bytes | None:
-        """The encoded `FailureRecord` after a rollback; None if the attempt has sent no call.
+        """Return the encoded record of the nested calls of this failed attempt and the earlier ones, for the next retry.
 
-        ``failure`` is the exception that has left the method, if there is one.
+        The caller stores it. The result is None if this attempt has sent no call. ``failure`` is the exception of the
+        method, if any: calls that were made while handling it count as clean-up.
         """
         record, sent = self._record, [call for call in self._calls if call.started]
         if record is None or not sent:
@@ -317,12 +331,15 @@ class NestedCalls:
 def _update(
     earlier: EarlierCall, call: NestedCall, last_effect: int, was_further: bool, *, is_clean_up: bool
 ) -> EarlierCall:
-    """Combine a call of a failed attempt with the same call of the attempts before it.
+    """Return the record of a nested call after another failed attempt of the calling method.
+
+    ``earlier`` is its record so far, and ``call`` is the same call in the attempt that has just failed.
 
     Parameters:
-        last_effect: the start of the last effect in this attempt.
+        last_effect: the `NestedCall.started` of this attempt's last call with an effect. That effect may depend on the
+            replies before it, so a retry has to get the same ones.
         was_further: whether an earlier attempt has had effects that this one has not reached.
-        is_clean_up: whether the call was made during the clean-up, which an attempt that succeeds leaves out.
+        is_clean_up: whether the call was made while the method handled its exception. A successful retry need not repeat it.
     """
     if call.is_undone:
         return EarlierCall(call.fingerprint, undone=earlier.undone + 1)

@@ -90,8 +90,8 @@ class RemoteMethod:
     ) -> Coroutine[Any, Any, Any]:
         """Encode the arguments now, and return a coroutine that sends the call and returns its result.
 
-        If ``identity`` is given, it replaces the arguments when repeated calls are compared. Pass it for arguments that
-        are encoded already.
+        A hash of the arguments shows whether a repeated call is the same as the first one. If ``identity`` is given, it is
+        hashed instead. Pass the original values there if the arguments are encoded already.
         """
         if (calls := stored_calls.get()) is not None:
             return calls.call(self, args, kwargs, identity)
@@ -118,7 +118,10 @@ class RemoteMethod:
         return cast("Coroutine[Any, Any, Any]", call)
 
     def as_stored(self, values: dict[str, Any], tracer: Tracer | None) -> StoredMessage:
-        """Encode a call for a sender that is no actor, as ``ctx.tell`` does. ``tracer`` is None without traces."""
+        """Build the stored message that calls this method with the arguments ``values``, for a sender such as the outbox.
+
+        With a ``tracer``, the message carries the current trace context.
+        """
         target, arguments = self.target, self.method.encode_arguments(values, check=True)
         call = Call(self.method.name, arguments, id=target.gateway.runtime.env.token(16).hex())
         message = call if tracer is None else tracer.carry(call)
@@ -156,12 +159,15 @@ class RemoteMethod:
 
 
 class StoredCalls(Protocol):
-    """Takes the calls of proxies in the ``run`` of a workflow, which are stored messages instead of asks."""
+    """Sends the calls that the ``run`` of a workflow makes on proxies. They travel as stored messages instead of asks."""
 
     def call(
         self, remote: RemoteMethod, args: tuple[object, ...], kwargs: Mapping[str, object], identity: object
     ) -> Coroutine[Any, Any, Any]:
-        """Return a coroutine that sends a call as a stored message, and waits for its result; see `RemoteMethod.call`."""
+        """Return a coroutine that sends a call as a stored message, and waits for its result.
+
+        Unless ``identity`` is None, it is compared instead of the arguments to recognize the same call again.
+        """
         ...
 
     def result(self, target: EntityTarget, decode: Callable[[bytes], Any]) -> Coroutine[Any, Any, Any]:
@@ -187,7 +193,11 @@ class ProxyWrapper(ABC):
 
 
 def user_key(method: str, key: str, arguments_fingerprint: bytes, position: int = 0) -> AskKey:
-    """The key of a call with ``idempotency_key=``. No key of a nested call has this form. For ``position``, see `AskKey`."""
+    """Build the `AskKey` for a call to which the program has passed ``idempotency_key=key``.
+
+    It never equals a generated key of a nested call. Unless ``position`` is 0, the reply is kept at least as long as the
+    stored message with this position, whose handler makes the call.
+    """
     return AskKey(f"{method}/{key}", arguments_fingerprint, KEY_LIFETIME, position)
 
 

@@ -68,7 +68,10 @@ class SkippedRuns(msgspec.Struct, frozen=True):
 
 
 class RecurringTimers:
-    """Sets and cancels the recurring timers of one entity. Use it after `start_holding`, so that they join the commit."""
+    """Sets and cancels the recurring timers of one entity.
+
+    Use it only while sends are deferred (`start_holding`), so that the changes of timers become part of the commit.
+    """
 
     __slots__ = ("_actor", "_gateway")
 
@@ -77,9 +80,10 @@ class RecurringTimers:
         self._gateway = gateway
 
     def set(self, method: RunningMethod, name: str, when: Recurrence, call: Call) -> None:
-        """Set a recurring timer.
+        """Set a timer that makes ``call`` at the times of ``when``, with the commit of the running ``method``.
 
-        If one with this name has the same times, it keeps its next time and the call that is due.
+        If a timer with this name and the same times exists, its next time stays, and a call that is already due still
+        happens.
         """
         old, now, call = self._find(method, name), self._now(), replace(call, id="")
         if old is not None and have_same_times(old.when, when):
@@ -93,12 +97,15 @@ class RecurringTimers:
         self.start(method, Tick(name, when, due, call))
 
     def start(self, method: RunningMethod, tick: Tick) -> None:
-        """Set a timer with a given next time."""
+        """Set a recurring timer that fires next at ``tick.due``, with the commit of the running ``method``."""
         method.ticks[tick.name] = tick
         self._set_tick(tick, self._now())
 
     def cancel(self, method: RunningMethod, name: str) -> None:
-        """End the recurrence of a timer. For a timer that fires once, this adds nothing to the commit."""
+        """Stop the timer ``name`` from recurring, with the commit of the running ``method``.
+
+        A call that is already due is not cancelled here, and neither is a timer that fires only once.
+        """
         inbox, stored_name = self._inbox, f"{name}{RECURRING}"
         may_exist = not inbox.knows_all_timers and is_storable(stored_name)
         if name in method.ticks or stored_name in inbox.timers or may_exist:

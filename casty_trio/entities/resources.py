@@ -77,12 +77,12 @@ def resources_of(cls: type) -> dict[str, resource[Any]]:
 
 @dataclass(eq=False, slots=True)
 class Opening:
-    """One attempt to open the resources of an entity, until they are closed.
+    """The state of an entity's resources, from one request to open them until they are closed.
 
     Attributes:
         decided: is set when all are open, or one has failed.
         leave: is set when they have to close.
-        entering: the scope of the resource that opens now.
+        entering: the cancel scope around the resource that is being opened.
     """
 
     instance: object

@@ -22,10 +22,10 @@ class RunningMethod:
         held: the sends and timers, which wait for the commit.
         held_for_rollback: the tells that are stored with a rollback, the newest first.
         ticks: the recurring timers that it has set, or has cancelled (None), by name.
-        planned: see `Call`.
-        wait_stored: see `Transaction`; None in a step of a workflow.
+        planned: the time for which a recurring timer has called the method; None for other calls.
+        wait_stored: waits until the changes of earlier calls are committed or lost; None in a step of a workflow.
         events: the emitted events, encoded.
-        items: see `StateCommit`. The method has to change its state, too.
+        items: changes of the key-value rows that the entity keeps beside its state. The method has to change its state, too.
         has_used_state: whether the method has read or assigned ``self.state``.
         has_assigned_state: whether it has assigned ``self.state``.
         deletes: whether it has called ``ctx.delete()``.
@@ -82,14 +82,14 @@ class RunningMethod:
 
     @property
     def nested(self) -> NestedCalls:
-        """The awaited calls of other entities, and the id of this call. Most methods need neither."""
+        """The tracker of this method's calls of other entities, with its ``call_id``. It is created on first use."""
         if self._nested is None:
             self._nested = self._new_nested()
         return self._nested
 
     @property
     def has_nested_calls(self) -> bool:
-        """Whether the `NestedCalls` of this attempt exist. If not, the method has called no other entity."""
+        """Whether the method may have called another entity. This only checks whether `nested` has been used."""
         return self._nested is not None
 
 
@@ -98,10 +98,12 @@ current_method: Final[ContextVar[RunningMethod | None]] = ContextVar("casty_trio
 
 
 def running_method(owner: object, cls: type, member: str) -> RunningMethod:
-    """The running method of the entity with this ``ctx`` and this class.
+    """Return the method in which the current task runs. It has to belong to the entity whose ``ctx`` is ``owner``.
+
+    ``cls`` and ``member``, such as "self.state", name the entity class and the accessed attribute in the error message.
 
     Raises:
-        UsageError: the caller is not a part of a method of this entity. The error message names ``member``.
+        UsageError: the task runs in no method of this entity, or the method has ended.
     """
     method = current_method.get()
     if method is not None and method.owner is owner and method.is_open:

@@ -68,9 +68,10 @@ class EntityService:
     def serve(
         self, cls: Any, args: tuple[object, ...], kwargs: Mapping[str, object], *, manages_itself: bool = False
     ) -> None:
-        """Spawn the sharded type of an entity class, and register the handlers of its queries.
+        """Spawn the sharded type of an entity class, and register the handlers for ``find``, ``history`` and JSON calls.
 
-        ``args`` and ``kwargs`` are for the constructor of the class. `ObjectClass` describes ``manages_itself``.
+        ``args`` and ``kwargs`` are for the constructor. ``manages_itself`` is for internal classes that keep their
+        attributes consistent with their state, and so are not constructed again after a rollback; see `ObjectClass`.
         """
         entity_type = self.gateway.type_of(cls)
         name, class_name = entity_type.name, entity_type.cls.__name__
@@ -123,7 +124,10 @@ def constructor_of(cls: Any, args: tuple[object, ...], kwargs: Mapping[str, obje
 
 
 def _count_by_method(meter: TypeMeter, entity_type: EntityType) -> None:
-    """Let the calls of a type be counted by method. A caller may send any name, so only those of the class get a meter."""
+    """Make the metrics of an entity type count its calls for each method.
+
+    Names that the class does not have share one label, because a caller could send any number of them.
+    """
     if meter.name == OTHER:
         return
     methods = {name: meter.method(name) for name in entity_type.methods}

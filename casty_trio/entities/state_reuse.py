@@ -34,7 +34,8 @@ def is_contained(instance: object, name: str, state_members: frozenset[str] | No
     Parameters:
         instance: the object of the entity class.
         name: the name of the method.
-        state_members: the result of `members_of_classes` for the type of the state.
+        state_members: the names of the methods and properties of the state's classes, which the method must not use; None if
+            they are unknown, and then the result is False.
     """
     cls: type = type(instance)
     names = _used_names(cls, getattr(cls, name, None))

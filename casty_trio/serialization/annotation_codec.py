@@ -20,9 +20,10 @@ _numbers: Final = count()
 
 @lru_cache(MAX_CACHED)
 def _holder_class(module: str, owner: str, field: str, annotation: Any, spelling: str) -> type[msgspec.Struct]:
-    """Return a class with one field. Systems share these classes, because tests start many systems in one process.
+    """Create a struct ``module.owner`` with the one field ``field: annotation``, in which a single value is encoded.
 
-    ``spelling`` is only a part of the cache's key: it separates equal annotations, such as unions in different orders.
+    The result is cached, because tests start many systems in one process. ``spelling`` is the annotation as a string. It
+    only separates equal annotations in the cache, such as unions in different orders.
     """
     holder = msgspec.defstruct(owner, [(field, annotation)], module=module)
     set_wire_name(holder, f"{owner}.{field}#{next(_numbers)}")  # it is never sent, and several owners may have one name
@@ -87,7 +88,10 @@ class AnnotationCodec:
         return describe_unknown_field(self._codec, self._name, self._prefix + encoded)
 
     def decode(self, encoded: bytes, *, stored: bool = False, limit: MemoryLimit | None = None) -> Any:
-        """Decode a value. ``stored`` and ``limit`` are those of `Codec.decode`.
+        """Decode a value.
+
+        ``limit`` replaces the codec's limit for the memory of the result. With ``stored``, for bytes from the store, no
+        limit applies and no validators run.
 
         Raises:
             DecodeError: the value does not fit the annotation, or is too large.

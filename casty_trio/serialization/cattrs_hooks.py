@@ -76,33 +76,39 @@ class TypeDirectory(Protocol):
     """The registered types, as `CattrsHooks` uses them. `Codec` implements it."""
 
     def write_tagged(self, value: Any) -> tuple[str, Any]:
-        """Return the wire name of a value's class, and its body as plain values."""
+        """Return the name under which a value's class is sent, and the value in a form that msgspec can encode."""
         ...
 
     def read_tagged(self, name: str, body: Raw) -> Any:
-        """Decode a tagged value."""
+        """Decode ``body`` as the class that is registered under ``name``. Values of unions are sent as such pairs."""
         ...
 
     def decoder(self, wire: Any) -> msgspec.msgpack.Decoder[Any]:
-        """Create a decoder for a wire type that also decodes refs."""
+        """Create a msgspec decoder for the type ``wire``, with a hook that decodes refs and times with a zone."""
         ...
 
     def read_extension(self, code: int, payload: memoryview) -> Any:
-        """Decode a ref or a zoned time."""
+        """Decode a MessagePack extension. Its type ``code`` says whether it is a time with a zone, or a kind of ref."""
         ...
 
     def recode(self, value: Any, decode: Callable[[bytes], Any]) -> Any:
-        """Encode a plain value, and pass the bytes to ``decode``. Refs in the value stay the same objects."""
+        """Convert untyped dicts and lists to a typed value: encode them, and return what ``decode`` makes of the bytes.
+
+        Refs in the value stay the same objects.
+        """
         ...
 
 
 class CattrsHooks:
-    """Creates writers, readers and wire types, and registers them as hooks of a cattrs converter.
+    """Creates the conversions for types that msgspec cannot restore exactly, and registers them as cattrs hooks.
+
+    For each type, a *writer* turns values into a form that msgspec can encode, the *wire type* describes that form, and a
+    *reader* converts it back.
 
     Parameters:
         converter: converter of this codec. The user's hooks in it have priority.
         inspector: inspects types.
-        directory: encodes and decodes tagged values.
+        directory: encodes and decodes values that are sent with the name of their class.
 
     Attributes:
         checks_models: whether readers run the validators of pydantic models.
@@ -130,11 +136,11 @@ class CattrsHooks:
         return self._functions(annotation)[0]
 
     def reader(self, annotation: Any) -> Read:
-        """Return a function that turns decoded wire values into values of a type."""
+        """Return a function that turns the plain values that msgspec has decoded into a value of the annotated type."""
         return self._functions(annotation)[1]
 
     def body_reader(self, annotation: Any) -> Callable[[Any], Any]:
-        """Return a function that decodes the body of a message or of a tagged value."""
+        """Return a function that decodes MessagePack bytes as the annotated type, with limits against malicious input."""
         decode = self._whole_reader(annotation)
         if not self._inspector.native(annotation):
             decode = self._parts_reader(decode)
@@ -151,7 +157,10 @@ class CattrsHooks:
         return decode_checked
 
     def _whole_reader(self, annotation: Any) -> Callable[[Any], Any]:
-        """Return a function that decodes a body with msgspec, and converts the wire value to the annotated type."""
+        """Return a function that decodes MessagePack bytes as the annotated type. `body_reader` adds the limits to it.
+
+        If msgspec refuses bytes that may have a time with a zone, the function decodes them again in a way that keeps zones.
+        """
         decode, read = self._directory.decoder(self.wire(annotation)).decode, self.reader(annotation)
         is_native = self._inspector.native(annotation)
         if not self._inspector.holds_times(annotation):
@@ -174,7 +183,10 @@ class CattrsHooks:
         return decode_with_zones
 
     def _parts_reader(self, decode: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """Wrap a decoder, so that it raises a `DecodeError` if nested tagged values need more than `MAX_SCANS` scans."""
+        """Wrap a decoding function, so that it raises a `DecodeError` for a message that is nested too deeply for its size.
+
+        Each level of nested unions scans its bytes again. All levels together may scan about `MAX_SCANS` times the message.
+        """
 
         def decode_parts(body: Any) -> Any:
             if self._bytes_left is not None:  # this body is inside another one
@@ -191,7 +203,7 @@ class CattrsHooks:
         return decode_parts
 
     def _functions(self, annotation: Any) -> tuple[Write, Read]:
-        """Return the writer and the reader of a type."""
+        """Return two functions: one converts a type's values to a form that msgspec can encode, the other one back."""
         info = self._inspector.info(annotation)
         if self._inspector.native(info.annotation):
             return self._native_functions(annotation)
@@ -210,7 +222,10 @@ class CattrsHooks:
         return self._cached[info.annotation]
 
     def _native_functions(self, annotation: Any) -> tuple[Write, Read]:
-        """Return the writer and the reader of a type that msgspec supports. They only take care of zoned times."""
+        """Return the conversions before encoding and after decoding, for a type that msgspec supports by itself.
+
+        They leave a value unchanged, unless the message has a time whose zone msgspec would lose.
+        """
         if not self._inspector.holds_extensions(annotation):
             return identity, identity
 
@@ -261,12 +276,12 @@ class CattrsHooks:
         return write, read
 
     def wire(self, annotation: Any, *, bare: bool = False) -> Any:
-        """Return the msgspec type of the encoded form.
+        """Return the type as which msgspec decodes the bytes of an annotated value, before `reader` converts the result.
 
         Parameters:
             annotation: the type.
-            bare: whether to leave extensions undecoded, also in native types. Such a type is used for bodies with zoned
-                times, and to check the form of large bodies.
+            bare: whether refs and times with a zone stay undecoded MessagePack extensions. This is needed to keep time
+                zones, and to check the structure of a large message before its refs are created.
         """
         info = self._inspector.info(annotation)
         if self._inspector.native(info.annotation) and not (bare and self._inspector.holds_extensions(info.annotation)):
@@ -315,7 +330,10 @@ class CattrsHooks:
                 return Any
 
     def _wire_record(self, info: TypeInfo, bare: bool) -> Any:
-        """Return the wire type of a class with fields: a typed dict, or a struct for a class that is encoded as an array."""
+        """Return the type as which msgspec decodes a class with fields: a typed dict, or a struct if it is sent as an array.
+
+        With ``bare``, refs and times with a zone stay undecoded MessagePack extensions.
+        """
         native = self._inspector.native(info.annotation)
         if native and _is_array(info.cls):
             return self._wire_array(info)
@@ -335,7 +353,10 @@ class CattrsHooks:
         return record
 
     def _wire_array(self, info: TypeInfo) -> Any:
-        """Return the wire type of a class that msgspec encodes as an array. Its extensions are not decoded."""
+        """Return a struct type that decodes a class which is sent as an array, such as a named tuple.
+
+        Refs and times with a zone in it stay undecoded MessagePack extensions.
+        """
         is_tagged = issubclass(info.cls, msgspec.Struct) and info.cls.__struct_config__.tag is not None
         parts = (int | str, *info.parts) if is_tagged else info.parts
         names = [f"part{number}" for number in range(len(parts))]
@@ -350,7 +371,7 @@ class CattrsHooks:
         return lambda value, _: self._directory.recode(hide_zoned_times(value), decode)
 
     def _make_functions(self, info: TypeInfo) -> tuple[Write, Read]:
-        """Create the writer and the reader of a type that msgspec cannot restore by itself."""
+        """Create the conversions before encoding and after decoding, for a type that msgspec cannot restore by itself."""
         match info.kind:
             case TypeKind.OPEN:
                 return (
@@ -516,12 +537,12 @@ class CattrsHooks:
 
 
 def identity(value: Any) -> Any:
-    """Return the value. This is the writer and reader of native types."""
+    """Return the value unchanged. This is the conversion for types that msgspec handles by itself."""
     return value
 
 
 def _member_reader(cls: type, find: Read) -> Read:
-    """Return a function that finds a member of an enum. Its error does not contain the value, because errors are logged."""
+    """Wrap ``find``, which looks up a member of the enum ``cls``, so that its error does not show the value in logs."""
 
     def read(value: Any) -> Any:
         try:
@@ -562,7 +583,11 @@ def _is_instance(value: Any, cls: type) -> bool:
 
 
 def _union_classes(info: TypeInfo, inspector: TypeInspector) -> tuple[dict[type, Any], tuple[type, ...]]:
-    """Return the members of a union by the class of their values, and those members that are base classes without fields."""
+    """Return two tables that find the member of a union for a value.
+
+    The dict maps the exact class of a value to its member. The tuple has the members that are base classes without fields,
+    which accept their subclasses.
+    """
     by_class, open_bases = dict[type, Any](), list[type]()
     for member in info.parts:
         inner = inspector.info(member)
@@ -662,4 +687,4 @@ def _code(hook: Any) -> Any:
 
 
 def _ignore_ref(code: int, payload: memoryview) -> None:
-    """Decode a ref as None. This hook serves a decoder that only validates the structure of a body."""
+    """Decode any MessagePack extension, such as a ref, as None. This is for a decoder that only checks the structure."""

@@ -302,7 +302,9 @@ class Codec:
     # The interface for `CattrsHooks`
 
     def write_tagged(self, value: Any) -> tuple[str, Any]:
-        """Return the wire name of a value's class, and its body as plain values.
+        """Return the name under which a value's class is sent, and the value in a form that msgspec can encode.
+
+        This pair is sent where the annotation allows several classes, as in a union.
 
         Raises:
             EncodeError: the class is not registered, and has no name from `message`.
@@ -320,7 +322,7 @@ class Codec:
         return entry.name, entry.write(value)
 
     def read_tagged(self, name: str, body: msgspec.Raw) -> Any:
-        """Decode a tagged value.
+        """Decode ``body`` as the class that is registered under ``name``. Values of unions are sent as such pairs.
 
         Raises:
             UnknownTypeNameError: no type with this name is registered.
@@ -328,15 +330,24 @@ class Codec:
         return (self.registry.by_name.get(name) or self.registry.register_named(name)).decode(body)
 
     def decoder(self, wire: Any) -> Decoder[Any]:
-        """Create a decoder for a wire type. It decodes refs with the ``read_ref`` of the running `decode`."""
+        """Create a msgspec decoder for the type ``wire``, with a hook that decodes refs and times with a zone.
+
+        The hook uses the ``read_ref`` that was passed to the current call of `decode`.
+        """
         return Decoder(wire, ext_hook=self.read_extension)
 
     def read_extension(self, code: int, payload: memoryview) -> Any:
-        """Decode a zoned time, or a ref with the ``read_ref`` of the running `decode`."""
+        """Decode a MessagePack extension. Its type ``code`` says whether it is a time with a zone, or a kind of ref.
+
+        A ref goes to the ``read_ref`` that was passed to the current call of `decode`.
+        """
         return unpack_time(payload) if code == ZONED_TIME else self._read_ref(code, payload)
 
     def recode(self, value: Any, decode: Callable[[bytes], Any]) -> Any:
-        """Encode a plain value, and pass the bytes to ``decode``. Refs in the value stay the same objects."""
+        """Convert untyped dicts and lists to a typed value: encode them, and return what ``decode`` makes of the bytes.
+
+        Refs in the value stay the same objects.
+        """
         refs: list[ActorRef[Any]] = []
 
         def keep(ref: ActorRef[Any]) -> tuple[int, bytes]:
@@ -371,12 +382,16 @@ class Codec:
             self._admits, self._may_lose_class = before
 
     def _note_untagged(self, entry: RegisteredType) -> None:
-        """Make the running `encode` compare classes if the type has a field in which a subclass would lose its class."""
+        """Request an extra check of the message that is being encoded, if the type ``entry`` could hide a subclass.
+
+        That is so if a field is sent without a class name, and its class has subclasses. Their objects would arrive as the
+        base class.
+        """
         if entry.untagged and any(map(type.__subclasses__, entry.untagged)):
             self._may_lose_class = True
 
     def _place_of_fault(self, message: Any) -> str:
-        """Return the name of a message's class, with its first field that cannot be encoded."""
+        """Return "Class.field" for the first field of a message that cannot be encoded; only "Class" if none is found."""
         cls = class_of(message)
         values = message._asdict() if is_named_tuple(cls) else named_parts(message)
         for field in self._inspector.info(cls).fields:

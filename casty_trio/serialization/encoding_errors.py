@@ -18,7 +18,10 @@ def name_of(cls: Any, field: str | None = None) -> str:
 
 
 def unsupported_type(context: str, annotation: Any, reason: str) -> UnsupportedTypeError:
-    """Create the error for a type that cannot be sent."""
+    """Create the error for a type that cannot be sent.
+
+    ``context`` says where the type occurs, such as "Order.items".
+    """
     return UnsupportedTypeError(f"{context}: {name_of(annotation)} cannot be sent: {reason}")
 
 

@@ -19,7 +19,10 @@ from casty_trio.serialization.pydantic_models import is_model
 
 
 def check_private_attributes(state: object) -> None:
-    """Raise a `UsageError` if a private attribute of a pydantic model generates a value. Such attributes are not stored."""
+    """Raise a `UsageError` if a pydantic state has a private attribute whose ``default_factory`` gives an id or a time.
+
+    Any string or number that is not empty or zero counts, because it might be different in each call.
+    """
     private: Mapping[str, Any] = getattr(type(state), "__private_attributes__", {})
     for name, attribute in private.items():
         value = getattr(state, name, None)
@@ -31,7 +34,7 @@ def check_private_attributes(state: object) -> None:
 
 
 def _is_generated_kind(value: object) -> bool:
-    """Whether a value is like a token, an id or a time, and not like a cache or a lock."""
+    """Whether a value could be a generated token, id or time: a string, bytes, a number, a UUID, or a date or time."""
     return isinstance(value, str | bytes | int | float) or type(value).__module__ in ("uuid", "datetime")
 
 

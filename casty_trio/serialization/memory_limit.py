@@ -76,13 +76,14 @@ class MemoryLimit:
         self._setting = setting
 
     def for_mailbox(self, max_bytes: float | None) -> MemoryLimit:
-        """Return the lower one of this limit and `Mailbox.max_bytes`."""
+        """Return the lower one of this limit and ``max_bytes``, the limit of a mailbox. For None, return this limit."""
         return self if max_bytes is None or max_bytes >= self.max_bytes else MemoryLimit(max_bytes, "Mailbox.max_bytes")
 
     def check_body(self, name: str, body: bytes | memoryview, error: type[Exception] = DecodeError) -> bool:
-        """Estimate the decoded size from the encoded body. Returns whether the caller must also call `check_value`.
+        """Estimate the memory of a message before it is decoded, and raise ``error`` if it has too many arrays and maps.
 
-        It raises ``error`` if the body has too many arrays and maps.
+        Returns True if the estimate is inconclusive: then call `check_value` after decoding. ``name`` is the type of the
+        message, for the error.
         """
         if len(body) <= self.unchecked:
             return False
@@ -95,7 +96,7 @@ class MemoryLimit:
         return containers * MAX_CONTAINER + len(body) * MAX_GROWTH > self.max_bytes
 
     def check_value(self, name: str, value: object, error: type[Exception] = DecodeError) -> None:
-        """Raise ``error`` if a decoded message is too large."""
+        """Raise ``error`` if a decoded message takes too much memory. ``name`` is its type, for the error message."""
         if estimate_size(value, self.max_bytes + 1) > self.max_bytes:
             raise error(self._reason(name))
 

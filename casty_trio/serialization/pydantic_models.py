@@ -57,7 +57,9 @@ def generic_origin(cls: Any) -> Any:
 
 
 def model_parts(cls: Any) -> Iterator[tuple[str, Any, bool]]:
-    """Yield the keys of `model_record` for a class, each with its type and with whether it is required.
+    """Yield ``(name, type, is_required)`` for each entry that is encoded for a pydantic class.
+
+    These are its fields. A model also has its private attributes, and entries for its extra values and its unset fields.
 
     Raises:
         UnsupportedTypeError: the class is not fully defined, or has data that is not in a field.
@@ -78,7 +80,11 @@ def model_parts(cls: Any) -> Iterator[tuple[str, Any, bool]]:
 
 
 def model_record(model: Any) -> dict[str, Any]:
-    """Return all data of a model: its fields, private attributes, `EXTRA` and `UNSET`."""
+    """Return all data of a pydantic model as a dict, with its fields and private attributes by name.
+
+    The key `EXTRA` has the values that ``extra="allow"`` has accepted. `UNSET` lists the fields that were not set
+    explicitly.
+    """
     names = model.__pydantic_fields__
     if _is_dataclass(model):
         return {name: getattr(model, name) for name in names if hasattr(model, name)}
@@ -92,7 +98,10 @@ def model_record(model: Any) -> dict[str, Any]:
 
 
 def restore_model(cls: Any, record: dict[str, Any]) -> Any:
-    """Create a model from a `model_record`. Parts that were added to the class later get their defaults."""
+    """Create a pydantic model from the dict that `model_record` has returned, without running validators.
+
+    Fields that were added to the class since then get their defaults.
+    """
     values: dict[str, Any] = {}
     for name, field in cls.__pydantic_fields__.items():
         if name in record:
@@ -186,9 +195,10 @@ def _type_of_extras(cls: type, config: dict[str, Any]) -> Any:
 
 
 def _type_of_values(annotation: Any, config: dict[str, Any]) -> Any:
-    """Return the type of the values that pydantic puts into a field with an annotation, or a wider one.
+    """Return the type by which a pydantic field is encoded: its annotation without constraints and pydantic's marker types.
 
-    The type may be wider, because `model_check` checks the annotation itself.
+    ``config`` is that of the model: with ``use_enum_values``, an enum field also holds plain values. The result may allow
+    more than the annotation, which is validated separately.
     """
     origin, arguments = get_origin(annotation), get_args(annotation)
     if origin is Annotated:
@@ -297,10 +307,11 @@ def _without_parsers(node: Any, definitions: dict[str, Schema]) -> Any:
 
 
 def _check_result(validator: Callable[..., Any], value: Any, check_input: Callable[[Any], Any], *info: Any) -> Any:
-    """Check a value that a validator of the mode "after" has produced.
+    """Validate a received field again, although the sender's "after" ``validator`` may have transformed it already.
 
-    The constraints describe the input of the validator. They also hold for its result, unless it converts a string, as by
-    hashing a password. Such a validator changes its own result again. Limits of numbers always apply.
+    ``check_input`` checks the field's constraints, and then the validator runs with pydantic's ``info``. A string may break
+    the constraints if the validator changes it on each run, as by hashing a password: they were meant for the original
+    input.
     """
     try:
         checked = check_input(value)

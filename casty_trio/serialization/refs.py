@@ -48,19 +48,22 @@ _decode_entity: Final[StrictDecoder[tuple[str, str]]] = strict_decoder(tuple[str
 
 
 def is_reply(path: str) -> bool:
-    """Whether a path belongs to a reply ref of any node. Their numbers cannot be guessed."""
+    """Whether a path is that of the temporary ref that receives the reply to an ask, on any node."""
     return SLOT_PATH.fullmatch(path) is not None or ASK_PATH.fullmatch(path) is not None
 
 
 def pack_address(address: ActorAddress) -> tuple[int, bytes]:
-    """Encode the ref of an actor."""
+    """Encode the ref of an actor as the code and payload of a MessagePack extension."""
     return ADDRESS, encode_message(
         (address.system, address.path, address.host, address.port, address.uid, address.incarnation)
     )
 
 
 def pack_singleton(address: ActorAddress) -> tuple[int, bytes]:
-    """Encode the ref of a singleton: its address on this node. `unpack_address` decodes it."""
+    """Encode the ref of a singleton as the code and payload of a MessagePack extension.
+
+    The payload is its address on this node, which `unpack_address` decodes.
+    """
     return SINGLETON, pack_address(address)[1]
 
 
@@ -75,12 +78,19 @@ def unpack_address(payload: memoryview) -> ActorAddress:
 
 
 def pack_reply(number: int) -> tuple[int, bytes]:
-    """Encode the reply ref of an ask of the sender or, if one end is a client, of the client."""
+    """Encode the reply ref of the ask ``number`` as the code and payload of a MessagePack extension.
+
+    Between nodes, the ask waits on the node that sends this ref. On a connection with a client, it always waits on the
+    client.
+    """
     return REPLY, number.to_bytes(8, "big")
 
 
 def pack_receiver_reply(number: int) -> tuple[int, bytes]:
-    """Encode the reply ref of an ask of the receiving node. `unpack_reply` decodes it."""
+    """Encode a reply ref that is sent back to the node on which its ask ``number`` waits.
+
+    Returns the code and payload of a MessagePack extension, which `unpack_reply` decodes.
+    """
     return RECEIVER_REPLY, number.to_bytes(8, "big")
 
 
@@ -96,7 +106,7 @@ def unpack_reply(payload: memoryview) -> int:
 
 
 def pack_entity(shard_type: str, entity_id: str) -> tuple[int, bytes]:
-    """Encode the ref of an entity."""
+    """Encode the ref of an entity as the code and payload of a MessagePack extension."""
     return ENTITY, encode_message((shard_type, entity_id))
 
 
@@ -113,7 +123,7 @@ def unpack_entity(payload: memoryview) -> tuple[str, str]:
 
 
 def pack_broadcast(name: str) -> tuple[int, bytes]:
-    """Encode a broadcast ref."""
+    """Encode a broadcast ref, by its name, as the code and payload of a MessagePack extension."""
     return BROADCAST, name.encode()
 
 

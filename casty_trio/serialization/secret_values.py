@@ -33,7 +33,10 @@ class MarkedSecret(msgspec.Struct, Generic[T], frozen=True, rename={"value": SEC
 
 
 def marked_type(value_type: Any) -> Any:
-    """The type that is encoded for a secret. It accepts an unmarked value, so a stored `str` may become a `SecretStr`."""
+    """Return the type of ``{"$secret": value}``, the encoded form of a pydantic secret that contains a ``value_type``.
+
+    For `str`, `bytes` and `int`, it also accepts the bare value. So a stored `str` field may become a `SecretStr`.
+    """
     marked: Any = MarkedSecret
     return marked[value_type] | value_type if value_type in (str, bytes, int) else marked[value_type]
 
@@ -50,13 +53,13 @@ def unmarked(decoded: Any) -> Any:
 
 
 def masked_repr(text: str) -> str:
-    """Cut the ``repr`` of an object with encoded values before its first secret."""
+    """Hide secrets in ``text``, the ``repr`` of an object with encoded bytes: mask everything from the first secret on."""
     start, key, _ = text.partition(_KEY_IN_REPR)
     return f"{start}{MASK}..." if key else text
 
 
 class WithEncodedValues(msgspec.Struct, frozen=True):
-    """A base class for messages with encoded values. Programs see them in dead letters, and may log them."""
+    """A base class for messages that contain encoded values. Its ``repr`` hides secrets, because dead letters get logged."""
 
     def __repr__(self) -> str:
         return masked_repr(super().__repr__())

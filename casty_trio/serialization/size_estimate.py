@@ -62,7 +62,7 @@ def estimate_size(message: object, limit: float = MAX_MEASURED) -> int:
 
 
 def _learn(kind: type) -> _Measure:
-    """Decide how to measure the objects of a class."""
+    """Choose and cache how objects of a class are measured: by a fixed size, or by a function that returns their parts."""
     measure: _Measure = gc.get_referents
     if kind in (int, str, bytes, bytearray):
         measure = _own_size
@@ -83,7 +83,7 @@ def _learn(kind: type) -> _Measure:
 
 
 def _own_size(value: object) -> tuple[()]:
-    """Return no parts. `estimate_size` measures objects with this function, such as strings, by ``__sizeof__`` alone."""
+    """Return no parts. This marks classes such as `str`, whose objects `estimate_size` measures only by ``__sizeof__``."""
     return ()
 
 

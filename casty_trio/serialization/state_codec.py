@@ -123,7 +123,7 @@ class StateCodec:
                 )
 
     def warn_once(self, key: tuple[type, str], text: str) -> None:
-        """Log a warning, unless this system has logged one for the same class and topic."""
+        """Log the warning ``text``, once for each ``key``: a stored class, and a string that identifies the problem."""
         if key not in self._warned:
             self._warned.add(key)
             self._warn(text)
@@ -142,7 +142,7 @@ class StateCodec:
         """Check that the class of a value would be registered after a restart, so that the value could be decoded.
 
         Raises:
-            EncodeError: it is neither part of an annotation nor named.
+            EncodeError: the class occurs in no annotation of a handler, and has no name from ``@message``.
         """
         cls = type(cast("object", bare_message(value)))
         if not self.codec.registry.is_declared(cls) and named_class(wire_name(cls)) is not cls:
@@ -160,9 +160,10 @@ class StateCodec:
         return self.encode_with_copy(value)[0] if check else self._row(*self._encode_body(as_builtin(value)))
 
     def encode_with_copy(self, value: object, checked: bytes | None = None) -> tuple[bytes, Any]:
-        """Encode and check a value as `encode` does. Also return the copy that `decode` would return.
+        """Encode a value, and check that it decodes to the same data. Returns the bytes and the decoded copy.
 
-        If the encoding equals ``checked``, which has passed the check before, the value itself stands for its copy.
+        ``checked`` is an encoding that has passed this check before. If the new bytes equal it, nothing is decoded, and the
+        value itself is returned instead of a copy.
         """
         value = as_builtin(value)
         name, body = self._encode_body(value)

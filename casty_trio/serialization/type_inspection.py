@@ -69,7 +69,6 @@ class Field(msgspec.Struct, frozen=True):
 
 
 def is_named_tuple(cls: Any) -> bool:
-    """Whether a class is a named tuple."""
     names = ("_fields", "_field_defaults")
     return isinstance(cls, type) and tuple in cls.__mro__ and all(hasattr(cls, name) for name in names)
 
@@ -141,7 +140,10 @@ def _read_fields(annotation: Any) -> tuple[Field, ...]:
 
 
 def _key_of_typed_dict(cls: Any, name: str, hint: Any) -> Field:
-    """Describe a key of a typed dict. Python does not see ``NotRequired`` in an annotation that is a string."""
+    """Return the `Field` for the key ``name`` of a typed dict, whose resolved annotation is ``hint``.
+
+    ``Required`` and ``NotRequired`` are read from the hint, because Python misses them in annotations that are strings.
+    """
     required, metadata = name in cls.__required_keys__, list[object]()
     while (origin := get_origin(hint)) is typing.Annotated or is_qualifier(origin):
         required = origin is typing.Required or (required and origin is not typing.NotRequired)
@@ -188,7 +190,11 @@ def check_arguments(cls: Any, fields: tuple[Field, ...]) -> None:
 
 
 def _hints(cls: Any, annotation: Any) -> dict[str, Any]:
-    """Return the types of the fields of a class. Other annotations, such as a `ClassVar`, need not be resolvable."""
+    """Return the resolved type of each field of a class, by name.
+
+    ``annotation`` is the class with its type arguments, such as ``Page[int]``; they replace the type variables. Annotations
+    that are no fields, such as a `ClassVar`, need not be resolvable.
+    """
     annotations = {name: (owner, hint) for owner in reversed(cls.__mro__) for name, hint in own_annotations(owner).items()}
     owners = {name: owner for name, (owner, hint) in annotations.items() if _may_be_field(cls, name, hint)}
     try:
@@ -207,7 +213,10 @@ def _may_be_field(cls: Any, name: str, hint: object) -> bool:
 
 
 def _bound(cls: Any, annotation: Any) -> dict[Any, dict[Any, Any]]:
-    """Return the arguments of the type variables, for each generic base class."""
+    """Map a class and each of its generic bases to the values of their type variables.
+
+    For the class ``Page`` and the annotation ``Page[int]``, the result is ``{Page: {T: int}}``.
+    """
     bound: dict[Any, dict[Any, Any]] = {cls: dict(zip(_parameters(cls), get_args(annotation), strict=False))}
     for owner in cls.__mro__:
         for base in owner.__dict__.get("__orig_bases__", ()):
@@ -366,11 +375,11 @@ class TypeInspector:
         return self._native[info]
 
     def holds_refs(self, annotation: Any) -> bool:
-        """Whether values of a type can contain refs that msgspec decodes."""
+        """Whether `ActorRef` occurs in a type, at any depth of its fields and items."""
         return any(info.kind is TypeKind.REF for info in self.reach(annotation))
 
     def holds_times(self, annotation: Any) -> bool:
-        """Whether values of a type can contain a `datetime` or a `time` that msgspec encodes."""
+        """Whether `datetime` or `time` occurs in a type, at any depth of its fields and items."""
         scalars = (info.cls for info in self.reach(annotation) if info.kind is TypeKind.SCALAR)
         return any(cls in (datetime.datetime, datetime.time) for cls in scalars)
 
@@ -460,12 +469,16 @@ class TypeInspector:
 
 
 def declaring_class(info: TypeInfo) -> Any:
-    """Return the class of a type. For a typed dict, this is the class that declares the keys."""
+    """Return the class of a type, without type arguments. For a typed dict, it is the `TypedDict` class and not `dict`."""
     return getattr(info.annotation, "__origin__", info.annotation) if info.kind is TypeKind.DATA else info.cls
 
 
 def parts_with_places(info: TypeInfo, place: str) -> Iterator[tuple[Any, str]]:
-    """Yield the types that a type contains, each with the name of the nearest field for error messages."""
+    """Yield the types directly inside a type, each with its location for error messages.
+
+    The location of a field is "Class.field". Other parts, such as the items of a list, get ``place``: that of the type
+    itself.
+    """
     if info.kind is TypeKind.DATA:
         for field in info.fields:
             yield field.annotation, name_of(info.annotation, field.name)

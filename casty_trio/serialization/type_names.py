@@ -161,7 +161,7 @@ def defined_class(name: str) -> type | None:
 
 
 def real_module(module: str) -> str:
-    """Return the name under which other processes import a module."""
+    """Return the name under which other processes import a module. For ``__main__``, it is the name of the script."""
     if module not in ("__main__", "__mp_main__"):  # the latter in processes that multiprocessing has spawned
         return "pathlib" if module == "pathlib._local" else module  # only Python 3.13 has it
     main = sys.modules.get(module)

@@ -43,7 +43,7 @@ class RegisteredType(msgspec.Struct, frozen=True, eq=False):
         write: turns values into plain ones for msgspec.
         encode: encodes values.
         decode: decodes values.
-        untagged: data classes that the values contain without a tag.
+        untagged: the data classes inside the values that are encoded without their class name.
         is_bounded: whether the class limits the depth of its values.
         may_use_hooks: whether values may contain parts that the user's hooks encode.
     """

@@ -42,11 +42,11 @@ Place: TypeAlias = tuple[Hashable, ...]
 
 @dataclass(eq=False, slots=True)
 class _Object:
-    """The plain value of a data class in an encoded state.
+    """One object of a data class inside a stored state, decoded as dicts and lists.
 
     Attributes:
         plain: a dict, or a list for a class that is encoded as an array.
-        unknown: the values of its unknown fields, by their keys or positions.
+        unknown: the values of the stored fields that its class lacks in this release, by their keys or positions.
         content: the values of its known fields.
     """
 
@@ -58,7 +58,7 @@ class _Object:
 
 
 class UnknownFields:
-    """The unknown fields of one stored state. `find_unknown_fields` creates it."""
+    """Keeps the fields of a stored state that its classes lack in this release, so that no commit loses them."""
 
     def __init__(self, codec: StateCodec, objects: list[_Object], ignored: frozenset[tuple[Any, str]]) -> None:
         self._codec = codec
@@ -203,7 +203,10 @@ class _ObjectFinder:
 
 
 def _has_shape(member: TypeInfo, plain: Any) -> bool:
-    """Whether a member of an untagged union has the form of ``plain``: map or array. At most one member has each form."""
+    """Whether values of a union's ``member`` are encoded in the same form as ``plain``: as a map, or as an array.
+
+    In a union that is encoded without class names, this identifies the member.
+    """
     if member.kind is TypeKind.DATA:
         is_struct = issubclass(member.cls, msgspec.Struct)
         is_array = member.cls.__struct_config__.array_like if is_struct else issubclass(member.cls, tuple)
@@ -222,9 +225,10 @@ def _may_omit_fields(info: TypeInfo) -> bool:
 
 
 def _match(old_objects: list[_Object], new_objects: list[_Object]) -> list[tuple[_Object, _Object]]:
-    """Pair the objects of the old state with those of the new state that inherit their unknown fields.
+    """Pair each object of the old state with the object of the new state that inherits its unknown fields.
 
-    The docstring of the module has the rules. Raises an `EncodeError` if the pairs are ambiguous.
+    Objects of one class match if they have the same path in the state, or else the same known fields. Raises an
+    `EncodeError` if the pairs are ambiguous.
     """
     classes = {each.cls for each in old_objects if each.unknown}
     unmatched = {(each.cls, each.place): each for each in new_objects if each.cls in classes}
@@ -248,6 +252,9 @@ def _check_not_moved(
     """Raise an `EncodeError` if an object that seems changed in place may have moved instead, as in a swap.
 
     Its unknown fields would then be copied to the wrong object.
+
+    ``changed`` has the old and new objects that differ at the same path in the state. ``gone`` has the old objects whose
+    path has vanished, and ``added`` the objects at new paths, by class and content.
     """
     sources = _by_content([*gone, *(old for old, _ in changed)])
     for old, new in changed:
@@ -259,9 +266,10 @@ def _check_not_moved(
 
 
 def _match_moved(gone: list[_Object], added: dict[Hashable, list[_Object]]) -> list[tuple[_Object, _Object]]:
-    """Pair each object that is gone from its place in the state with an equal object at a new place.
+    """Pair the objects that have moved within the state, as ``(old, new)``, by their equal content.
 
-    Raises an `EncodeError` if an object with unknown fields has no clear match, and may not have been deleted.
+    ``gone`` has the old objects whose path has vanished, and ``added`` the objects at new paths, by class and content.
+    Raises an `EncodeError` if an object with unknown fields has no clear match, unless it was certainly deleted.
     """
     pairs, lost, unexplained = list[tuple[_Object, _Object]](), list[_Object](), dict(added)
     for key, twins in _by_content(gone).items():

@@ -159,7 +159,10 @@ def _differences(value: object, copy: object) -> Iterator[tuple[tuple[type, str 
 
 
 def _pairs(part: Any, copied: Any) -> Iterable[Pair] | None:
-    """Return the parts of a container or of an object without fields, each with its copy. None if the two differ."""
+    """Pair the items of a container, or the data of another object, with those of its decoded copy, for comparison.
+
+    The result is None if the two differ already, for example in class or length.
+    """
     cls, arrived = class_of(part), class_of(copied)
     if ActorRef in cls.__mro__:
         return () if ActorRef in arrived.__mro__ else None
@@ -217,7 +220,7 @@ def _pairs_of_objects(part: Any, copied: Any) -> Iterable[Pair] | None:
 
 
 def _state_of(value: Any) -> list[Any] | None:
-    """Return the data from which `copy` would create an object again; None if the object does not reveal it."""
+    """Return the data that `pickle` would save for an object: arguments, state, items and entries. None if that fails."""
     cls = class_of(value)
     try:
         reduce = copyreg.dispatch_table.get(cls)

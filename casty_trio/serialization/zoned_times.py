@@ -43,7 +43,10 @@ _ZONE_KEY: Final = re.compile(r"[\w+-]{1,40}(/[\w+-]{1,40}){0,3}", re.ASCII)
 
 
 class LateValue:
-    """Hides a value from msgspec, which passes it to the hook of the encoder. Unlike `Ext`, it can be the key of a dict."""
+    """Wraps a value, such as a time with a zone, so that msgspec passes it to the ``enc_hook`` instead of encoding it.
+
+    Unlike `Ext`, it can be the key of a dict.
+    """
 
     __slots__ = ("value",)
 
@@ -65,7 +68,10 @@ def loses_zone(value: datetime | time) -> bool:
 
 
 def hide_zoned_times(value: object) -> Any:
-    """Convert a value that msgspec can encode to plain values, in which each zoned time is a `LateValue`."""
+    """Convert a value to dicts and lists, and wrap each time whose zone or ``fold`` msgspec would lose.
+
+    msgspec passes the wrappers to the hook of the encoder, which keeps both.
+    """
     kept = (bytes, bytearray, memoryview, datetime, time, LateValue)
     return _map_leaves(msgspec.to_builtins(value, builtin_types=kept, enc_hook=_hide_unknown), _hide_if_zoned)
 
@@ -99,13 +105,13 @@ def unpack_time(payload: memoryview) -> datetime | time:
 
 
 class BareArray(msgspec.Struct, array_like=True):
-    """Base class of the wire types of classes that msgspec encodes as arrays. Missing items are ``UNSET``."""
+    """Base of the generated structs that decode a class which is sent as an array. Missing items are ``UNSET``."""
 
 
 class ZoneTests:
     """Creates functions that check values of a type for times with a zone. They visit only fields that may have times.
 
-    A test handles all values of one place together, so most of its loops run in C.
+    Each function takes many values, such as one field of all items of a list, so that most of its loops run in C.
     """
 
     def __init__(self, inspector: TypeInspector) -> None:

@@ -154,7 +154,10 @@ def _no_session(value: object, accepted: str) -> SettingsError:
 
 
 def _positional(statement: str, parameters: Mapping[str, object], placeholder: str) -> tuple[str, list[object]]:
-    """Replace the names of parameters by a placeholder, in which ``{}`` stands for the position."""
+    """Convert a statement with ``:name`` parameters to a positional one. Returns it with the values in their order.
+
+    ``placeholder`` is the form of the library, such as ``%s`` or ``${}``, where ``{}`` becomes the position.
+    """
     values: list[object] = []
 
     def replace(match: re.Match[str]) -> str:

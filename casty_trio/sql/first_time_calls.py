@@ -123,7 +123,7 @@ async def _prune(driver: Driver, older_than: timedelta) -> int:
 
 
 async def _with_table(driver: Driver, run: Callable[[], Awaitable[T]]) -> T:
-    """Run a statement, and create the table if it is missing."""
+    """Await ``run``, which uses the table ``casty_first_time``, and return its result. A missing table is created."""
     if driver.dialect == "sqlite":
         # The write comes first. After a read, SQLite would not wait for another writer, and fail with "database is locked".
         try:

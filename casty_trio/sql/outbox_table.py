@@ -111,7 +111,10 @@ class SqliteOutbox(OutboxTable):
 
 
 class _Place(NamedTuple):
-    """The table of a store in PostgreSQL. ``database`` has the values of `DATABASE`."""
+    """The location of the outbox table in PostgreSQL.
+
+    ``database`` has the name of the database and the start time of its server. ``table`` is the name with its schema.
+    """
 
     database: Row
     table: str
@@ -141,7 +144,11 @@ class PostgresOutbox(OutboxTable):
         await _insert(driver, self._place.table, messages)
 
     def _wait_for_place(self, database: Row, outdated: _Place | None) -> None:
-        """Locate the outbox table in a thread, and wait for at most `MAX_WAIT` seconds."""
+        """Locate the outbox table in another thread. Raises a `StoreUnavailableError` after `MAX_WAIT` seconds.
+
+        ``database`` identifies the database of the user's session. ``outdated`` is a cached location that must not be
+        reused.
+        """
         # A full pooler has no session for the thread until the transaction of the caller ends. So the thread continues after
         # the timeout, and its result serves the next call.
         outcome: Future[None] = Future()
@@ -163,7 +170,11 @@ class PostgresOutbox(OutboxTable):
         outcome.result()
 
     def _find_place(self, database: Row, outdated: _Place | None) -> None:
-        """Check that the store is in the database of the session, and has the table. The caller has the lock."""
+        """Connect to the store, create the outbox table if it is missing, and cache its location. The caller holds the lock.
+
+        ``database`` identifies the database of the user's session; a store in another one raises a `SettingsError`. Nothing
+        happens if the cache has a location in this database, other than ``outdated``.
+        """
         from casty_trio.stores.postgres_connection import qualify
 
         if self._place is not None and self._place is not outdated and self._place.database == database:

@@ -45,11 +45,11 @@ class BulkAccess(ABC):
 
     @abstractmethod
     def layout(self) -> int:
-        """Return the layout of the tables; see `stores.layout`."""
+        """Return the schema version of the tables: 0 without tables, and negative for an incomplete copy."""
 
     @abstractmethod
     def migrate(self) -> None:
-        """Create the tables, or bring them to the latest layout."""
+        """Create the tables, or migrate them to the latest schema version."""
 
     @abstractmethod
     def execute(self, statement: str) -> list[Row]:
@@ -65,9 +65,10 @@ class BulkAccess(ABC):
 
     @abstractmethod
     def last_position(self) -> int:
-        """Return the highest position that an event has ever had, even if it was deleted since.
+        """Return the highest position that was ever given to an event, including deleted events.
 
-        The result is also at least the absolute value of the position of each stored private event.
+        The entries of workflow journals have negative positions. Those that are still stored count with their absolute
+        value.
         """
 
     @abstractmethod

@@ -54,7 +54,10 @@ class Table:
     columns: tuple[str, ...]
 
     def select(self) -> str:
-        """The query for the rows of the copy."""
+        """The ``SELECT`` statement that reads this table from the source.
+
+        For the table of actors, it clears the claims, and leaves out the rows that have had no commit.
+        """
         if self.name != "casty_entity":
             return f"SELECT {', '.join(self.columns)} FROM {self.name}"
         values = (f"0 AS {column}" if column in CLAIM_COLUMNS else column for column in self.columns)
@@ -62,7 +65,7 @@ class Table:
 
 
 def copied_tables() -> list[Table]:
-    """Return the tables of the layout that a copy gets."""
+    """Return the names and columns of the tables to copy, as the latest schema version defines them."""
     with closing(Database(MEMORY, float)) as database:
         database.create_tables()
         execute = database.connection.execute
@@ -80,7 +83,7 @@ def copy_store(source: StateStore, target: StateStore, *, messages: bool, now: f
     Parameters:
         source: a `SqliteStore` or `PostgresStore`. It is only read.
         target: another one that is missing, empty, or an incomplete copy.
-        messages: whether to copy the tables of `ACTIVITY`.
+        messages: whether to copy what makes nodes act by themselves: messages, timers, the outbox and remembered entities.
         now: the time in seconds since 1970. New events of the copy get positions above this time in microseconds. So
             readers miss none of them, even if they have seen events that a restored backup lacks.
         progress: called before the first batch of each table, and after each batch.

@@ -16,7 +16,10 @@ MIGRATE: Final = "python -m casty_trio state migrate"
 
 
 def refuse_unknown_layout(found: int, latest: int) -> None:
-    """Raise a `StoreLayoutError` if this program may misread or damage the tables."""
+    """Raise a `StoreLayoutError` if the schema version ``found`` is newer than ``latest``, which this program supports.
+
+    A negative version marks an incomplete copy, and is refused, too.
+    """
     if found < 0:
         raise StoreLayoutError(
             "the store is an incomplete copy: wait for its end, or run `python -m casty_trio state copy` again"
@@ -28,7 +31,10 @@ def refuse_unknown_layout(found: int, latest: int) -> None:
 
 
 def check_layout(found: int, latest: int) -> None:
-    """Raise a `StoreLayoutError` unless the tables have the latest layout. 0 stands for missing or emptied tables."""
+    """Raise a `StoreLayoutError` unless the schema version ``found`` in the database is the ``latest`` one.
+
+    ``found`` is 0 if the tables are missing or emptied.
+    """
     refuse_unknown_layout(found, latest)
     if found == 0:
         raise StoreLayoutError(

@@ -31,7 +31,7 @@ class StoreDirectory:
     clients.
 
     Parameters:
-        store: see `parse_store`.
+        store: the store, the path of a SQLite file, or a connection string of PostgreSQL.
         system: the name of the cluster.
         on_secrets: called with the secrets after each read.
 
@@ -51,11 +51,11 @@ class StoreDirectory:
 
     @property
     def secrets(self) -> tuple[str, ...]:
-        """The secrets of the last read."""
+        """The shared secrets with which nodes accept connections, as they were last read from the store."""
         return self._secrets
 
     def without_connection(self) -> AbstractAsyncContextManager[object]:
-        """Return a context manager inside which no connection to the store is open. It waits for the current read."""
+        """Return the lock that each read holds. While the caller holds it, this object has no connection to the store."""
         return self._turn
 
     async def addresses(self) -> list[tuple[str, int]]:
@@ -92,7 +92,10 @@ class StoreDirectory:
         return self.has_cluster
 
     async def has_newer_secrets(self, refused: tuple[str, ...]) -> bool:
-        """Read the table after a node has refused some secrets, and return whether there are other ones now."""
+        """Read the cluster's secrets again, and return whether they differ from those that a node has just ``refused``.
+
+        The result is False if the store cannot be read.
+        """
         async with self._turn:
             if self._secrets == refused:  # otherwise, another task has just read it
                 try:
@@ -140,7 +143,7 @@ def _no_cluster(store: StateStore, system: str) -> str:
 
 
 async def existing_table(store: StateStore, system: str) -> MemberTable:
-    """Return the table of a cluster from an open store.
+    """Read the table of members of the cluster with the name ``system`` from an open store.
 
     Raises:
         SettingsError: no node of this cluster has ever used the store.

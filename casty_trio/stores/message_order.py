@@ -19,7 +19,10 @@ from casty_trio.stores.state_store import MAX_PAUSE
 
 
 class _Row(NamedTuple):
-    """A message, and the time at which it was first due. Failures do not change this time, until it is postponed."""
+    """A stored message, and the time at which it was first due, by which it is sorted.
+
+    The first two failures of its handler do not change this time, so the message keeps its order.
+    """
 
     first_due: float
     message: StoredMessage
@@ -41,7 +44,7 @@ def in_order(rows: Iterable[tuple[Any, ...]], limit: int) -> list[StoredMessage]
 
 
 def _without_jump(message: StoredMessage) -> StoredMessage:
-    """Remove a delay that exists only because the clock has jumped back."""
+    """Return the message with a delay of 0 if it only seems to be due later, because the store's clock has jumped back."""
     max_delay = MAX_PAUSE if message.failures else 0.0
     return replace(message, delay=0.0) if not message.is_future and message.delay > max_delay else message
 

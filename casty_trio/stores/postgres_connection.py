@@ -149,14 +149,14 @@ def qualify(statement: str, schema: str) -> str:
 
 @lru_cache(maxsize=256)
 def _with_numbers(statement: str, schema: str) -> bytes:
-    """A statement for the server, with ``$1`` for its first argument."""
+    """Replace each ``?`` in a statement by ``$1``, ``$2`` and so on, and put the schema before the names of tables."""
     first, *parts = (qualify(part, schema) for part in statement.split("?"))
     return (first + "".join(f"${number}{part}" for number, part in enumerate(parts, 1))).encode()
 
 
 @lru_cache(maxsize=256)
 def _with_percent_signs(statement: str, schema: str) -> str:
-    """A statement for psycopg, with ``%s`` for its arguments."""
+    """Replace each ``?`` in a statement by psycopg's ``%s``, and put the schema before the names of tables."""
     return "%s".join(qualify(part, schema).replace("%", "%%") for part in statement.split("?"))
 
 

@@ -60,10 +60,13 @@ END LOOP; END $grant$;
 
 
 def find_schema(connection: PostgresConnection) -> str:
-    """Return the schema for a store without ``schema=``: the one on the search path that has the tables, else the first.
+    """Choose the schema for a store that was created without ``schema=``.
+
+    It is the schema on the search path that has the store's tables. For a new store, it is the first one on the path.
 
     Raises:
-        StoreLayoutError: actors might start anew, or get the state of another program.
+        StoreLayoutError: the choice is not safe: several schemas on the path have a store, or only a schema outside the path
+            has one, or no schema of the path exists.
     """
     stores = _stores(connection)
     on_path = [schema for schema, is_on_path in stores.items() if is_on_path]
@@ -81,7 +84,7 @@ def find_schema(connection: PostgresConnection) -> str:
 
 
 def read_layout(connection: PostgresConnection) -> int:
-    """Return the layout of the tables; 0 if they are missing or emptied."""
+    """Return the number of migrations that were applied to the tables; 0 if they are missing or emptied."""
     if connection.schema not in _stores(connection):
         return 0
     [(layout,)] = connection.execute("SELECT coalesce(max(layout), 0) FROM casty_store")

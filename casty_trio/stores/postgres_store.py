@@ -730,7 +730,7 @@ class PostgresStore(SqlStore):
         connection.schema = self._schema or find_schema(connection)
 
     def _prepare(self, connection: PostgresConnection) -> str:
-        """Prepare the database for a node, and return the id of the store."""
+        """Apply the missing migrations, raise the sequences above the stored positions, and return the id of the store."""
         from casty_trio.stores.postgres_layout import migrate
 
         if not self._has_tables:
@@ -742,7 +742,10 @@ class PostgresStore(SqlStore):
         return store_id
 
     def _check_tables(self, connection: PostgresConnection) -> str:
-        """Check the layout, and return the id of the store. From now on, the schema does not change."""
+        """Check that the tables have all migrations, and return the id of the store.
+
+        Later connections use the PostgreSQL schema in which the tables were found.
+        """
         from casty_trio.stores.postgres_layout import read_layout
 
         self._set_schema(connection)
@@ -936,7 +939,7 @@ def _event_rows(commits: Sequence[StateCommit], *, are_private: bool) -> list[tu
 
 
 def _row_change(commit: StateCommit) -> tuple[object, ...]:
-    """The values with which a commit updates the row of its actor: the `ROW_COLUMNS` from ``kind`` on."""
+    """Return the values with which a commit updates its actor's row, in the order of `ROW_COLUMNS` without ``n``."""
     claim = commit.claim
     state = commit.revision, commit.number, commit.state, commit.state_revision, commit.last_commit
     return claim.kind, claim.entity_id, claim.number, *state, claim.member, commit.index_fields

@@ -74,8 +74,8 @@ class Deletion(msgspec.Struct, frozen=True):
 
     Attributes:
         position: number of the notice.
-        kind: see `StateClaim`.
-        entity_id: see `StateClaim`.
+        kind: name of the actor's sharded type; empty for an actor that is no entity.
+        entity_id: id of the actor.
         revision: revision of the row after the deletion; 0 if there is no row.
     """
 
@@ -89,8 +89,8 @@ class StoredMessage(msgspec.Struct, frozen=True):
     """A message that waits in the store for an actor.
 
     Attributes:
-        kind: see `StateClaim`.
-        entity_id: see `StateClaim`.
+        kind: name of the recipient's sharded type; empty for an actor that is no entity.
+        entity_id: id of the recipient.
         message: the encoded message.
         name: name of the timer that has sent it; empty for a message of another actor.
         delay: seconds until the timer fires. After a failure of the handler: until the next attempt. The store counts them
@@ -98,7 +98,7 @@ class StoredMessage(msgspec.Struct, frozen=True):
             negative delay.
         position: number of the message among all in the store, in the order of one sender's commits; 0 for a new one.
         failures: how often its handler has failed.
-        attempts: see `StateStore.record_attempts`.
+        attempts: how many attempts to handle it have started and have not ended, for example because of a crash.
         error: the last failure of its handler, or the reason for which it is set aside; empty if there is none.
         is_set_aside: whether its actor does not get it again, until an operator retries it.
         due: only for a new timer: the time at which it fires, by `StateStore.current_time`. It replaces ``delay``.
@@ -128,7 +128,7 @@ class StoredMessage(msgspec.Struct, frozen=True):
 
     @property
     def is_future(self) -> bool:
-        """Whether this is a timer that has not fired yet, or that is postponed."""
+        """Whether this is a timer that has not fired yet, or that waits for a retry after more than two failures."""
         return bool(self.name) and self.delay > 0 and not self.is_blocking
 
 
@@ -136,7 +136,7 @@ class FailedMessage(msgspec.Struct, frozen=True):
     """A stored message whose handler has failed; a part of a `StateCommit`.
 
     Attributes:
-        position: see `StoredMessage`.
+        position: number of the message in the store.
         retry_in: seconds from the commit until the next attempt, at most 300. None sets the message aside.
         error: the new `StoredMessage.error`, without NUL characters.
     """
@@ -150,11 +150,11 @@ class DueMessage(msgspec.Struct, frozen=True):
     """A stored message that is due, without its content.
 
     Attributes:
-        kind: see `StateClaim`.
-        entity_id: see `StateClaim`.
+        kind: name of the recipient's sharded type; empty for an actor that is no entity.
+        entity_id: id of the recipient.
         due: the time from which it is due, in the form of the database.
-        position: see `StoredMessage`.
-        is_held: whether it waits for a postponed message of its sender; see `StateStore.messages`.
+        position: number of the message in the store.
+        is_held: whether it has to wait for the retry of a failed message of the same sender; see `StateStore.messages`.
     """
 
     kind: str
@@ -170,7 +170,7 @@ class StoredReply(msgspec.Struct, frozen=True):
     Attributes:
         ask_id: id of the ask.
         reply: the encoded reply; empty if it is not known.
-        keep: seconds of the age counter after the commit at which the reply starts to age.
+        keep: seconds for which the reply is kept in addition to the ``age`` of `StateStore.forget_replies`.
         message: position of a stored message, or 0. The reply stays as long as this message, also if that is set aside.
         replaces: whether it replaces a stored reply with this id. Otherwise, such a reply refuses the commit.
     """
@@ -265,8 +265,8 @@ class StoredEvent(msgspec.Struct, frozen=True):
     Attributes:
         position: number of the event among all events of the store, in the order of the commits. There may be gaps.
             A private event has a negative number, which is unique but has no order; see `StateCommit.has_private_events`.
-        kind: see `StateClaim`.
-        entity_id: see `StateClaim`.
+        kind: name of the actor's sharded type; empty for an actor that is no entity.
+        entity_id: id of the actor.
         revision: number of the event among those of its actor, from 1. A deletion of the state leaves a gap.
         at: time of the commit, in seconds since 1970.
         event: the encoded event.

@@ -41,7 +41,7 @@ MAX_IDS: Final = 10_000
 
 
 def literal(statement: str) -> LiteralString:
-    """Mark a constant statement as safe. Type checkers cannot see that, because it contains formatted numbers."""
+    """Cast a statement to `LiteralString`, for type checkers. Use it only for f-strings that contain no user input."""
     return statement  # pyright: ignore[reportReturnType] # see the docstring
 
 
@@ -53,7 +53,10 @@ timers do not slow the counts down. SQLite uses these indexes only for queries t
 
 
 def channel_of(sender: StateClaim, message: StoredMessage) -> int | None:
-    """The number that all messages from one actor to another one have in the column ``channel``; None for a timer."""
+    """Return a hash of the sender and the recipient of a message, for the column ``channel``; None for a timer.
+
+    Messages with the same value are delivered in order.
+    """
     if message.name:
         return None
     names = f"{sender.kind}\0{sender.entity_id}\0{message.kind}\0{message.entity_id}".encode(errors="replace")
@@ -79,15 +82,18 @@ commits after later ones."""
 
 
 def posted_row(message: StoredMessage) -> tuple[str, str, bytes, int | None]:
-    """The values of `POSTED_COLUMNS` for a message whose sender is no actor."""
+    """Return the columns ``kind``, ``id``, ``message`` and ``channel`` for a message that is sent from outside any actor."""
     return message.kind, message.entity_id, message.message, channel_of(OUTSIDE, message)
 
 
 def is_held(delay: LiteralString) -> LiteralString:
-    """The condition that the message ``m`` is postponed, or follows a postponed one of its sender.
+    """Return the SQL condition that the message with the alias ``m`` must not be delivered yet.
 
-    ``delay`` is the expression for the seconds until a message is due. Only the index of channels can serve the subquery,
-    because of ``+ 0``. PostgreSQL might choose any other one while the table is empty, and would keep that plan.
+    That is so while it, or an earlier message between the same two actors, waits for a retry after repeated failures.
+    ``delay`` is the SQL expression for the seconds until a message is due.
+
+    The ``+ 0`` forces the subquery to use the index on ``channel``. PostgreSQL might choose another one while the table is
+    empty, and would keep that plan.
     """
     return literal(f"""(
         SELECT 1 FROM casty_message WHERE channel = m.channel AND position + 0 <= m.position AND {IS_RETRYING}
@@ -234,12 +240,12 @@ ON CONFLICT (one) DO UPDATE SET system = c.system RETURNING system
 
 
 def cluster_values(system: str, change: MemberChange) -> tuple[str, int, int, str]:
-    """The columns of ``casty_cluster`` after a change."""
+    """Return the row of ``casty_cluster`` that a change of the members writes: name, next version, cluster id, secrets."""
     return system, change.version + 1, change.cluster, " ".join(change.secrets)
 
 
 def member_values(row: MemberRow) -> tuple[int, str, int, str, str, int, int]:
-    """The columns of ``casty_member``."""
+    """Convert a member to the values of its row in ``casty_member``."""
     return row.uid, row.host, row.port, row.node_id, msgspec.json.encode(row.roles).decode(), row.joined, row.counter
 
 
@@ -467,7 +473,10 @@ class SqlStore(StateStore):
         return [Deletion(*row) for row in await self._execute(query, limit)]
 
     async def _finish_erasures(self) -> None:
-        """Delete the events that were too many for the transaction of a deletion. Other calls run between the steps."""
+        """Delete the remaining events of deleted actors, in small transactions.
+
+        The deletion of an actor removes only its first `MAX_ERASED` events, so that it does not block the database.
+        """
         step = (
             "SELECT revision FROM casty_event WHERE kind = ? AND id = ? AND revision < ? ORDER BY revision LIMIT 1 OFFSET ?"
         )

@@ -115,7 +115,11 @@ class FileGuard:
             raise ConnectionError(f"{changed[0]} was deleted or replaced while the database was open")
 
     def has_orphaned_log(self) -> bool:
-        """Whether a new connection would miss the commits in this log, and no other log has taken its place."""
+        """Whether this connection's write-ahead log needs a checkpoint, because new connections would miss its commits.
+
+        That is so if only the database file was moved or replaced, or if the file ``-wal`` was deleted. It is False if a new
+        file ``-wal`` has content already.
+        """
         changed = self.changed_files()
         if self._log not in changed:
             return changed == [self._database]
@@ -195,7 +199,7 @@ class _TwinLock:
                     os.close(cls._all.pop(key)._descriptor)
 
     def is_locked(self, place: Bytes) -> bool:
-        """Whether there is any lock on some bytes, apart from this one."""
+        """Whether any process, including this one, has another lock on a range of bytes of the file."""
         return self._call(fcntl.F_OFD_GETLK, fcntl.F_WRLCK, place) != fcntl.F_UNLCK
 
     def set_probe(self, place: Bytes) -> None:

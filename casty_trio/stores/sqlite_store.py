@@ -593,7 +593,7 @@ class Database:
         return self.check_tables()
 
     def check_tables(self) -> str:
-        """Check the layout, and return the id of the store."""
+        """Return the id of the store. Raises a `StoreLayoutError` unless the tables have the latest schema version."""
         check_layout(read_layout(self.connection), len(MIGRATIONS))
         [(identity,)] = self.connection.execute("SELECT id FROM casty_store")
         return str(identity)
@@ -632,9 +632,9 @@ class Database:
 
     @contextmanager
     def _turn(self) -> Generator[None]:
-        """Hold the file lock for which writers queue.
+        """Hold an exclusive file lock during the block, so that the writers of all processes take turns.
 
-        SQLite itself retries after growing delays, and may starve a process.
+        SQLite's own locking retries after growing delays, and may starve a process.
         """
         if fcntl is None or self._lock_file is None:
             yield
@@ -664,7 +664,7 @@ def _is_down(database: sqlite3.Connection, member: int) -> bool:
 
 
 def read_layout(database: sqlite3.Connection) -> int:
-    """The layout of the tables; 0 if they are missing or emptied."""
+    """Return the number of migrations that were applied to the tables; 0 if they are missing or emptied."""
     if not database.execute("SELECT 1 FROM sqlite_master WHERE name = 'casty_store'").fetchall():
         return 0
     [(layout,)] = database.execute("SELECT coalesce(max(layout), 0) FROM casty_store")
@@ -672,7 +672,7 @@ def read_layout(database: sqlite3.Connection) -> int:
 
 
 def _missing_migrations(found: int) -> list[str]:
-    """The statements that bring tables from a layout to the latest one."""
+    """Return the statements that migrate the tables from the schema version ``found`` to the latest one."""
     refuse_unknown_layout(found, len(MIGRATIONS))
     statements = [*STORE_TABLE] if found == 0 else []
     for layout, migration in enumerate(MIGRATIONS[found:], found + 1):
@@ -840,9 +840,9 @@ def _move_outbox(database: sqlite3.Connection, limit: int) -> bool:
 
 
 def _erase(database: sqlite3.Connection, key: tuple[str, str], until: int) -> bool:
-    """Delete the timers and events of an actor, and its messages up to a position. Returns whether there were any.
+    """Delete an actor's timers, events and set-aside messages, and its other messages up to the position ``until``.
 
-    `StateCommit.erases_until` has the details.
+    Returns whether any row has changed. Only the first `MAX_ERASED` events are deleted here; the others follow later.
     """
     before = database.total_changes
     is_erased = f"name <> '' OR {IS_SET_ASIDE} OR position <= ?"

@@ -25,7 +25,7 @@ class StateQuery(msgspec.Struct, frozen=True):
     """The request for one page of `StateStore.find`.
 
     Attributes:
-        kind: see `StateClaim`.
+        kind: name of the sharded type.
         values: only actors whose `StateCommit.index` has all these fields and values.
         prefix: only actors whose ids start with this string.
         after: only actors with a greater id.
@@ -58,8 +58,8 @@ class UnindexedState(msgspec.Struct, frozen=True):
     """An actor whose index lacks a field.
 
     Attributes:
-        entity_id: see `StateClaim`.
-        revision: see `StoredState`.
+        entity_id: id of the actor.
+        revision: number of its last change.
         fields: the fields that its index has, sorted.
         state: the encoded state.
     """
@@ -171,9 +171,10 @@ async def find_states(execute: Execute, query: StateQuery) -> StatePage | None:
 async def _rarest_field(
     execute: Execute, terms: dict[str, bytes], first: str, last: str, count: int
 ) -> tuple[str, str | None]:
-    """Choose the most selective field of a search: the one whose next ``count`` index entries cover the most ids.
+    """Choose the field of a search that matches the fewest actors, by sampling ``count`` index entries of each field.
 
-    Also returns the id at which these entries end; None if the field has no further entries up to ``last``.
+    ``terms`` maps each field to the hash of its searched value. ``first`` and ``last`` limit the range of ids. Returns the
+    field, and the id at which its sample ends. The id is None if the range ends before, or if there is only one field.
     """
     if len(terms) == 1:
         return next(iter(terms)), None
@@ -187,7 +188,7 @@ async def _rarest_field(
 
 
 def _incomplete(lists: Iterable[str], fields: Sequence[str]) -> list[str]:
-    """Select the values of the column ``index_fields`` that lack one of ``fields``."""
+    """Return the items of ``lists`` that lack one of ``fields``. Each item has field names, separated by spaces."""
     return [each for each in lists if not set(fields).issubset(each.split())]
 
 

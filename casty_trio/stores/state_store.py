@@ -189,15 +189,20 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def last_events(self, kind: str, entity_id: str, limit: int) -> list[StoredEvent]:
-        """Return the last events of one actor that follow `StoredHistory.deleted`, the newest first, at most ``limit``."""
+        """Return the last ``limit`` events of one actor, the newest first.
+
+        Events up to the highest deleted revision (`StoredHistory.deleted`) are left out, even if their rows still exist.
+        """
 
     @abstractmethod
     async def history(self, kind: str, entity_id: str, after: int, limit: int, size: int) -> StoredHistory:
-        """Return the next events of one actor that follow a revision, and that follow `StoredHistory.deleted`.
+        """Return the next events of one actor after a revision, with the facts that show whether some were deleted.
+
+        Events up to the highest deleted revision (`StoredHistory.deleted`) are left out, even if their rows still exist.
 
         Parameters:
-            kind: see `StateClaim`.
-            entity_id: see `StateClaim`.
+            kind: name of the actor's sharded type; empty for an actor that is no entity.
+            entity_id: id of the actor.
             after: the revision of the last event that the caller has; 0 for none.
             limit: the largest number of events.
             size: the largest sum of their lengths. The first event may be longer.
@@ -221,7 +226,10 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def covered_events(self, kind: str, ids: Sequence[str], limit: int) -> list[CoveredEvent]:
-        """Return the first events of some actors up to their ``state_revision``, at most ``limit`` for each actor."""
+        """Return the oldest events of some actors that their stored states already include, at most ``limit`` for each.
+
+        These are the events up to `StoredState.state_revision`. An actor can start without them.
+        """
 
     @abstractmethod
     async def delete_events(self, positions: Sequence[int]) -> int:
@@ -294,7 +302,10 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def attempts(self, message: MessageId) -> int:
-        """Return the last count of `record_attempts` for a stored message or an ask; 0 if there is none."""
+        """Return how many attempts to handle a stored message or an ask have started and have not ended.
+
+        This is the last count that `record_attempts` has stored; 0 if there is none.
+        """
 
     @abstractmethod
     async def record_attempts(self, claim: StateClaim, message: MessageId, count: int, error: str = "") -> None:
@@ -389,7 +400,9 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def items(self, kind: str, entity_id: str, starts: Sequence[bytes], limit: int) -> list[list[tuple[bytes, bytes]]]:
-        """For each key in ``starts``, return the next items of an actor from this key on, in the order of the keys' bytes.
+        """Read ranges of an actor's *items*: the pairs of key and value that it stores beside its state.
+
+        For each key in ``starts``, return the items from this key on, in the order of the keys' bytes.
 
         An actor may have millions, so do not read more than ``limit`` for each key. Only `StateCommit.items` and `delete`
         remove items. A key has at most 1 100 bytes.

@@ -31,12 +31,12 @@ FIRST_PAUSE: Final = 0.02
 
 
 def decode_record(row: StoredState | None, cls: type[T]) -> T | None:
-    """Return the value in a row; None if there is none."""
+    """Decode the state in a row as a ``cls``; None if the row or its state is missing."""
     return None if row is None or row.state is None else msgspec.msgpack.decode(decode_row(row.state)[2], type=cls)
 
 
 def record_commit(claim: StateClaim, row: StoredState, value: object) -> StateCommit:
-    """Return the commit that writes a value into a claimed row. It may take effect several times."""
+    """Build a commit that writes ``value`` as the state of a claimed row. Sending it twice does no harm."""
     return StateCommit(claim, row.revision + 1, claim.number, encode((claim.kind, 1, value)), row.revision + 1)
 
 
