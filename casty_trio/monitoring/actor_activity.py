@@ -134,7 +134,10 @@ class Activities:
     # --- Many actors --------------------------------------------------------------------------------------------------
 
     async def top(self, limit: int, shard_type: str | None) -> Top:
-        """The busiest, most queued, stuck and failing actors of this node; at most ``limit`` in each list."""
+        """The busiest, most queued, stuck and failing actors of this node; at most ``limit`` in each list.
+
+        With ``shard_type``, only the entities of that type count.
+        """
         self._asked_at = self._runtime.clock()
         if not self._marks:
             await self._take_marks()

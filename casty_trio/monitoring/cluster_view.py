@@ -116,7 +116,9 @@ class ClusterView:
                 return ScheduleList() if self._store is None else await self._store.schedules(request)
 
     async def act(self, request: requests.SingleAction, asker: str) -> None:
-        """Resume or cancel a workflow, resolve a message, or drain or down a node. The log names ``asker`` as the source.
+        """Carry out an operator's action: resume or cancel a workflow, retry or discard a message, or drain or down a node.
+
+        ``asker`` describes who has requested it, for the log.
 
         Raises:
             RequestRefusedError: it names something that does not exist or has ended, or drains the last member.
@@ -306,7 +308,10 @@ class ClusterView:
         return page
 
     async def resume_page(self, request: requests.ResumePage, asker: str) -> Resumed:
-        """Resume the next paused workflows, and log each one together with ``asker``."""
+        """Resume one page of the paused workflows that match the request.
+
+        ``asker`` says who has requested it, for the log.
+        """
         page = await self._workflows(requests.GetWorkflows(request.type, "paused", request.after, RESUMED_TOGETHER))
         if page.store_error:
             raise StoreUnavailableError(page.store_error)

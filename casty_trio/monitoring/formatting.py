@@ -24,7 +24,7 @@ def count(value: int, noun: str, plural: str = "") -> str:
 
 
 def in_unit(value: float, units: Units) -> tuple[str, str]:
-    """The number and the name of the largest unit that fits."""
+    """Scale a value to the largest unit that fits. Returns the formatted number and the unit, such as ``("1.5", "min")``."""
     name, size = next((unit for unit in units if value >= unit[1] * 0.9995), units[-1])
     return number(value / size), name
 

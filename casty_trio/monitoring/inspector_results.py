@@ -51,13 +51,13 @@ class Point(msgspec.Struct, frozen=True):
     """The work of one type, of all types or of the store during one interval of a `History`.
 
     Attributes:
-        at: the end of the step.
+        at: the end of the interval.
         calls: handled messages per second; for the store, commits per second.
         failures: failures per second.
         p50: the median of the durations of handlers, or of commits; None if there were none.
         p99: their 99th percentile.
-        queued: the messages in mailboxes at the end of the step; for the store, the changes that were not stored.
-        running: the actors that ran at the end of the step.
+        queued: the messages in mailboxes at that time; for the store, the changes that were not stored.
+        running: the actors that ran at that time.
     """
 
     at: float

@@ -35,7 +35,9 @@ class JobActions:
         self._log = cluster.node.cluster_log
 
     async def act(self, request: JobAction, asker: str) -> Triggered | None:
-        """Carry out an action, and log it together with ``asker``.
+        """Carry out an operator's action on a queue or a schedule. ``asker`` says who has requested it, for the log.
+
+        Returns the started workflow if it triggers a schedule; otherwise None.
 
         Raises:
             RequestRefusedError: there is no such queue or schedule, or it does not allow the action.

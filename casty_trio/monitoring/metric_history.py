@@ -59,9 +59,10 @@ class Samples:
         self.recent: deque[Sample] = deque(maxlen=MAX_SAMPLES)
 
     def add(self, report: NodeReport, steps: int) -> None:
-        """Append a sample with the difference to the previous report.
+        """Append a sample with the difference between ``report`` and the previous report.
 
-        It is repeated for ``steps`` intervals, which are several if the node was frozen.
+        ``steps`` is the number of sampling intervals since then: 1, or more if the node was blocked. Each gets a copy of the
+        sample.
         """
         last, self._last = self._last, report
         seconds = max(report.uptime - last.uptime, STEP / 10)
@@ -93,7 +94,10 @@ def _or_none(durations: Histogram) -> Histogram | None:
 
 
 def join_samples(nodes: Mapping[str, Sequence[Sample]], now: float, silent: tuple[str, ...]) -> History:
-    """Add up the samples of the nodes. ``now`` is the current time, in seconds since 1970."""
+    """Add up the metric samples of the nodes, given by node id, to time series for the cluster.
+
+    ``now`` is in seconds since 1970. ``silent`` has the ids of the nodes that did not reply.
+    """
     steps = list(zip_longest(*map(reversed, nodes.values()), fillvalue=Sample()))[::-1]  # each has a sample of each node
     times = [(now // STEP - age) * STEP for age in reversed(range(len(steps)))]
 

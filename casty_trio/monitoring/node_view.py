@@ -20,7 +20,7 @@ from casty_trio.open_sockets import sockets_at
 
 
 class MemberPart(msgspec.Struct, frozen=True):
-    """The report and the shards of a node, and whether it has started to leave."""
+    """One node's reply to a query about the cluster: its metrics, its shards, and whether it has started to leave."""
 
     report: NodeReport
     shards: dict[str, tuple[int, ...]]
@@ -28,7 +28,10 @@ class MemberPart(msgspec.Struct, frozen=True):
 
 
 class EntityPart(msgspec.Struct, frozen=True):
-    """An entity as one node sees it; see `EntityDetail`. ``types`` are the sharded types of the program."""
+    """One node's reply to a query about an entity. `EntityDetail` describes the fields.
+
+    ``types`` has the names of the program's sharded types on that node.
+    """
 
     types: tuple[str, ...]
     shard: int | None = None
@@ -44,7 +47,7 @@ class EntityPart(msgspec.Struct, frozen=True):
     def rank(self) -> tuple[bool, bool, float, bool]:
         """The sort key that selects the best reply among the nodes.
 
-        The node that runs the entity wins, then the one with its latest failure, and then one that has the owner of its
+        The node that runs the entity wins, then the one with its latest failure, and then one that knows the owner of its
         shard.
         """
         activity = self.activity

@@ -96,13 +96,19 @@ def metrics_text(*reports: NodeReport) -> bytes:
 
 
 class ReportCollector(Collector):
-    """Gives the metrics of the reports that a function returns. Each sample has the label ``node``."""
+    """A Prometheus collector.
+
+    At each scrape, it gets node reports from a function, and labels their metrics with ``node``.
+    """
 
     def __init__(self, get_reports: Callable[[], Iterable[NodeReport]]) -> None:
         self._get_reports = get_reports
 
     def describe(self) -> Iterable[Metric]:
-        """Name one metric, so that a registry refuses a second system: a page must have each metric only once."""
+        """Return one metric name for the registry's check for duplicates.
+
+        So a registry refuses the collector of a second system, which would repeat each metric in the output.
+        """
         return [GaugeMetricFamily("casty_node_info", "")]
 
     def collect(self) -> Iterator[Metric]:
@@ -126,7 +132,9 @@ def _metrics_of(report: NodeReport) -> Iterator[Metric]:
 
 
 def report_in_loop(runtime: ActorRuntime, report: Callable[[], NodeReport]) -> list[NodeReport]:
-    """Get a report in the thread of a system, from any thread. The list is empty if the system is not running.
+    """Call ``report`` on the event loop of a system, from any thread.
+
+    Returns a list with that one report, or an empty list if the system is not running.
 
     Raises:
         WaitTimeoutError: the event loop is blocked.
@@ -224,7 +232,10 @@ def _single(name: str, text: str, value: float) -> Metric:
 
 
 def _metric(name: str, text: str, labels: Labels, values: Mapping[Labels, float]) -> Metric:
-    """A counter if the name ends with ``_total``, otherwise a gauge."""
+    """Build the metric ``casty_<name>``: a counter if the name ends with ``_total``, otherwise a gauge.
+
+    ``text`` is its help string, and ``labels`` has the label names. The keys of ``values`` are the label values.
+    """
     metric = (CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily)(f"casty_{name}", text, labels=labels)
     for key, value in values.items():
         metric.add_metric(key, value)

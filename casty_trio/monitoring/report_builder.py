@@ -78,9 +78,9 @@ def report_node(node: ClusterRuntime, queues: tuple[QueueReport, ...]) -> NodeRe
 
 
 def _report_skipped_runs(meters: Meters) -> dict[str, dict[str, int]]:
-    """The numbers of skipped runs of schedules and recurring timers, by type and reason.
+    """Return the numbers of skipped runs of schedules and recurring timers, by type and reason.
 
-    Each workflow type has counters from 0, because it may get a schedule, and its first skipped run must be an increase.
+    Each workflow type is listed, with zeros if necessary, so that Prometheus sees its first skipped run as an increase.
     """
     skipped = {name: {"missed": 0, "overlap": 0} for name, meter in meters.types.items() if meter.workflows}
     for (name, reason), number in meters.skipped_runs.items():
@@ -154,9 +154,9 @@ def _report_method(name: str, meter: MethodMeter) -> MethodReport:
 
 
 def _add_region(report: TypeReport, region: Region) -> TypeReport:
-    """Add the shard counts of a region to the report of its type.
+    """Return a copy of a type's report, with the shard and routing counts of its region added.
 
-    They are summed, because the types beyond the limit of names share one report.
+    They are added and not set, because a node with very many types reports several of them together as ``(other)``.
     """
     router, remembering = region.router, region.entities.remembering
     coordinator = region.node.members.get(region.node.oldest_host(router.role))

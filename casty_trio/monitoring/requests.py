@@ -41,7 +41,10 @@ class GetCluster(_Request, frozen=True):
 
 
 class GetWorkers(_Request, frozen=True):
-    """Asks for the reports of the other nodes whose processes listen at the same address; see `OpenSocket`."""
+    """Asks for the reports of the other worker processes of one web server, so that ``/metrics`` can show them all.
+
+    These are the nodes on ``machine`` whose processes listen at ``host`` and ``port``.
+    """
 
     machine: str
     host: str
@@ -98,7 +101,10 @@ class GetSchedules(_Request, frozen=True):
 
 
 class ControlQueue(_Request, frozen=True):
-    """Calls a method of `Queues`. The limits are the arguments of ``set_limits``."""
+    """Asks to pause or resume the queue ``name``, or to set or reset its limits.
+
+    An unset limit stays, and None is no limit.
+    """
 
     name: str
     method: Literal["pause", "resume", "set_limits", "reset_limits"]
@@ -124,7 +130,10 @@ class Resume(_Request, frozen=True):
 
 
 class ResumePage(_Request, frozen=True):
-    """Resumes some of the paused workflows after an id, if their reasons contain ``reason``. The reply is `Resumed`."""
+    """Asks to resume one page of a type's paused workflows, with ids greater than ``after``. The reply is `Resumed`.
+
+    Only those are resumed whose reason for the pause contains the string ``reason``.
+    """
 
     type: str
     reason: str
@@ -173,7 +182,9 @@ Request: TypeAlias = Query | Action
 
 @message("casty_trio.Inspect")
 class Inspect(ShardQuery, frozen=True):
-    """An encoded `Request`. With ``is_part``, the node replies for itself alone; only nodes may send that.
+    """The message that carries an inspector's encoded request to a node.
+
+    The node replies for the whole cluster, or with ``is_part`` for itself alone. Only nodes may set that flag.
 
     Like other queries, it becomes no dead letter if it is lost.
     """
@@ -183,7 +194,7 @@ class Inspect(ShardQuery, frozen=True):
 
 
 def ask_for(request: Request, *, is_part: bool = False) -> Inspect:
-    """The message that carries a request."""
+    """Encode a request as a message. With ``is_part``, the receiver replies for itself alone, and not for the cluster."""
     return Inspect(msgspec.msgpack.encode(request), is_part)
 
 

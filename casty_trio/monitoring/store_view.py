@@ -75,7 +75,7 @@ class StoreView:
         self._last_count: _Count | None = None
 
     async def entity(self, kind: str, entity_id: str) -> EntityDetail:
-        """The stored state, events, timers and messages of an entity."""
+        """Read the stored state, events, timers and messages of an entity. ``kind`` is the name of its type."""
         if not (is_storable(kind) and is_storable(entity_id)):
             return EntityDetail(kind, entity_id)
         try:
@@ -123,7 +123,10 @@ class StoreView:
             return Workflows(store_error=str(error))
 
     async def queues(self, declared: Mapping[str, Limits]) -> QueueList:
-        """The limits and lengths of the stored queues, and of the ``declared`` ones that were never used."""
+        """Read the limits and lengths of all queues.
+
+        ``declared`` has the queues of the served workflow classes, by name. They are listed even if they are not stored yet.
+        """
         try:
             return await self._within(READ_TIMEOUT, partial(self._jobs.queues, declared))
         except StoreUnavailableError as error:

@@ -28,7 +28,10 @@ class StoredJobs:
         self._gateway = gateway
 
     async def queues(self, declared: Mapping[str, Limits]) -> QueueList:
-        """The limits and lengths of the stored queues, and of the ``declared`` ones that were never used."""
+        """Read the limits and lengths of all queues.
+
+        ``declared`` has the queues of the served workflow classes, by name. They are listed even if they are not stored yet.
+        """
         self._gateway.codec.declare(QueueState)
         page = await self._store.find(StateQuery(QUEUE_TYPE, limit=MAX_QUEUES)) or StatePage()
         states = {name: QueueState(limits) for name, limits in declared.items()}

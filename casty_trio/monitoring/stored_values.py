@@ -59,7 +59,7 @@ def plain_value(stored: bytes) -> dict[str, Any]:
 
 
 def as_text(value: dict[str, Any]) -> str:
-    """One line for a result of `plain_value`: the class and its fields, or a method and its arguments."""
+    """Format a decoded state, event or message as one line: the class and its fields, or a method and its arguments."""
     if value["class"] == CALL:
         return _call_text(value["value"]["method"], value["value"]["arguments"])
     version = f" (version {value['version']})" if value["version"] > 1 else ""
@@ -79,7 +79,10 @@ def bounded_value(stored: bytes, max_length: int) -> Value:
 
 
 def limited_value(name: str, value: object, max_length: int) -> Value:
-    """A plain value, which is cut if its JSON has more than ``max_length`` characters."""
+    """Wrap JSON data for display, and cut it if it has more than ``max_length`` characters.
+
+    ``name`` is that of its class.
+    """
     text = json.dumps(value, ensure_ascii=False)
     return Value(name, value) if len(text) <= max_length else Value(name, shortened(text, max_length), is_cut=True)
 

@@ -186,7 +186,10 @@ def _row(workflow_id: str, state: WorkflowState) -> WorkflowRow:
 
 
 def _shown_operations(state: WorkflowState, openings: Openings) -> list[OpenOperation]:
-    """The oldest open operations, and the failing steps, which may be younger."""
+    """Select the unfinished operations to display: the oldest ones, and also the steps with failed attempts.
+
+    ``openings`` has the operations that were read from the journal, with their start times, by number.
+    """
     shown = {each.number: each for each in state.open}
     for number in islice((number for number in state.failures if number in openings), MAX_OPEN):
         operation, started = openings[number]

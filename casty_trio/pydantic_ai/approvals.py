@@ -65,7 +65,7 @@ class Answer:
 
 
 class AnswerWaiter(ExternalEventWaiter):
-    """Lets the runs of one agent wait for an `Answer`."""
+    """Suspends an agent durably until an external event, such as an approval, arrives as an `Answer` message."""
 
     def __init__(self, agent_name: str) -> None:
         self._agent_name = agent_name
@@ -111,9 +111,10 @@ def _mistake_in(payload: object, pending: DeferredToolRequests) -> str:
 
 
 class PendingCalls(AbstractCapability[Any]):
-    """A capability that records the deferred tool calls, so that the `AnswerWaiter` can check an `Answer` against them.
+    """A capability that records the tool calls which wait for an approval or an external result.
 
-    It runs directly before a ``HandleDeferredToolCalls`` whose handler takes a token.
+    The reply from outside is later checked against them. The capability runs directly before a ``HandleDeferredToolCalls``
+    that waits for such a reply.
     """
 
     def __init__(self, handler: AbstractCapability[Any], earlier: list[AbstractCapability[Any]]) -> None:
@@ -121,7 +122,10 @@ class PendingCalls(AbstractCapability[Any]):
 
     @classmethod
     def for_handlers_in(cls, root: AbstractCapability[Any]) -> list[Self]:
-        """Create one instance for each ``HandleDeferredToolCalls`` of an agent whose handler takes a token."""
+        """Create one instance for each ``HandleDeferredToolCalls`` that waits for a reply from outside.
+
+        ``root`` is the tree of an agent's capabilities.
+        """
         leaves: list[AbstractCapability[Any]] = []
         root.apply(leaves.append)
         return [

@@ -112,7 +112,7 @@ class _LatestDrafts:
 
 
 class DraftPublisher:
-    """Publishes the drafts of one attempt."""
+    """Publishes the partial text of a model's response to a topic while it streams, for one attempt of the request."""
 
     def __init__(self, pubsub: PubSub, channel: str, empty: Draft) -> None:
         self._pubsub, self._topic, self._empty = pubsub, topic_of(channel), empty
@@ -120,7 +120,7 @@ class DraftPublisher:
         self._has_changed = anyio.Event()
 
     async def observe(self, events: AsyncIterable[AgentStreamEvent]) -> AsyncGenerator[AgentStreamEvent]:
-        """Pass the events of the response on, and note their text."""
+        """Yield the events of a streamed response unchanged, and collect their text for publishing."""
         async for event in events:
             if isinstance(event, PartStartEvent):  # it may replace a part
                 self._parts[event.index] = [event.part.content] if isinstance(event.part, TextPart) else []
@@ -132,7 +132,10 @@ class DraftPublisher:
 
     @asynccontextmanager
     async def publishing(self) -> AsyncGenerator[None]:
-        """Publish while the block runs, and once more at its end: the whole text, or none after a failure."""
+        """Publish the text of the response so far, repeatedly, while the block runs.
+
+        At the end, it publishes the whole text, or an empty string if the block has failed.
+        """
         failure: Exception | None = None
         is_complete = False
         try:
@@ -160,7 +163,10 @@ class DraftPublisher:
                 await self._has_changed.wait()
 
     def _publish(self) -> int:
-        """Publish the text so far, and return its length. Without subscribers, it publishes nothing, and returns 1."""
+        """Publish the text so far, and return its length, from which the caller computes its next delay.
+
+        Without subscribers, it publishes nothing, and returns 1, which gives the minimum delay.
+        """
         if not self._pubsub.count_subscribers(self._topic):  # it would be a dead letter
             return 1
         text = "".join(piece for index in sorted(self._parts) for piece in self._parts[index])[:MAX_CHARACTERS]

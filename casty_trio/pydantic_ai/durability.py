@@ -165,7 +165,7 @@ def _workflow_id(_: RunContext[Any]) -> str:
 
 
 def _with_drafts(handler: EventStreamHandler[AgentDepsT] | None) -> EventStreamHandler[AgentDepsT]:
-    """Return a handler that shows the events of a response to its publisher, and then to the handler of the program."""
+    """Wrap the program's event stream handler, if any, so that the partial text of each response is also published."""
 
     async def read_all(_: RunContext[AgentDepsT], events: AsyncIterable[AgentStreamEvent]) -> None:
         async for _event in events:

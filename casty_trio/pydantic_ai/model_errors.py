@@ -22,7 +22,7 @@ from casty_trio import ApplicationError, message
 
 @message("casty_trio.pydantic_ai.AgentError")
 class AgentError(ApplicationError):
-    """An error of pydantic-ai in the journal. Programs never see it, because the adapter raises `restore` instead.
+    """Wraps an error of pydantic-ai, so that the journal can store it. Programs get the recreated original instead.
 
     Attributes:
         fields: the names of the error's classes, its arguments, its attributes, and the members of a group.
@@ -43,7 +43,10 @@ def can_be_stored(error: BaseException) -> bool:
 
 
 def is_outcome(error: BaseException) -> bool:
-    """Whether the error follows from the conversation, like a result. Neither waiting nor an operator would change it."""
+    """Whether an error is a final result of the conversation, such as an exceeded context window.
+
+    Neither a retry nor an operator would change it, so it is stored and raised in ``run``.
+    """
     return all(
         isinstance(each, ModelContextWindowExceededError)
         or (isinstance(each, AgentRunError) and not isinstance(each, ModelAPIError) and is_non_retryable(each))

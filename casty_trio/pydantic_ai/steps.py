@@ -252,9 +252,10 @@ def _uses_mcp(kind: DurableOperationId) -> bool:
 
 
 def _defer_emitted_events() -> None:
-    """Let the events of ``ctx.emit`` reach ``run`` with the stored result, as they do in a replay.
+    """Keep pydantic-ai from delivering the events of ``ctx.emit`` while the current step runs.
 
-    pydantic-ai delivers them immediately if the step has inherited one of its context variables, and has no option for that.
+    They then reach ``run`` with the step's stored result, as they do in a replay. pydantic-ai has no option for that, so
+    this clears one of its context variables.
     """
     for variable in copy_context():
         if variable.name == "pydantic_ai.unit_bodies_run_here":
@@ -262,9 +263,10 @@ def _defer_emitted_events() -> None:
 
 
 def _step_failure(error: Exception, options: StepKeywords, *, is_offered: bool) -> Exception | None:
-    """Translate the error of an attempt into an exception that stores it, postpones the step, or ends the retries.
+    """Return the exception that an agent's step raises in place of ``error``; None to keep it, for the usual retry.
 
-    Returns None for the usual retry. ``is_offered`` means that the agent's hooks get the error first, so it is stored.
+    An `AgentError` is stored and reaches ``run``, a `RetryAfter` postpones the step, and a `NonRetryableError` ends the
+    retries. ``is_offered`` means that hooks such as ``ModelFallback`` should see the error, so it has to be stored.
     """
     if can_be_stored(error) and (is_offered or is_outcome(error)):
         return AgentError(error)

@@ -27,5 +27,8 @@ def without_threads() -> AbstractContextManager[None]:
 
 
 def with_threads() -> AbstractContextManager[None]:
-    """Undo `without_threads` in a step, which inherits the context of ``run``. None selects the threads of anyio."""
+    """Return a block in which pydantic-ai runs sync functions in anyio's threads again.
+
+    A step needs it, because it inherits the context of ``run``, where they are called inline.
+    """
     return Agent.using_thread_executor(cast("Executor", None))

@@ -41,7 +41,7 @@ RETURNS: Final = b"r"
 
 
 class TicketStatus(Enum):
-    """The states of a ticket; `casty_trio.queues.records` has the transitions."""
+    """The status of a workflow in its queue. `casty_trio.queues.records` shows the transitions."""
 
     WAITING = 0
     RUNNING = 1
@@ -51,11 +51,11 @@ class TicketStatus(Enum):
 
 
 class TicketRow(msgspec.Struct, array_like=True):
-    """The stored row of one ticket, with its status in the queue.
+    """The stored row of one workflow in a queue: its request for a place (the ticket), and its status.
 
     Attributes:
         since: the time at which it has got its status; while it is delayed, the end of the delay.
-        sequence: its number in its lane, among the `RETURNS`, or among the `ENDS`, according to its status.
+        sequence: its sort position among the waiting workflows of its key, the resumed ones, or the delayed ones.
     """
 
     ticket: Ticket
@@ -65,9 +65,10 @@ class TicketRow(msgspec.Struct, array_like=True):
 
 
 class _Lane(msgspec.Struct, array_like=True):
-    """The counts of the tickets with one key, or without a key and with one priority.
+    """The counters of a lane: the workflows of a queue with the same key, or without a key and with the same priority.
 
-    ``holding`` counts those that were admitted. ``turn`` is the lane's row in the round robin; empty if it has none.
+    ``holding`` counts the admitted ones. Lanes are served round robin. ``turn`` is the key of the row that holds this lane's
+    position there; it is empty if none of its workflows could start.
     """
 
     has_key: bool
@@ -82,7 +83,10 @@ class _InLane(msgspec.Struct, array_like=True):
 
 
 class DequeueOrder:
-    """Adds, removes and admits the tickets of a queue during one transaction. ``now`` is in seconds since 1970."""
+    """Adds and removes the workflows of a queue, and decides which ones run next.
+
+    An object serves one transaction, whose time is ``now``, in seconds since 1970. A `Ticket` represents each workflow.
+    """
 
     def __init__(self, state: QueueState, items: RowCache, now: float) -> None:
         self._state = state
@@ -90,16 +94,20 @@ class DequeueOrder:
         self._now = now
 
     async def prefetch(self, ticket: Ticket, following: Callable[[], list[Ticket]]) -> None:
-        """Load the rows for the key of a ticket if they are not cached, together with those for the ``following`` tickets.
+        """Load the counters for the queue key of one workflow into the cache, unless they are there.
 
-        Each read waits behind the commits of the node. One for each message would let the jobs pass one by one, and they
-        could no longer share their commits.
+        The same read loads those for ``following()``, the requests that still wait in the mailbox. Each read waits behind
+        the commits of the node. One for each message would let the jobs pass one by one, and they could no longer share
+        their commits.
         """
         if not self._items.is_cached(_lane_key(ticket)):
             await self._items.prefetch(map(_lane_key, [ticket, *following()]))
 
     async def enqueue(self, ticket: Ticket) -> None:
-        """Add a ticket, unless the queue has it. It goes behind the delayed tickets that were due at its start (J2)."""
+        """Add a workflow's request for a place to the queue. A duplicate is ignored.
+
+        It goes behind the delayed workflows whose delay was over when this one was started (J2).
+        """
         if await self._find(ticket.id) is not None:
             return
         state = self._state
@@ -115,9 +123,9 @@ class DequeueOrder:
             await self._join_lane(ticket, self._now)
 
     async def end_delays(self, until: float, max_count: int) -> float | None:
-        """Let up to ``max_count`` tickets whose delay ends by ``until`` wait for a place.
+        """Move up to ``max_count`` workflows whose start delay ends by ``until`` to those that wait for a place.
 
-        Returns the next end of a delay.
+        Returns the time at which the next remaining delay ends; None if there is none.
         """
         while self._state.delayed:
             if (item := await self._items.first(ENDS)) is None:
@@ -131,7 +139,7 @@ class DequeueOrder:
         return None
 
     async def leave(self, ticket_id: str) -> None:
-        """Remove a ticket with any status."""
+        """Remove a workflow from the queue, and free its place if it has one. An unknown id is ignored."""
         if (entry := await self._find(ticket_id)) is None:
             return
         if entry.status is TicketStatus.DELAYED:
@@ -155,7 +163,10 @@ class DequeueOrder:
             await self._change(entry, TicketStatus.RETURNING, ticket)
 
     async def admit(self, max_count: int) -> tuple[list[Ticket], bool]:
-        """Give the free places to the next tickets. Returns them, and whether it has stopped because of ``max_count``."""
+        """Give the free places to the next workflows, at most ``max_count``.
+
+        Returns their requests, so that the caller can notify them, and whether it has stopped because of ``max_count``.
+        """
         state, limit, admitted = self._state, self._state.limits.limit, list[Ticket]()
         for _ in range(max_count):
             if state.is_paused or state.declared is None or not state.queued or (limit and state.running >= limit):
@@ -174,19 +185,25 @@ class DequeueOrder:
         return admitted, True
 
     async def holders(self, after: str, max_count: int) -> list[TicketRow]:
-        """Return a page of the tickets that were admitted, including paused ones, with ids greater than ``after``."""
+        """Return up to ``max_count`` rows of admitted workflows, including paused ones.
+
+        They are sorted by ticket id. ``after`` is the last id of the previous page.
+        """
         return [
             decode(value, type=TicketRow) for _, value in await self._range(HOLDING, HOLDING + after.encode(), max_count)
         ]
 
     async def refresh_lane(self, ticket: Ticket) -> None:
-        """Put the key of a ticket back into the round robin, if a raised ``limit_per_key`` lets its next workflow start."""
+        """Let the waiting workflows with the key ``ticket.key`` compete for places again, if ``limit_per_key`` allows it.
+
+        Call it after that limit was raised.
+        """
         name = _lane_key(ticket)
         if (lane := await self._require(name, _Lane)).waiting and not lane.turn:
             await self._store_lane(name, lane)
 
     async def oldest(self) -> float | None:
-        """The time since which the oldest ticket waits."""
+        """Return the time since which the longest-waiting workflow has waited for a place; None if none waits."""
         if not self._state.queued:
             return None
         times: list[float] = []
@@ -206,9 +223,10 @@ class DequeueOrder:
         await self._store_lane(name, lane)
 
     async def _take_turn(self, turn: bytes, name: bytes) -> TicketRow | None:
-        """Remove the lane ``name`` from the round robin, and return its first waiting ticket.
+        """Take the next lane (the workflows of one key) out of the round robin, and return its first waiting workflow.
 
-        Returns None if a lowered ``limit_per_key`` no longer lets that ticket start.
+        ``turn`` is the row key of its position in the round robin, and ``name`` that of the lane. Returns None if a lowered
+        ``limit_per_key`` no longer lets the workflow start.
         """
         if not self._items.is_cached(name):  # see `prefetch`
             await self._items.prefetch([name, *(lane for _, lane in await self._range(TURNS, turn, READ_AHEAD))])
@@ -220,7 +238,10 @@ class DequeueOrder:
         return None if first is None else await self._require(WAITING + first.ticket_id.encode(), TicketRow)
 
     async def _next_of(self, name: bytes, lane: _Lane) -> _InLane | None:
-        """The first waiting ticket of a lane, if its key has a free place."""
+        """Return the first waiting workflow of a lane (the workflows of one key), whose row key is ``name``.
+
+        Returns None if none waits, or if the key has reached ``limit_per_key``.
+        """
         limit = self._state.limits.limit_per_key
         if not lane.waiting or (lane.has_key and limit is not None and lane.holding >= limit):
             return None
@@ -230,9 +251,10 @@ class DequeueOrder:
         return decode(item[1], type=_InLane)
 
     async def _store_lane(self, name: bytes, lane: _Lane) -> None:
-        """Write the counts of a lane, or delete an empty one. It is in the round robin only if its first ticket could start.
+        """Write the counters of a lane (the workflows of one key) to the row ``name``, or delete an empty lane.
 
-        It keeps its position there, unless the priority of its first ticket has changed.
+        The lane also joins or leaves the round robin of keys, according to whether its first workflow could start. It keeps
+        its position there, unless the priority of its first workflow has changed.
         """
         first = await self._next_of(name, lane)
         rank = None if first is None else TURNS + _sortable(MAX_PRIORITY - first.priority)
@@ -328,7 +350,7 @@ def _end_key(entry: TicketRow) -> bytes:
 
 
 def _lane_key(ticket: Ticket) -> bytes:
-    """The row key of a ticket's lane: the tickets with its key, or those without a key that have its priority.
+    """Return the row key of a workflow's lane: all workflows with its key, or those without a key that have its priority.
 
     It ends with NUL, which no key contains. So it is no prefix of another lane.
     """

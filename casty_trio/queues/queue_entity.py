@@ -48,8 +48,8 @@ class QueueDependencies(NamedTuple):
     Attributes:
         declared: the queues of the classes that this node serves, by name.
         entity_ref: returns the ref for the name of a type and an id, also while no node serves the type.
-        uses_ticket: whether the workflow of a ticket has taken its place. None if it has not, but has messages to handle.
-        max_review_delay: see `MAX_REVIEW_DELAY`.
+        uses_ticket: whether a workflow's stored state shows its admission. None if not, but it has messages to handle.
+        max_review_delay: the maximum seconds between two checks for the leaked places of deleted workflows.
     """
 
     declared: dict[str, Limits]
@@ -60,7 +60,10 @@ class QueueDependencies(NamedTuple):
 
 
 class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
-    """Keeps the tickets of one queue. `casty_trio.queues.records` describes the messages of its workflows."""
+    """The entity of one queue: it stores the workflows' requests for places, and grants them within the limits.
+
+    `casty_trio.queues.records` describes the messages.
+    """
 
     def __init__(self, node: QueueDependencies) -> None:
         task = running_task()
@@ -110,7 +113,13 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         await self._commit(order)
 
     async def override(self, limits: dict[str, int | None] | None, default: Limits | None) -> None:
-        """Replace the given limits of the class with those of an operator. None returns to the declared limits."""
+        """Store an operator's ``limits``, by name, in place of those that the workflow class declares.
+
+        None removes them all.
+
+        ``default`` has the declared limits as the caller knows them. They are used if neither this node nor the state has
+        any.
+        """
         order, before = await self._start_transaction(self._known_limits(default)), self.state.limits
         self.state.overrides = {} if limits is None else self.state.overrides | limits
         self._on_new_limits(before)
@@ -122,7 +131,7 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         await self._commit(await self._start_transaction(None))
 
     async def end_delays(self, due: float) -> None:
-        """Handle the timer ``delays``: let the tickets whose delay ends by ``due`` wait for a place.
+        """Handle the timer ``delays``: let the workflows whose start delay ends by ``due`` wait for a place.
 
         Only this timer ends delays, and only up to its own time: earlier starts may still wait in the store (J2). If each
         workflow had a timer for this, those that are due together, as after a downtime, would arrive in any order.
@@ -132,9 +141,10 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         await self._commit(order, due)
 
     async def refresh_lanes(self, after: str) -> None:
-        """Unblock the keys that a raised ``limit_per_key`` lets continue, for one batch of tickets with ids after ``after``.
+        """Unblock the keys whose workflows may start because ``limit_per_key`` was raised.
 
-        Only a key with an admitted ticket can have been blocked, so it visits these tickets.
+        Only a key with an admitted workflow can have been blocked. So this visits one page of the admitted workflows, with
+        ticket ids greater than ``after``, and schedules itself for the next page.
         """
         order = await self._start_transaction(None)
         holders = await order.holders(after, BATCH)
@@ -145,9 +155,11 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         await self._commit(order)
 
     async def review(self, after: str) -> None:
-        """Free the places of deleted workflows that have sent no ``leave`` (J3). It runs only while somebody waits.
+        """Find and free the places that deleted workflows have never released (J3). A timer calls this while workflows wait.
 
-        The store may be behind, so the workflow decides. It gets its ``admit`` again, and leaves unless it has the ticket.
+        It checks one page of the admitted workflows, with ticket ids greater than ``after``. One whose stored state does not
+        show the admission gets ``admit`` again, because the store may be behind. It releases the place if it has not
+        requested it.
         """
         state, now = self.state, self._now()
         order = await self._start_transaction(self._node.declared.get(self.ctx.id))
@@ -177,7 +189,10 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         return DequeueOrder(state, self._items, self._now())
 
     async def _commit(self, order: DequeueOrder, due: float = 0.0) -> None:
-        """Finish a transaction: end the delays up to ``due``, admit the next workflows, and store timers and rows."""
+        """Finish a transaction: admit the next workflows, set the timers, and add the changed rows to the commit.
+
+        Before that, the workflows whose start delay ends by the time ``due`` join the waiting ones.
+        """
         state, now = self.state, self._now()
         next_due = await order.end_delays(due, BATCH)
         admitted, has_more = await order.admit(BATCH)
@@ -238,7 +253,7 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         return durable
 
     def _waiting_tickets(self) -> list[Ticket]:
-        """The tickets of the messages that are in the mailbox."""
+        """Return the workflows' requests in this queue's unhandled messages, so that their rows can be prefetched."""
         return [ticket for message in self._durable().inbox.waiting() if (ticket := ticket_of(message)) is not None]
 
     def _now(self) -> float:

@@ -41,8 +41,8 @@ class Ticket(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         queue: the name of the queue.
-        id: see `new_ticket_id`.
-        key: empty for none.
+        id: a unique string that sorts by the time from which the workflow waits.
+        key: the ``key=`` of the start; empty for none.
         round: how often the workflow has come back after a pause. It ignores an ``admit`` of an earlier round.
         delay: the seconds after its arrival for which the queue holds it back.
         not_before: the same, as a point in time.
@@ -60,17 +60,20 @@ class Ticket(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def since(self) -> float:
-        """The time from which the ticket waits: that of the start, or the end of its delay. It is a part of the id."""
+        """The time from which the workflow waits for a place: that of its start, or the end of its delay."""
         return int(self.id[:12], 16) / 1000
 
 
 def end_of_delay(now: float, delay: float, not_before: float) -> float:
-    """The time from which a start that arrives now may run."""
+    """Return the earliest time at which a workflow may run: ``delay`` seconds from now, or ``not_before`` if later."""
     return min(max(now + delay, not_before), LAST_TIME)
 
 
 def new_ticket_id(env: Env, since: float) -> str:
-    """A unique id that starts with the time from which the ticket waits. So the oldest ticket is the first row."""
+    """Return a unique id for a workflow's request for a place.
+
+    It starts with ``since``, the time from which the workflow waits. So the oldest request sorts first.
+    """
     return f"{max(0, int(since * 1000)):012x}{env.token(8).hex()}"
 
 
@@ -90,7 +93,9 @@ class Limits(msgspec.Struct, frozen=True, omit_defaults=True):
 
 @message("casty_trio.QueueState")
 class QueueState(msgspec.Struct, omit_defaults=True):
-    """The state of a queue's entity. Its size is constant: the tickets are items. `QueueInfo` describes most fields.
+    """The limits and counters of a queue. `QueueInfo` describes most fields.
+
+    Its size is constant, because each ticket (a workflow's request for a place) is stored in a separate row.
 
     Attributes:
         declared: the limits in the class; None until a node has sent them. Until then, nobody is admitted.
@@ -99,9 +104,9 @@ class QueueState(msgspec.Struct, omit_defaults=True):
         delayed: the tickets whose delay is not over.
         next_due: the earliest end of these delays, for which the timer ``delays`` is set.
         last_start: the latest start of a ticket that has arrived while others were delayed.
-        sequence: numbers the tickets and the turns.
+        sequence: the counter that orders the tickets, and the keys in the round robin.
         turn: counts the transactions. The cache of the items has to match it.
-        has_review: whether the timer ``review`` is set.
+        has_review: whether the timer is set that looks for leaked places.
     """
 
     declared: Limits | None = None
@@ -123,7 +128,7 @@ class QueueState(msgspec.Struct, omit_defaults=True):
 
     @property
     def limits(self) -> Limits:
-        """The limits that apply."""
+        """The limits in effect: the declared ones, with an operator's overrides applied."""
         declared = self.declared or Limits()
         return msgspec.structs.replace(declared, **self.overrides) if self.overrides else declared
 
@@ -144,7 +149,9 @@ class QueueState(msgspec.Struct, omit_defaults=True):
 
 
 def ticket_message(method: str, ticket: Ticket, declared: Limits | None = None) -> Call:
-    """The call of ``method`` with a ticket, which a workflow sends to its queue, or a queue to a workflow.
+    """Build a message between a workflow and its queue, such as ``enqueue`` or ``admit``.
+
+    ``ticket`` is the workflow's request for a place, which the message is about.
 
     Parameters:
         declared: the limits in the class of the workflow. The queue takes them over, so a deploy needs no further message.
@@ -154,7 +161,7 @@ def ticket_message(method: str, ticket: Ticket, declared: Limits | None = None) 
 
 
 def ticket_of(message: object) -> Ticket | None:
-    """The ticket in a `ticket_message`; None for any other message."""
+    """Extract the workflow's request for a place from a message to a queue; None if the message contains none."""
     if isinstance(message, Call) and "ticket" in message.arguments:
         with suppress(msgspec.DecodeError):  # the message fails when it is handled
             return msgspec.msgpack.decode(message.arguments["ticket"], type=Ticket)

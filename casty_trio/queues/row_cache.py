@@ -59,7 +59,7 @@ class RowCache:
         return self._values.get(key)
 
     async def first(self, prefix: bytes, after: bytes = b"") -> tuple[bytes, bytes] | None:
-        """Return the item with the lowest key that has a prefix and is greater than ``after``."""
+        """Return key and value of the first row whose key starts with ``prefix`` and is greater than ``after``, or None."""
         position = max(prefix, after + b"\0")
         while position.startswith(prefix):
             if (until := self._known_until(position)) is None:
@@ -83,7 +83,7 @@ class RowCache:
         self._changes[key] = None
 
     def take_changes(self) -> tuple[tuple[bytes, bytes | None], ...]:
-        """Return the changes since the last call, for `StateCommit.items`."""
+        """Return and forget the writes since the last call, as pairs of key and value for the commit. None deletes a row."""
         changes, self._changes = self._changes, {}
         return tuple(changes.items())
 

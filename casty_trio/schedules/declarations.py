@@ -58,7 +58,10 @@ class Declarations(msgspec.Struct, omit_defaults=True):
     outdated_since: float = 0.0
 
     def add(self, report: NodeRule, is_member: Callable[[int], bool], *, is_starting: bool) -> None:
-        """Apply the report of a node. ``is_starting`` is whether it has just started to serve the class."""
+        """Record the ``schedule=`` that one node declares, and decide which one is in effect.
+
+        ``is_starting`` is whether the node has just started to serve the class. ``is_member`` tests the uid of a node.
+        """
         if any((each.uid, each.when) == (report.uid, report.when) for each in self.reports):
             return
         others = self.rules_of_members(is_member)
@@ -71,9 +74,10 @@ class Declarations(msgspec.Struct, omit_defaults=True):
         self.review(report.at, lambda uid: uid == report.uid or is_member(uid))
 
     def review(self, now: float, is_member: Callable[[int], bool]) -> None:
-        """Drop the reports of departed nodes.
+        """Forget the declarations of nodes that have left, and detect that a deploy has rolled back or removed the schedule.
 
-        If no member has declared the current rule for `ROLLBACK_DELAY`, change to the rule in the newest report of a member.
+        If no member has declared the current ``schedule=`` for `ROLLBACK_DELAY` seconds, the latest declaration of a member
+        takes effect. ``is_member`` tests the uid of a node.
         """
         self.reports = [each for each in self.reports if is_member(each.uid) or now - each.at < JOIN_TIME]
         rules = self.rules_of_members(is_member)
@@ -89,7 +93,7 @@ class Declarations(msgspec.Struct, omit_defaults=True):
 
     @property
     def is_disputed(self) -> bool:
-        """Whether a node has reported another rule than the current one."""
+        """Whether some node declares another ``schedule=`` than the one in effect, as during a rolling deploy."""
         return any(each.when != self.current for each in self.reports)
 
     def _change_to(self, when: Recurrence | None) -> None:

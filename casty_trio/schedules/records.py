@@ -35,7 +35,7 @@ class Definition(WithEncodedValues, frozen=True, omit_defaults=True):
 
 
 class Run(msgspec.Struct, frozen=True, array_like=True):
-    """A workflow that the schedule has started, with its planned time and the time of the commit."""
+    """A workflow that the schedule has started: its type and id, its planned time, and when its start was sent (``at``)."""
 
     workflow: str
     id: str

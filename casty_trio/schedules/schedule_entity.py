@@ -111,9 +111,10 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
     # --- For the nodes and the timers ---------------------------------------------------------------------------------
 
     async def declare(self, uid: int, when: Cron | Every | None, is_starting: bool) -> None:
-        """Record that the node ``uid`` serves the class with ``schedule=when``, and update the schedule if that rule wins.
+        """Record that the node ``uid`` serves the workflow class with ``schedule=when``; None if the class has no schedule.
 
-        ``is_starting`` is whether the node has just started to serve the class.
+        A new value takes effect immediately. An earlier value or None does so only when no member declares the current one
+        any more. ``is_starting`` is whether the node has just started to serve the class.
         """
         state = self.state
         if state.declarations is None and when is None:
@@ -176,7 +177,10 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
         start_ticks(self.ctx, Tick(FIRE, times, self.state.next_run, Call("fire", {}), reports_skips=False))
 
     def _follow(self, declarations: Declarations) -> None:
-        """Create, change or remove the schedule, so that it matches the declaration that is in effect."""
+        """Create, change or remove the schedule, so that it matches the ``schedule=`` chosen among those of the nodes.
+
+        While the nodes disagree, a timer checks the choice again.
+        """
         state, when = self.state, declarations.current
         if declarations.is_disputed:
             self.ctx.schedule(REVIEW, REVIEW_INTERVAL, self.review)
@@ -221,7 +225,11 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
             hold(skipped.report, self._node.runtime)
 
     async def _find_obstacle(self, definition: Definition, now: float) -> Literal["missed", "overlap"] | None:
-        """The reason to skip the current planned time; None if its workflow may start. Drops ended runs from the state."""
+        """Return the reason to skip the current planned time; None if its workflow may start.
+
+        ``overlap`` means that an earlier workflow still runs. ``missed`` means that an earlier start is long overdue, as
+        when no node serves the class. This also drops ended workflows from the state.
+        """
         state, when = self.state, definition.when
         found = [(run, await self._status_of(run)) for run in state.runs]
         # The start for a previous class of the schedule may wait for ever, because that class was renamed or removed.

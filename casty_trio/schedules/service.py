@@ -67,9 +67,9 @@ class ScheduleService:
             yield
 
     def serve(self, cls: object) -> None:
-        """Start to report the ``schedule=`` of a workflow class, or that it has none.
+        """Start to send ``schedule=`` of a workflow class, or its absence, to the entity of that schedule.
 
-        The first call also hosts schedules.
+        The first call also lets this node host such entities.
         """
         if not self._rules:
             self._entities.serve(ScheduleEntity, (self._node,), {})

@@ -40,7 +40,7 @@ class Report:
         seconds: the virtual time that has passed.
         steps: the number of task steps.
         faults: the number of faults of each kind.
-        figures: the figures of the invariants.
+        figures: the statistics that the invariants have reported, by name.
         endings: how the programs of the nodes ended.
         digest: a checksum of all steps. Two runs with equal digests took the same steps.
         bytes: the traffic of the network.
@@ -94,7 +94,9 @@ class Bench:
 
     @asynccontextmanager
     async def nodes(self, program: NodeProgram) -> AsyncGenerator[Nodes]:
-        """Run a program on each node while the block is active. Call `play` and `calm` inside.
+        """Run a program on each node while the block is active.
+
+        Inside, call `play` to inject the faults, and then `calm` to let the cluster recover.
 
         Raises:
             InvariantError: an invariant was violated.
@@ -221,7 +223,7 @@ class Bench:
             raise self._failure
 
     def report(self, **more: Any) -> Report:
-        """The results so far."""
+        """Return the results of the run so far. ``more`` has further fields of the `Report`, such as ``seconds``."""
         figures, endings = self.observer.report(), tuple(self._nodes.endings)
         return Report(self.plan, faults=self.faults, figures=figures, endings=endings, **more)
 

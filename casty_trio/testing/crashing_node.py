@@ -52,7 +52,7 @@ CRASHED_CALL: Final = 3.0
 
 
 class FaultPoint(NamedTuple):
-    """A moment at which the node may crash.
+    """A moment before or after a commit or a step, at which `check_workflow` may crash the node.
 
     Attributes:
         text: describes it, such as ``after the step Checkout.charge``.
@@ -67,15 +67,17 @@ class FaultPoint(NamedTuple):
 
 @dataclass(frozen=True)
 class RunPlan:
-    """The plan of one run of a scenario.
+    """The fault and the order of steps for one run of a scenario in `check_workflow`.
+
+    A *point* is a moment before or after a commit or a step.
 
     Attributes:
         started: the time at the start, in seconds since 1970.
         crash_at: the number of the point at which the node crashes; None for no crash.
         cancel_at: the number of the point at which the workflows are cancelled; None for no cancellation.
         repeats: for some call ids, the number of attempts that get other random values than in a run without a crash.
-        picks: see `StepOrder`.
-        follows: see `StepOrder`.
+        picks: for each moment at which several finished steps could return, the index of the one that does.
+        follows: the step attempts of an earlier run, whose order this run repeats.
     """
 
     started: float
@@ -88,10 +90,10 @@ class RunPlan:
 
 
 class RunRecord:
-    """The record of one run of a scenario, across its nodes.
+    """Collects what happens in one run of a scenario in `check_workflow`, before and after the crash of its node.
 
     Attributes:
-        points: the points so far. A crash or a cancellation is at the last one.
+        points: the moments so far at which a fault was possible. A crash or a cancellation is at the last one.
         attempts: counts the attempts that have started, by the title of the step and its call id.
         step_errors: the failures of attempts.
         drawing_steps: the call ids of the steps that have drawn random values.
@@ -255,8 +257,9 @@ class CrashingNode(TestSystem):
         return math.inf if due is None else float(due)
 
     async def move_to(self, moment: float) -> None:
-        """Move the store's clock to ``moment``. If a running step ends before then, leave the clock as it is.
+        """Move the store's clock to ``moment``.
 
+        Running steps first get that much virtual time. If one of them finishes meanwhile, the store's clock stays as it is.
         The time is absolute, because a sum of delays would differ between the runs.
         """
         if any(self._attempts):
@@ -281,7 +284,11 @@ class CrashingNode(TestSystem):
     # --- Points -------------------------------------------------------------------------------------------------------
 
     def _reach(self, text: str, lost_methods: tuple[str, ...] = (), *, may_cancel: bool = False) -> None:
-        """Record a `FaultPoint`, and crash the node or start the cancellation if the plan has chosen this point."""
+        """Record a moment at which a fault is possible, and crash the node or start the cancellation if it is planned here.
+
+        ``text`` describes the moment for error messages. ``lost_methods`` names the entity types whose changes a crash would
+        lose. ``may_cancel`` is whether a cancellation may be tested here, too.
+        """
         record = self._record
         # A crash would save a failed step one back-off, and so change all later times. The step runs again anyway.
         if not record.takes_points or self._unstored_failures:
@@ -294,7 +301,10 @@ class CrashingNode(TestSystem):
             record.scenario_scope.cancel()
 
     async def cancel_workflows(self) -> None:
-        """Cancel the workflows that this run has chosen, if any. Then let the waiting steps continue."""
+        """Cancel the workflows that were running at the moment of the planned cancellation, if it has come.
+
+        The steps that were blocked at that moment then continue.
+        """
         for type_name, workflow_id in self._record.cancelled:
             await self.workflow(self._cluster.workflows.served[type_name].type.cls, workflow_id).cancel()
         if self._cancellation is not None:
@@ -346,7 +356,10 @@ class CrashingNode(TestSystem):
             step.result = result
 
     async def _pass(self, text: str) -> None:
-        """Record a `FaultPoint` before or after a step, and block the step during a crash or a cancellation."""
+        """Mark the moment before or after a step, which ``text`` describes, as one at which a fault is possible.
+
+        If the node crashes here, this never returns. During a planned cancellation, it waits until that is delivered.
+        """
         self._reach(text, may_cancel=True)
         if self.has_crashed:
             await anyio.sleep_forever()  # the crash cancels it

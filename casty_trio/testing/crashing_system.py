@@ -125,7 +125,7 @@ def _type_name(cls: Any) -> str:
 
 
 class Process:
-    """Runs a node, and the next one after its crash.
+    """Keeps a node running for a scenario of `check_workflow`: after a crash, it starts a new one on the same store.
 
     Attributes:
         served: for each type, the function that serves it on the next node.
@@ -192,14 +192,20 @@ class Process:
         await self.call(CrashingNode.settle)
 
     async def move_towards(self, end: float) -> None:
-        """Move the time to the next timer, but not beyond ``end``. It stays as it is if a slow step ends before."""
+        """Move the store's clock to the next timer, but not beyond ``end``, and wait until the node is idle.
+
+        If a running step finishes before that time, the clock does not move.
+        """
         await self.settle()
         time = min(end, self.node.next_timer())
         await self.call(lambda node: node.move_to(time))
         await self.settle()
 
     async def move_to_end(self, type_name: str, workflow_id: str, advice: str) -> None:
-        """Fire timers until a workflow has ended or is paused."""
+        """Fire timers until a workflow has ended or is paused.
+
+        Raises a `WaitTimeoutError` if timers do not get it there. ``advice`` is appended to the error message.
+        """
         await self.settle()
         timers = 0
         while (info := await self._info(type_name, workflow_id)) is not None and info.status in UNDER_WAY:

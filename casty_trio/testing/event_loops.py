@@ -97,7 +97,7 @@ class ClockedTimer(asyncio.TimerHandle):
 
 
 class HookedSelector(selectors.DefaultSelector):
-    """A selector that leaves each wait to a function, which receives the real ``select`` and the timeout."""
+    """A selector whose ``select`` calls ``wait(real_select, timeout)``, so that a loop on virtual time need not block."""
 
     def __init__(self, wait: Callable[[Callable[[float], Ready], float | None], Ready]) -> None:
         super().__init__()

@@ -76,8 +76,8 @@ class Conditions:
 class PipeRoute:
     """One direction between two hosts, shared by all their connections.
 
-    Latency and cuts have separate random generators, so that latency never depends on the number of bytes. That
-    number may differ between runs, because the length of a signature varies.
+    Latency and the sizes of partial reads have separate random generators, so that latency never depends on the number of
+    bytes. That number may differ between runs, because the length of a signature varies.
     """
 
     def __init__(self, conditions: Conditions, seed: str) -> None:
@@ -218,7 +218,7 @@ class Pipe:
                 pipe._end_at("reset", max(trio.current_time(), pipe._last_arrival))
 
     def resume(self) -> None:
-        """Deliver everything that was stalled."""
+        """Schedule the arrival of the bytes, and of the end of the connection, that a network fault has held back."""
         self._last_arrival = 0.0
         for _ in range(len(self._coming)):
             arrival, data = self._coming.popleft()
@@ -442,11 +442,11 @@ Undo = Callable[[], object]
 
 
 def do_nothing() -> None:
-    """Do nothing. A fault that needs no undoing returns this as its `Undo`."""
+    """Do nothing. A fault that needs no clean-up returns this as the function that ends it."""
 
 
 def stall(conditions: Conditions) -> Conditions:
-    """Change conditions so that nothing arrives."""
+    """Return a copy of the conditions under which nothing arrives."""
     return replace(conditions, stalled=True)
 
 
@@ -592,7 +592,7 @@ class Network:
                 pipe.tear()
 
     def mend(self) -> None:
-        """Cancel the calls of `cut` that still wait for their number of bytes."""
+        """Cancel the connection breaks that ``cut(after=...)`` has planned, and that have not happened yet."""
         for route in self._routes.values():
             route.fuse = inf
 
@@ -629,7 +629,7 @@ class Network:
         )
 
     def listen(self, node: str, host: str, port: int) -> SimulatedListener:
-        """Open a listener for a host. Port 0 selects a free port.
+        """Let the simulated machine ``node`` listen at the address ``host:port``. Port 0 selects a free port.
 
         Raises:
             OSError: the address is in use (EADDRINUSE), or the host is off.
@@ -650,7 +650,7 @@ class Network:
             del self._listeners[address]
 
     async def connect(self, node: str, host: str, port: int) -> SimulatedStream:
-        """Open a connection from a host. This takes one round trip.
+        """Connect the simulated machine ``node`` to the address ``host:port``. This takes one round trip.
 
         Raises:
             ConnectionRefusedError: nothing listens at the address.

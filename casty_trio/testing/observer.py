@@ -136,7 +136,10 @@ class Nodes:
         self._want(name, wanted=True)
 
     def crash(self, name: str, *, reset: bool = False) -> bool:
-        """Crash a node until it is started again, as `SimulatedHost.crash`. Returns whether it was running."""
+        """Crash a node, which stays down until `start`. Returns whether it was running.
+
+        With ``reset``, only the process dies, so its connections are reset. Otherwise the whole machine stops replying.
+        """
         node = self._nodes[name]
         if not node.host.alive:
             return False
@@ -146,7 +149,10 @@ class Nodes:
         return True
 
     def leave(self, name: str) -> bool:
-        """Tell a node to leave until it is started again. Returns whether it was running."""
+        """Ask the program of a node to end, as SIGTERM does. The node stays down until `start`.
+
+        Returns False if it was not running, or was leaving already.
+        """
         node = self._nodes[name]
         if not node.host.alive or node.leaving:
             return False
@@ -325,7 +331,10 @@ class Invariant:
         self.observer.fail(InvariantError(self.name, node, trio.current_time(), seen))
 
     def report(self) -> Mapping[str, float]:
-        """Figures for the report, by name."""
+        """Return statistics by name, such as the number of checks.
+
+        They appear in ``figures`` of the result of `run_plan`.
+        """
         return {}
 
 
@@ -403,11 +412,11 @@ class Observer:
         return trio.current_time() - since
 
     def note(self, node: str, what: object) -> None:
-        """Add a record, which is printed after a failure. General records have an empty node name."""
+        """Add ``what`` to the log that is printed after a failure. ``node`` is empty if it concerns no single node."""
         self._records.append((trio.current_time(), node, what))
 
     def describe_records(self) -> str:
-        """The last records as text, in order of time."""
+        """Format the latest events and notes of the run in order of time, for the report of a failure."""
         return "\n".join(f"{at:.6f} {node or 'all'}: {_shorten(what)}" for at, node, what in self._records)
 
     def fail(self, error: Exception) -> None:
@@ -415,7 +424,10 @@ class Observer:
         self._fail(error)
 
     def change(self, node: str, change: Change, details: str) -> None:
-        """Pass a change of a node to the invariants."""
+        """Record that a node has started, crashed, paused or the like, and notify the invariants.
+
+        ``details`` is added to the line in the log that is printed after a failure.
+        """
         self.note(node, f"{change}{f', {details}' if details else ''}")
         if change in ("started", "resumed"):
             self._steady_since[node] = trio.current_time()
@@ -443,7 +455,7 @@ class Observer:
             invariant.finish()
 
     def report(self) -> dict[str, float]:
-        """The figures of all invariants."""
+        """Return the statistics that all invariants report, by name."""
         return {name: value for invariant in self.invariants for name, value in invariant.report().items()}
 
     def _pass_on(self, life: Life, event: Event) -> None:

@@ -154,7 +154,10 @@ class SystemHolder:
         self._raise_error()
 
     def guard(self, test: Callable[..., Awaitable[object]]) -> Callable[..., Awaitable[None]]:
-        """Wrap a test, so that it ends when the system does, and lets the actors finish otherwise."""
+        """Wrap a test, so that it is cancelled and fails if the actor system ends early.
+
+        After a successful test, the wrapper lets the actors handle their remaining messages.
+        """
 
         @wraps(test)
         async def guarded(*args: Any, **kwargs: Any) -> None:

@@ -362,7 +362,7 @@ def all_tasks() -> dict[trio.lowlevel.Task, int]:
 
 
 def _children(nurseries: Iterable[trio.Nursery]) -> list[trio.lowlevel.Task]:
-    """The tasks in some nurseries in reverse order, because the last one is visited first."""
+    """Return the tasks of some nurseries, sorted by name in reverse, because the caller pops them from a stack."""
     tasks = [task for nursery in nurseries for task in nursery.child_tasks]
     return sorted(tasks, key=lambda task: task.name, reverse=True)  # a set has no fixed order
 

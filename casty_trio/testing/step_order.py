@@ -52,7 +52,7 @@ class TrackedAttempt:
 class Choice(NamedTuple):
     """A moment at which several finished steps could return next.
 
-    ``options`` is their number, and ``points`` is the number of fault points that the run had passed by then.
+    ``options`` is their number, and ``points`` counts the earlier moments at which the run could have crashed.
     """
 
     options: int
@@ -63,12 +63,13 @@ class StepOrder:
     """Chooses and records the order in which concurrent steps return in one run of `check_workflow`.
 
     Parameters:
-        picks: the attempt to release at each of the first choices. 0 is the fastest one, which later choices take.
+        picks: for each moment at which several finished steps could return, the index of the one that does. 0 is the fastest
+            step, and the default when the picks are used up.
         follows: the attempts of an earlier run. Their order has priority.
 
     Attributes:
-        ended: the attempts that were released.
-        choices: the choices so far.
+        ended: the attempts that have returned, in order.
+        choices: the moments so far at which several steps could return.
     """
 
     def __init__(self, picks: tuple[int, ...] = (), follows: Sequence[TrackedAttempt] = ()) -> None:
@@ -88,21 +89,25 @@ class StepOrder:
 
     @property
     def first_new_point(self) -> int:
-        """The index of the first fault point after the last choice in ``picks``.
+        """The index of the first possible crash point that has to be tested with this order of steps.
 
-        Earlier points need no check, because they are the same in the order from which this one is derived.
+        This order is a variation of another one. Before the two diverge, their crash points are the same.
         """
         return max((choice.points for choice in self.choices[: len(self.picks)]), default=0)
 
     def variations(self) -> Iterator[tuple[int, ...]]:
-        """Yield the ``picks`` of each order that starts with this one's picks, and differs in exactly one later choice."""
+        """Yield further orders of steps to test, each as the ``picks`` argument of a new `StepOrder`.
+
+        A pick selects which of several finished steps returns next. Each result keeps this order's picks, and at one later
+        moment selects another step than the fastest.
+        """
         for place in range(len(self.picks), len(self.choices)):
             for pick in reversed(range(1, self.choices[place].options)):
                 yield (*self.picks, *[0] * (place - len(self.picks)), pick)
 
 
 class RunningAttempts:
-    """The step attempts that run on one node, or have finished and wait for their turn to return."""
+    """The step attempts of one node in `check_workflow`: those that run, and finished ones whose return the check delays."""
 
     def __init__(self) -> None:
         self._attempts: list[TrackedAttempt] = []
@@ -130,7 +135,7 @@ class RunningAttempts:
         await attempt.released.wait()
 
     async def wait_for_change(self) -> None:
-        """Wait until a step attempt has its outcome and waits for its turn, or has ended."""
+        """Wait until the function of any step finishes, or any attempt ends."""
         await self._changed.wait()
 
     def _notify(self) -> None:

@@ -207,7 +207,10 @@ async def _store_past(store: StateStore, claim: StateClaim) -> list[int]:
 
 
 async def _find_past(store: StateStore, claim: StateClaim) -> list[bytes]:
-    """Return the sorted contents of the messages and events that an actor still has, and check its tags and its reply."""
+    """Return the sorted contents of the messages and events that the store still has for an actor.
+
+    It also asserts that a search by tag finds the same events, and that the actor's stored reply still exists.
+    """
     key, name = (claim.kind, claim.entity_id), claim.entity_id
     aside = [each for each in await store.set_aside(0, 100) if (each.kind, each.entity_id) == key]
     messages = [each.message for each in (*await store.messages([key], 10), *aside)]
@@ -285,7 +288,7 @@ async def _check_long_histories(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_erasure_with_new_state(one: StateStore, other: StateStore) -> None:
-    """Check a commit that erases the past and stores a new state, as that of a workflow whose id is used again."""
+    """Check a commit that erases an actor's history and stores a new state, as when the id of a workflow is reused."""
     for count, are_private in ((2, False), (2, True), (1_001, False), (1_001, True)):
         claim = _claim(f"{count} {are_private}", 1, kind="reused")
         key = claim.kind, claim.entity_id
@@ -360,7 +363,10 @@ def _indexed(claim: StateClaim, revision: int, **values: bytes) -> StateCommit:
 
 
 async def _find(store: StateStore, kind: str, prefix: str = "", **values: bytes) -> list[str] | None:
-    """The ids on all pages of a search; None if an index is incomplete."""
+    """Return the ids from all pages of ``store.find``; None if an index is incomplete.
+
+    ``kind`` is the entity type, ``prefix`` the start of the ids, and ``values`` has the wanted values of indexed fields.
+    """
     query, ids = StateQuery(kind, tuple(values.items()), prefix, limit=3), list[str]()
     while (page := await store.find(query)) is not None:
         ids += [entity_id for entity_id, _ in page.states]

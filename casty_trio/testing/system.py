@@ -397,7 +397,7 @@ class TestSystem(ClusteredActorSystem):
 
 
 class _TestHandle(ProxyHandle[A, R]):
-    """A handle whose ``result`` moves the time to the next attempt of a step. Virtual time moves there by itself."""
+    """The workflow handle of a `TestSystem`. On a real clock, its ``result`` skips the back-offs between step attempts."""
 
     __slots__ = ("is_busy", "read_outboxes", "skip_backoff")
     is_busy: Callable[[], bool]
@@ -445,7 +445,10 @@ def _recipients(messages: list[DueMessage]) -> str:
 
 
 class OfflineEnv(Env):
-    """An environment without a network, and with threads only on real time. Its wall clock follows that of the store."""
+    """The environment of a `TestSystem`: it has no network, and its wall clock follows the store's clock.
+
+    It uses threads only if the event loop runs on real time.
+    """
 
     check_serialization: bool = True
 

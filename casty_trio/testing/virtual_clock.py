@@ -67,7 +67,10 @@ def runner() -> Any:
 
 
 def scheduler_generator(run: ModuleType) -> random.Random:
-    """Trio's private random generator, after checking that the scheduler uses it."""
+    """Return the private random generator with which Trio shuffles tasks. ``run`` is the module of Trio's scheduler.
+
+    Raises an `UnsupportedTrioError` if this version of Trio does not use it.
+    """
     generator = getattr(run, GENERATOR, None)
     scheduler = getattr(getattr(run, "unrolled_run", None), "__code__", None)
     names: tuple[str, ...] = getattr(scheduler, "co_names", ())

@@ -291,7 +291,10 @@ class _Run:
         return differences(self.observation, [each.observation for each in expected])
 
     def repeated_steps(self, first: _Run) -> dict[tuple[str, str], int]:
-        """Count the step attempts that this run has made in addition to ``first``, by title and call id of the step."""
+        """Count how much more often each step was attempted than in ``first``, the run without a crash.
+
+        The keys are the name and the call id of a step. Steps that ``first`` never ran are left out.
+        """
         added = self.record.attempts - first.record.attempts
         return {step: number for step, number in added.items() if step in first.record.attempts}
 

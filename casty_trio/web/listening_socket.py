@@ -56,7 +56,7 @@ _listeners: Final = RunVar[dict[int | None, Listener]]("casty_trio.listeners")
 
 
 def listener_of(scope: Scope) -> Listener:
-    """Return the listener of a request. Only the first request at each port searches for it."""
+    """Return the server's listening socket through which a request has come. The result is cached for each port."""
     # granian passes the port as a string. For a Unix socket, each server passes something else.
     last = str((scope.get("server") or [None])[-1])
     port = (int(last) or None) if last.isdecimal() else None

@@ -155,7 +155,10 @@ def event_stream(
 
 
 class _EventResponse(EventSourceResponse):
-    """A stream of events and of the values of a topic. It ends when one of the two ends, or when the server stops."""
+    """A response of server-sent events that merges ``messages`` with the ``live`` values of a topic.
+
+    It ends when one of the two ends, or when the server stops. ``heartbeat`` is the seconds between keep-alive comments.
+    """
 
     def __init__(self, messages: AsyncGenerator[ServerSentEvent], live: LiveValues | None, heartbeat: float) -> None:
         super().__init__(messages, ping=heartbeat)  # pyright: ignore[reportUnknownMemberType] # it has a bare dict

@@ -28,7 +28,7 @@ class CallWork(NamedTuple):
 
     Attributes:
         queue: the queue of a child.
-        start: the keywords of a child.
+        start: the key and the priority of a child in that queue.
     """
 
     type_name: str
@@ -40,7 +40,7 @@ class CallWork(NamedTuple):
 
 
 class ChildType(NamedTuple):
-    """The keywords of a workflow class, and the encoding of its argument and its result."""
+    """The parts of a workflow class that a parent needs to start it: its options, and the codecs of argument and result."""
 
     options: WorkflowOptions
     run: Method
@@ -48,7 +48,9 @@ class ChildType(NamedTuple):
 
 
 class WorkflowCalls:
-    """Turns the calls that ``run`` makes through proxies into operations of its `Execution`; implements `StoredCalls`.
+    """Turns the calls that ``run`` makes to entities and other workflows into operations of the journal.
+
+    Proxies pass their calls to this object while they are used in ``run``. It implements `StoredCalls`.
 
     Parameters:
         own: the type and the id of the workflow.
@@ -62,9 +64,9 @@ class WorkflowCalls:
     def call(
         self, remote: RemoteMethod, args: tuple[object, ...], kwargs: Mapping[str, object], identity: object
     ) -> Coroutine[Any, Any, Any]:
-        """Return the coroutine for a call of an entity's method.
+        """Return a coroutine that sends a call to an entity as a stored message, and waits for the result.
 
-        A replay finds it by ``identity``, or else by its arguments.
+        A replay finds the call in the journal by its arguments. If ``identity`` is not None, it is compared in their place.
         """
         method, target = remote.method, remote.target
         with self.checking():
@@ -95,7 +97,8 @@ class WorkflowCalls:
     ) -> Coroutine[Any, Any, Any]:
         """Return the coroutine that starts a child workflow, and waits for its result.
 
-        A replay finds the child also if a deploy has changed its key or its priority.
+        An empty ``child_id`` is derived from the parent. ``key`` and ``priority`` apply in the child's queue. A replay finds
+        the child also if a deploy has changed these two.
         """
         name, encoded = child.options.name, child.encode_argument(argument)
         arguments = Arguments.of(dict.fromkeys(child.run.parameters, encoded), child.run)
@@ -108,7 +111,10 @@ class WorkflowCalls:
         return self.expect_await(title, partial(self._execution.perform, request, f"the result of {title}", decode))
 
     def expect_await(self, title: str, function: Callable[[], Awaitable[Any]]) -> Coroutine[Any, Any, Any]:
-        """Wrap a function in a coroutine that ``run`` has to await. If ``run`` returns without that, the workflow pauses."""
+        """Wrap a function in a coroutine, and detect a forgotten ``await``.
+
+        If ``run`` returns without awaiting the coroutine, the workflow pauses. ``title`` names the call in the reason.
+        """
         unawaited, key = self._execution.unawaited, object()
 
         async def operation() -> Any:
@@ -122,7 +128,10 @@ class WorkflowCalls:
 
     @contextmanager
     def checking(self) -> Generator[None]:
-        """Pause the workflow if the block raises a `UsageError`. Raised in ``run``, it might start a compensation."""
+        """Pause the workflow if the block raises a `UsageError`.
+
+        The error must not reach ``run``, whose ``except`` clauses might start a compensation.
+        """
         try:
             yield
         except UsageError as error:

@@ -86,7 +86,9 @@ def current_workflow(default: object = _REQUIRED, /) -> object:
 
 
 class ContextDependencies(NamedTuple):
-    """The objects that the context of one workflow needs. They come from its node, or from the check of a deploy.
+    """The objects that ``self.ctx`` of one workflow needs.
+
+    They come from its node, or from the dry run that checks new code against stored journals.
 
     Attributes:
         system: returns the node.
@@ -103,7 +105,7 @@ class ContextDependencies(NamedTuple):
 
 
 class ReplayLog(logging.LoggerAdapter[Any]):
-    """A logger that drops the lines which ``run`` has logged before."""
+    """The logger ``ctx.log``. It drops the lines of ``run`` during a replay, so that each line is logged once."""
 
     def __init__(self, log: logging.LoggerAdapter[logging.Logger], execution: Execution) -> None:
         super().__init__(log)
@@ -223,7 +225,11 @@ class WorkflowContext:
         return UUID(bytes=self._draw("uuid"), version=4)
 
     def _draw(self, kind: str) -> bytes:
-        """Return 16 random bytes. In ``run``, they are derived from the run id and a counter, so a replay repeats them."""
+        """Return 16 random bytes.
+
+        In ``run``, they are derived from the run id and a counter, so a replay repeats them. Each ``kind`` of value has its
+        own counter, so a new call of ``random()`` does not change the results of ``uuid()``.
+        """
         if current_step.get() is not None:
             return self._node.gateway.runtime.env.token(16)
         self._draws[kind] += 1
@@ -524,7 +530,10 @@ def _wanted_values(classes: tuple[type, ...], where: Where) -> dict[str, object]
 
 
 def _message_classes(arguments: tuple[object, ...]) -> tuple[type, ...]:
-    """The classes that the arguments of `WorkflowContext.receive` name."""
+    """Return the classes that were passed to ``receive``, with unions expanded.
+
+    Raises a `SettingsError` for other values.
+    """
     with suppress(TypeError):  # a message in place of its class may not be hashable
         members = tuple(member for each in arguments for member in union_members(each))
         if members and all(isinstance(each, type) for each in members):

@@ -25,7 +25,11 @@ def pause_after_replay(
     state: WorkflowState,
     entries: Iterable[JournalEntry],
 ) -> str:
-    """Replay a journal, and return the reason why the workflow would pause; empty if it would continue."""
+    """Replay a journal, and return the reason why the workflow would pause; empty if it would continue.
+
+    This is a dry run of new code: no step runs, and nothing is stored. ``construct`` calls ``__init__`` of the workflow
+    object with the arguments of ``serve``.
+    """
     executions = ExecutionFactory(workflow_type, construct, gateway, partial(ProxyHandle[Any, Any], gateway, timeout=None))
     silent = logging.LoggerAdapter(logging.Logger(__name__, logging.CRITICAL + 1))  # noqa: LOG001 - it has no handlers
     journal = Journal(state.run_id, entries)

@@ -90,7 +90,7 @@ class End(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class Request:
-    """An operation for which a task waits.
+    """A step, a call, a child or a ``receive`` that a task of ``run`` has requested, and whose outcome it awaits.
 
     Attributes:
         work: tells the entity how to perform it. The execution does not look at it.
@@ -176,7 +176,11 @@ class Execution:
 
     @property
     def is_silent(self) -> bool:
-        """Whether ``run`` should log nothing now: it repeats stored history, is a trial run, or is being closed."""
+        """Whether the log lines of ``run`` should be dropped now.
+
+        That is so during a replay, while the workflow is unloaded, and in a dry run that tests whether ``run`` handles an
+        exception.
+        """
         return self.phase is CLOSED or self._is_trial or self._repeats_history
 
     @property
@@ -186,13 +190,15 @@ class Execution:
     # --- The replay ---------------------------------------------------------------------------------------------------
 
     def replay(self, now: float, *, is_new: bool = False, force: bool = False) -> Iterator[None]:
-        """Apply the stored entries, and leave the phase `REPLAYING`. It yields after each one, so that others can run.
+        """Pass the stored entries to ``run``, until it is back where it was.
+
+        The generator yields after each entry, so that the caller can let other tasks of the node run.
 
         Parameters:
-            now: the time of the next entry. ``run`` sees the entries of a pause at the end of that pause, so that a timeout
-                which starts after them does not expire immediately.
+            now: the current time. Entries that were stored while the workflow was paused get the time of its resume, so that
+                a timeout which starts after them does not expire immediately.
             is_new: whether the journal has only the start, which ``run`` has not seen yet.
-            force: fire no timer early, and pause for no difference. `left_over` then has the differences.
+            force: continue although the code differs from the journal. `left_over` then lists the unmatched operations.
         """
         entries, opened = list(self.journal.entries), 0
         self._seen = max((position for position, entry in enumerate(entries, 1) if entry.timers >= 0), default=0)
@@ -225,15 +231,19 @@ class Execution:
 
     @property
     def left_over(self) -> tuple[int, ...]:
-        """The numbers of the stored operations that the replay has not requested, or whose error class is unknown."""
+        """The numbers of the stored operations that do not fit the current code, and that a forced resume skips.
+
+        The replay has not requested them, or the class of their stored error is unknown.
+        """
         return (*self._stored.missing, *self._unknown_errors)
 
     @property
     def moved(self) -> tuple[int, ...] | None:
-        """The numbers of the operations that this replay has found at a new position.
+        """The numbers of the operations that changed code has requested in another order than the journal has.
 
-        The entity stores them in an entry ``deploy``, so that later replays take the same path. The tuple is empty if the
-        replay has only skipped timers or repeated cancelled operations. None means that no entry is needed.
+        The entity stores them in a journal entry of the kind ``deploy``, so that later replays take the same path. None
+        means that the replay needs no such entry. An empty tuple means that it needs one for another reason: it has fired
+        timers early, or requested cancelled operations again.
         """
         return tuple(self._stored.moved) if self._stored.moved or self._skipped or self._has_repeated else None
 
@@ -242,9 +252,10 @@ class Execution:
         return next(iter(self._stored.missing), math.inf) <= count
 
     def _skip_waits(self, is_needed: Callable[[], bool]) -> None:
-        """Fire timers early during a replay, while ``is_needed`` returns True.
+        """Fire the timers of ``run`` early during a replay, one by one, while ``is_needed`` returns True.
 
-        If only a timer keeps ``run`` from a stored operation, a deploy has added or lengthened a wait that is over.
+        A deploy may have added or lengthened a sleep before an operation that is stored already. The workflow is past that
+        point, so it must not sleep there.
         """
         for _ in range(MAX_SKIPPED):
             # The timer might be the timeout of a wanted operation, which would expire before the operation has started.
@@ -323,7 +334,10 @@ class Execution:
             self._settle(self._next_change())
 
     def _is_behind(self, entry: JournalEntry) -> bool:
-        """Whether a replay has to fire a timer early before ``run`` can take this entry, which ends an operation."""
+        """Whether a replay has to fire a timer early before ``run`` can take the outcome in ``entry``.
+
+        This happens if a deploy has added a sleep before the operation, or has lengthened the timeout that cancelled it.
+        """
         if entry.number in self._stored.missing:
             return not self.open
         request = self.open.get(entry.number)
@@ -350,9 +364,10 @@ class Execution:
                 self.warnings.append("cancel() was called again, and has interrupted the clean-up of run")
 
     def _offer(self, number: int) -> None:
-        """Queue the stored outcome of an operation for delivery, if a task waits for it.
+        """Schedule the delivery of the stored outcome of the operation ``number`` to the task that awaits it.
 
-        An entry ``cancelled`` is queued only if that task is cancelled, too.
+        Nothing happens if there is no outcome or no such task yet. A stored cancellation is delivered only after the task
+        has been cancelled in this execution, too.
         """
         request, (order, entry) = self.open.get(number), self._early.get(number, (0, None))
         if request is not None and entry is not None and (entry.kind != "cancelled" or request.cancels):
@@ -382,14 +397,20 @@ class Execution:
             self._in_doubt.setdefault((request.name, request.arguments.key), []).append(first)
 
     def _settle(self, change: Callable[[], object] | None) -> None:
-        """Call ``change`` on the loop. Then run the tasks, and deliver stored outcomes, until nothing more happens."""
+        """Let the tasks of ``run`` run, and deliver stored outcomes to them, until all of them are blocked.
+
+        ``change`` is called first, on the workflow's event loop, for example to fire a timer. With None, nothing happens.
+        """
         while change is not None and self.phase in (REPLAYING, RUNNING):
             self.loop.run(change)
             self._find_fresh()
             change = self._next_change()
 
     def _find_fresh(self) -> None:
-        """Match the new requests of the tasks with stored operations, and add those without a match to `wanted`."""
+        """Look up in the journal the operations that the tasks have requested since the last call.
+
+        Those that are not found are new. They go to `wanted`, from where the entity stores and starts them.
+        """
         fresh, self._fresh = self._fresh, {}
         for request in fresh:
             operation = self._stored.take(request.name, request.arguments, request.after)
@@ -403,9 +424,10 @@ class Execution:
             self._offer(operation.number)
 
     def _next_change(self) -> Callable[[], object] | None:
-        """Return the function that lets the idle loop continue; None if there is none.
+        """Decide what happens next when all tasks of ``run`` are blocked.
 
-        This may end or pause the execution.
+        Returns a function that wakes tasks, for example by delivering an outcome. Returns None if ``run`` has to wait for
+        the next journal entry, or if this call has ended or paused the execution.
         """
         loop, task = self.loop, self._task
         if loop.mistake is not None:
@@ -422,7 +444,11 @@ class Execution:
         return None
 
     def _check_stuck(self) -> Callable[[], object] | None:
-        """Detect that nothing can wake the tasks. Then return the release of a held cancellation, or pause without one."""
+        """Handle a deadlock: tasks of ``run`` wait, but no operation or timer is left that could wake them.
+
+        If a cancellation was postponed during a clean-up, this returns the function that delivers it. Otherwise the workflow
+        pauses, except during a replay. The result is then None, as it is without a deadlock.
+        """
         if self.open or self.wanted or self.loop.timers or not self.loop.tasks:
             return None
         if self.loop.holds_cancellation:
@@ -439,9 +465,9 @@ class Execution:
     # --- The end ------------------------------------------------------------------------------------------------------
 
     def _finish(self, task: WorkflowTask[bytes]) -> Callable[[], object] | None:
-        """Record how ``run`` has ended, and return the function that cancels its remaining tasks.
+        """Record the outcome of ``task``, the main task of ``run``, and return a function that cancels the remaining tasks.
 
-        After a bug, pause instead.
+        If the task has raised an unexpected exception, the workflow pauses, and the result is None.
         """
         ending = self._ending_of(task)
         if isinstance(ending, PauseReason):
@@ -466,9 +492,10 @@ class Execution:
             return PauseReason(str(problem), problem)
 
     def _end(self) -> None:
-        """Enter `ENDED` after the last task.
+        """Mark the execution as ended, after its last task has finished.
 
-        Pause instead if a task has had an unnoticed bug, or an ``await`` is missing.
+        It pauses instead if a task has raised an unexpected exception that nobody retrieved, or if an operation was never
+        awaited.
         """
         lost = [task.failure() for task in self.loop.failed_tasks if not task.is_observed and task is not self._task]
         bugs = [error for error in lost if error is not None and application_error_in(error) is None]
@@ -519,7 +546,10 @@ class Execution:
             self._set_pause(pause)
 
     def _run_to_end(self, now: float) -> PauseReason | None:
-        """Perform the trial run for `pause_if_bug_escapes`, and return the reason why it has paused, if it has."""
+        """Test whether ``run`` handles the exception of a failed task, in this throwaway copy of the execution.
+
+        Returns the reason for a pause if the copy has paused; otherwise None. Nothing that it does is stored.
+        """
         self._is_trial = True
         for _ in self.replay(now):
             pass
@@ -587,9 +617,10 @@ class Execution:
         return self._patches[name]
 
     async def perform(self, request: Request, what: str, decode: Callable[[bytes], Any], deadline: float = math.inf) -> Any:
-        """Wait for the end of an operation. Returns its decoded result, or raises its error. ``what`` names the result.
+        """Request an operation from a task of ``run``, and wait for it. Returns its decoded result, or raises its error.
 
-        At the deadline, the operation is cancelled, and the result is None.
+        ``what`` names the result in the error message if it cannot be decoded. At ``deadline``, in seconds since 1970, the
+        operation is cancelled, and the result is None.
         """
         request.after = last_operation.get()
         request.outcome = OperationWait(
@@ -627,7 +658,10 @@ class Execution:
         return error
 
     def _on_cancel(self, request: Request, is_again: bool) -> None:
-        """Pass the cancellation of a task to the operation for which it waits. ``is_again`` interrupts a clean-up."""
+        """Request the cancellation of an operation, because its task was cancelled or its deadline has come.
+
+        ``is_again`` is True for a repeated cancellation, which also interrupts a clean-up.
+        """
         request.cancels += 1 + (is_again and not request.cancels)
         if request.number:
             # The task continues only with the entry that ends the operation. So the journal decides between the result and

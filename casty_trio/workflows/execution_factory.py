@@ -20,10 +20,10 @@ from casty_trio.workflows.workflow_type import WorkflowType
 
 
 class ExecutionFactory(NamedTuple):
-    """Creates the executions of one workflow class. Each gets a new object of the class.
+    """Creates an `Execution`, one pass through ``run``, whenever a workflow of one class starts or is replayed.
 
     Attributes:
-        construct: calls the constructor of the program with a new object.
+        construct: calls ``__init__`` of the new workflow object with the arguments of ``serve``.
         handle: returns the handle for a workflow class and an id.
     """
 

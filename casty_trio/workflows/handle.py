@@ -41,7 +41,7 @@ R = TypeVar("R")
 
 
 class HostedType(NamedTuple):
-    """A workflow class, and the class of its entities."""
+    """A workflow class, and the generated entity class (``host``) that stores and runs its workflows."""
 
     workflow: WorkflowType
     host: type[WorkflowEntity]
@@ -117,7 +117,10 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
             raise ReplyDecodeError(f"the workflow {self._name} has ended, but its result cannot be read: {error}") from error
 
     def as_tell(self, name: str, args: tuple[object, ...], kwargs: Mapping[str, object]) -> list[ToldCall]:
-        """Return the calls that ``ctx.tell`` stores for the method ``name`` of this handle; implements `ProxyWrapper`."""
+        """Translate ``ctx.tell(handle.<name>, ...)`` into the entity calls that the sender has to store.
+
+        This sends nothing. It raises an `InvalidCallError` unless ``name`` is start, send, cancel or resume.
+        """
         if name in ("cancel", "resume"):
             remote: RemoteMethod = getattr(self._proxy, name)
             return [(remote, remote.method.bind(args, kwargs))]
@@ -130,7 +133,7 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
         )
 
     def as_child(self) -> ChildType:
-        """The parts of the class that ``ctx.child`` needs."""
+        """Return the options and codecs of the workflow class, which ``ctx.child`` needs to start it."""
         return ChildType(self._type.options, self._type.run, self._type.encode_argument)
 
     @property
@@ -138,7 +141,10 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
         return f"{self._target.type.name}/{self._target.id}"
 
     def _start_arguments(self, argument: object, keywords: Mapping[str, Any]) -> dict[str, Any]:
-        """The arguments of `WorkflowEntity.start`, without those that have their defaults."""
+        """Check and encode the arguments of ``handle.start`` for the call to the workflow's entity.
+
+        Defaults are left out.
+        """
         for name in keywords.keys() - StartKeywords.__annotations__:
             raise InvalidCallError(f"start has no option {name}=: it has {', '.join(StartKeywords.__annotations__)}")
         check_flag("reuse_id", keywords.get("reuse_id", False))
@@ -149,7 +155,9 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
         return values if options == PLAIN_START else values | {"options": options}
 
     def _stored_start(self, values: dict[str, Any]) -> list[ToldCall]:
-        """Return the calls that a told start stores: the start itself, and an ``enqueue`` if the class has a queue.
+        """Return the calls for ``ctx.tell(handle.start, ...)``: the start, and an ``enqueue`` if the class has a queue.
+
+        ``values`` are the arguments of `WorkflowEntity.start`.
 
         The starts of one commit reach their workflows in any order, so the sender enqueues them (J2). Sending the start
         through the queue would save a message, but a later ``send`` or ``cancel`` could overtake it.
@@ -167,7 +175,10 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
         return self._proxy.send, {"message": check_size(codec.encode_message(message))}
 
     async def _call_started(self, call: Callable[[], Awaitable[object]]) -> object:
-        """Make a call that needs a started workflow. If the start still waits in the outbox, repeat the call after it."""
+        """Await a call to the workflow, such as ``send``, and return its result.
+
+        If the workflow is unknown because its start is still in the outbox, this waits for the start, and calls again.
+        """
         try:
             return await call()
         except UnknownWorkflowError:

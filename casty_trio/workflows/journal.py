@@ -45,7 +45,10 @@ class Journal:
                 self.add_operation(operation, entry.at)
 
     def add(self, entry: JournalEntry) -> None:
-        """Append an entry, without its operations."""
+        """Append an entry in memory, and close the operation whose outcome it has, if any.
+
+        The operations that the entry opens are added separately.
+        """
         self.entries.append(entry)
         if self.open.pop(entry.number, None) is not None and (kind := self.operations[entry.number].kind) in REPLIED:
             del self.open_calls[self.call_id(entry.number)]

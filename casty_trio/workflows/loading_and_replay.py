@@ -38,11 +38,11 @@ ADVANCE: Final = PipedResult(Call("advance", {}, id="advance"))
 
 
 class RunLoader:
-    """Owns the parts of one workflow that are only in memory, and creates its transactions.
+    """Loads and replays the journal of one workflow, keeps the result in memory, and creates transactions on it.
 
     Attributes:
         run: the journal and the execution; None if they are not loaded.
-        turn: the `WorkflowState.turn` that ``run`` matches; -1 during a transaction, and after one that has failed.
+        turn: the version of the state that ``run`` matches; -1 during a transaction, and after one that has failed.
         attempts: the attempts of its steps. They continue while the journal is loaded again.
         is_notified: whether a call of `WorkflowEntity.advance` is in the mailbox.
     """
@@ -57,7 +57,7 @@ class RunLoader:
         self.is_notified: bool = False
 
     def reset(self) -> None:
-        """Discard the previous run with this id, and cancel its attempts."""
+        """Drop the journal from memory, and cancel all step attempts, so that a new workflow can reuse the id."""
         self._unload()
         self.attempts.cancel_all()
         self.attempts = self._new_attempts()
@@ -66,7 +66,10 @@ class RunLoader:
         return StepAttempts(self._cell, self._effects.errors, self._served.limits, self._served.type.run_step, self.notify)
 
     def notify(self) -> None:
-        """Put one call of `WorkflowEntity.advance` into the mailbox. It is handled also while the shard is about to move."""
+        """Wake the workflow's entity, so that it commits the results of finished steps.
+
+        At most one such message is in the mailbox. It is handled also while the shard is about to move.
+        """
         if not self.is_notified and not self._cell.stopping:
             self.is_notified = True
             self._cell.ref.put(ADVANCE)
@@ -74,7 +77,10 @@ class RunLoader:
     # --- Transactions and replays -------------------------------------------------------------------------------------
 
     def new_transaction(self, state: WorkflowState, run: LoadedRun) -> WorkflowTransaction:
-        """Start a transaction on a run that is in memory. The memory counts as outdated until the commit sets `turn`."""
+        """Start a transaction on a workflow whose journal is loaded.
+
+        Unless the caller commits it, the next transaction loads and replays the journal again.
+        """
         self.turn = -1
         return WorkflowTransaction(state, run, self.attempts, self._effects, self._cell.runtime.env.wall_time())
 
@@ -126,7 +132,10 @@ class RunLoader:
         return state.paused_on not in (0, self._cell.runtime.uid)
 
     async def _read_journal(self, state: WorkflowState) -> LoadedRun:
-        """Discard the run in memory, and read its journal from the store. Counts a crash if running attempts were lost."""
+        """Discard the journal and the execution in memory, and read the journal from the store.
+
+        If the state says that steps were running, but this node has none of them, it increments ``state.crashes``.
+        """
         durable = self._cell.extras.durable
         assert isinstance(durable, DurableActor)  # it is an entity
         self._unload()
@@ -142,7 +151,11 @@ class RunLoader:
         return LoadedRun(Journal(state.run_id, entries))
 
     async def _replay(self, transaction: WorkflowTransaction, *, force: bool) -> None:
-        """Replay the journal, and append an entry if later replays have to repeat a resume or a changed path."""
+        """Replay the journal, and register the steps and receives that are still open.
+
+        After a resume or a change of the code, it appends an entry, so that later replays take the same path. With
+        ``force``, stored operations that the code no longer requests are skipped, and cause no pause.
+        """
         if force:
             numbers = (await self._execute(transaction, force=True)).left_over
             transaction.append(JournalEntry("resume", transaction.now, numbers=numbers))
@@ -174,7 +187,11 @@ class RunLoader:
     # --- Leaving the memory -------------------------------------------------------------------------------------------
 
     def on_stored(self, phase: Phase, status: WorkflowStatus, crashes: int) -> None:
-        """Pass a stored status on to the result queries and the attempts. Unless steps run, plan the passivation."""
+        """Update the node's memory after a commit of the workflow. The arguments are the committed values.
+
+        It records for ``result()`` whether the workflow is under way, and restarts the passivation timer unless steps run.
+        ``crashes`` counts the interruptions of steps since the last progress; too many throttle further attempts.
+        """
         if phase is not Phase.NEW and status in UNDER_WAY and not self._cell.ended:
             self._served.results.under_way.add(self._id)
         else:

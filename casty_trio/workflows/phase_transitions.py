@@ -31,7 +31,11 @@ class PhaseTransitions:
         self._env = cell.runtime.env
 
     def enter_next(self, transaction: WorkflowTransaction, end: End | None) -> bool:
-        """End or pause the workflow, or start its steps. Returns whether steps have to wait, because the shard may move."""
+        """At the end of a transaction, end or pause the workflow, or start its ready steps.
+
+        ``end`` is an outcome from outside ``run``, as for a forced cancellation. Returns True if ready steps were not
+        started because the shard may be moving; the caller then has to try again soon.
+        """
         run, execution = transaction.run, transaction.run.execution
         pause = run.pause or (None if execution is None else execution.pause)
         while execution is not None and execution.warnings:
@@ -45,7 +49,11 @@ class PhaseTransitions:
         return end is None and pause is None and execution is not None and self._start_steps(transaction)
 
     def update_status(self, state: WorkflowState, attempts: StepAttempts) -> None:
-        """Show the pause of a single step or call as the status of the workflow, and inform the queue."""
+        """Set the status to ``paused`` while one step is paused or one call is set aside, and otherwise to ``running``.
+
+        The status stays if ``run`` itself is paused or has ended. In any case, the queue is told if the workflow gives up
+        its place or needs it again.
+        """
         if state.phase in (Phase.WORKING, Phase.WAITING):
             reason = next((each.reason for each in state.failures.values() if each.reason), "")
             state.paused_on = self._cell.runtime.uid if reason or state.set_aside else 0
@@ -55,7 +63,10 @@ class PhaseTransitions:
         self._served.places.update(state, is_idle=state.phase is not Phase.WORKING and not attempts.active)
 
     def _start_steps(self, transaction: WorkflowTransaction) -> bool:
-        """Start the ready steps, and enter `WORKING` or `WAITING`. Returns whether they wait, because the shard may move."""
+        """Let the ready steps start after the commit, and enter `WORKING`, or `WAITING` if there are no steps to run.
+
+        Returns True if ready steps were not started because the shard may be moving.
+        """
         state, policy, ready = transaction.state, self._cell.policy, transaction.ready_steps()
         assert isinstance(policy, HostedActor)  # it is an entity
         if ready and state.place is not None and state.lacks_place:  # one step is paused, and another one is due

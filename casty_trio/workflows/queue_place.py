@@ -30,7 +30,7 @@ from casty_trio.workflows.workflow_options import WorkflowOptions
 def start_options(
     options: WorkflowOptions, key: str | None, priority: int, delay: float | timedelta | datetime | None
 ) -> StartOptions:
-    """Check the keywords of a start.
+    """Validate ``key=``, ``priority=`` and ``delay=`` of a start against the class's options, and return them as a record.
 
     Raises:
         InvalidCallError: they do not fit the queue of the class.
@@ -56,9 +56,10 @@ def new_ticket(env: Env, queue: Queue, type_name: str, workflow_id: str, start: 
 
 
 async def uses_ticket(calls: StoreCalls, codec: StateCodec, ticket: Ticket) -> bool | None:
-    """Whether the workflow of a ticket has taken its place. None if it has not, but still has messages to handle.
+    """Check whether a workflow knows about the place that its queue has granted for ``ticket``, its request for one.
 
-    It reads the store, so it starts no workflow.
+    Returns True if its stored state shows the admission. Returns None if not, but it has unhandled messages, which may
+    include the admission. False means that the place may have leaked. This only reads the store.
     """
     key = ticket.type_name, ticket.workflow_id
     stored = await calls.retry(partial(calls.store.read, *key))
@@ -74,7 +75,7 @@ async def uses_ticket(calls: StoreCalls, codec: StateCodec, ticket: Ticket) -> b
 
 
 class QueuePlaces(NamedTuple):
-    """Changes `WorkflowState.place` for the workflows of one class, and sends the messages to their queues.
+    """Requests and releases places in the queue for the workflows of one class, and records that in their states.
 
     Attributes:
         entity_ref: returns the ref for the name of a type and an id.
@@ -84,10 +85,10 @@ class QueuePlaces(NamedTuple):
     entity_ref: Callable[[str, str], ActorRef[Any]]
 
     def enqueue(self, env: Env, workflow_id: str, start: StartOptions) -> Place | None:
-        """Ask for a place. Returns None if the class has no queue.
+        """Send the queue a request for a place, and return the record for the workflow's state; None without a queue.
 
-        The sender of the start may have asked already. The queue ignores the second request, which is needed because the
-        first ticket is dropped if it is admitted before the workflow exists.
+        The sender of the start may have sent the same request. It is repeated, because the first one is dropped if it is
+        admitted before the workflow exists. The queue ignores a duplicate.
         """
         queue, ticket = self.options.queue, start.ticket
         if ticket is not None and (queue is None or queue.name != ticket.queue):  # the sender has another release
@@ -100,7 +101,10 @@ class QueuePlaces(NamedTuple):
         return Place(ticket)
 
     def drop_ticket(self, start: StartOptions) -> None:
-        """Remove the ticket of an ignored or refused start from its queue, if the sender has enqueued one."""
+        """Withdraw the request for a place that the sender of a start has put into the queue, if there is one.
+
+        Call it when the start is ignored or refused.
+        """
         if start.ticket is not None:
             self.send("leave", start.ticket)
 

@@ -58,13 +58,15 @@ GROUPS_PER_PERIOD: Final = 500
 
 
 class PermitReport(msgspec.Struct, frozen=True):
-    """The permits that a node has used, holds and wants. It replaces the previous report, so a lost one does no harm.
+    """The message in which a node tells a rate limiter how many permits it has used, holds and wants.
+
+    A permit lets one step attempt start. A report replaces the previous one, so a lost one does no harm.
 
     Attributes:
         node: the uid of the node.
         number: grows with each report of the node.
-        count: as in its `Rate`.
-        per: as in its `Rate`.
+        count: the attempts that the rate allows in one period.
+        per: the seconds of that period.
         used: for each permit that it has used since its last reply, the seconds since then.
         held: the number of its unused permits.
         waiting: the times since which its first steps wait. Those with a permit come first. So the order needs no
@@ -96,7 +98,11 @@ class Grant(msgspec.Struct, frozen=True):
 
 @message("casty_trio.RateState")
 class Reservation(msgspec.Struct, frozen=True):
-    """The stored state of a rate: pairs of a time and a number of permits that may have been used until then."""
+    """The stored state of a rate limiter: an upper bound of the permits that were used, or may be used in the next seconds.
+
+    It consists of pairs of a time and a number of permits. After a crash or a move, the limiter counts them as used at that
+    time.
+    """
 
     uses: tuple[tuple[float, int], ...] = ()
 
@@ -106,7 +112,10 @@ class Reservation(msgspec.Struct, frozen=True):
 
 @dataclass
 class _Borrower:
-    """A node that holds or wants permits. ``expires`` is the end of its loan, and ``due`` the time of its next report."""
+    """A node that holds or wants permits of a rate.
+
+    Its permits are valid until ``expires``. ``due`` is the time at which it should contact the limiter again.
+    """
 
     rate: Rate
     number: int = 0
@@ -117,10 +126,10 @@ class _Borrower:
 
 
 class PermitPool:
-    """The permits of one rate. It does no I/O.
+    """Divides the permits of one rate among the nodes. A permit lets one step attempt start. This class does no I/O.
 
     Attributes:
-        reservation: has to be stored before a `Grant` is sent.
+        reservation: an upper bound of the used permits, for a restart. Store it before a `Grant` is sent.
         rates: the definitions of the nodes that wait. They differ during a deploy, and then the lowest one applies.
     """
 
@@ -134,7 +143,10 @@ class PermitPool:
         self._spread_until = -math.inf  # when the permits so far would have been lent at even intervals
 
     def lend(self, report: PermitReport, now: float) -> Grant:
-        """Record a node's report on its steps, and grant it the free permits for which these steps are first in line."""
+        """Record which permits a node has used and wants, and grant it free ones.
+
+        The steps that have waited longest in the whole cluster are served first.
+        """
         own_rate = Rate(report.count, per=report.per)
         node = self._nodes.setdefault(report.node, _Borrower(own_rate))
         if report.number <= node.number:  # repeated or overtaken
@@ -169,9 +181,10 @@ class PermitPool:
             self._used += 1
 
     def _forget(self, before: float, caller: _Borrower) -> None:
-        """Free the permits whose use, or the end of whose loan, was not later than ``before``, and drop silent nodes.
+        """Free the permits that were used or have expired by ``before``, the start of the rate's current window.
 
-        An expired loan counts for a whole period, because its node may have used the permits without reporting it.
+        Expired permits count like used ones, because their node may have used them without reporting it. Nodes that have not
+        reported in this window are dropped, except for ``caller``, whose report is being handled.
         """
         while self._uses and self._uses[0][0] <= before:
             self._used -= self._uses.pop(0)[1]
@@ -204,7 +217,11 @@ class PermitPool:
         return min(time - now, _period(rate), MAX_DELAY)
 
     def _reserve(self, new: int, expires: float, rate: Rate, now: float) -> None:
-        """Take ``new`` permits from the reservation. Replace it if it is too small, or ends before the loan ``expires``."""
+        """Make sure that ``reservation`` covers ``new`` further permits, which are valid until ``expires``.
+
+        The reservation is the stored upper bound of used permits, from which the limiter continues after a crash. A new one
+        includes the next seconds in advance, so that most grants need no commit.
+        """
         if new <= self._reserved and expires <= self._reserved_until:
             self._reserved -= new
             return
@@ -224,14 +241,20 @@ def _burst(rate: Rate) -> int:
 
 
 class RateLimiterEntity(Entity[Reservation], name=RATE_TYPE, num_shards=16):
-    """Lends the permits of the rate whose name is its id. Only the stored times depend on the wall clock, which may jump."""
+    """The cluster-wide limiter of one rate: it grants nodes permits to start step attempts. Its id is the rate's name.
+
+    Only the stored times depend on the wall clock, which may jump.
+    """
 
     def __init__(self, runtime: BaseRuntime, clock: Callable[[], float]) -> None:
         self._runtime, self._clock = runtime, clock
         self._pool: PermitPool | None = None
 
     async def lend(self, report: PermitReport) -> Grant:
-        """Reply to the report of a node with permits. It commits only if the stored reservation is used up."""
+        """Grant a node permits for its waiting steps.
+
+        Permits are stored as used in batches and in advance, so most calls need no commit.
+        """
         now = self._clock()
         offset = self._runtime.env.wall_time() - now
         pool = self._pool = self._pool or PermitPool(self.state.shifted(-offset))

@@ -51,7 +51,7 @@ MAX_DEFINITIONS: Final = 10_000
 
 @dataclass(order=True)
 class Permit:
-    """The request of one attempt for a permit. The event ``granted`` is set when it has got one."""
+    """The request of one step attempt to start under a rate limit. The event ``granted`` is set when it may start."""
 
     since: float
     number: int
@@ -59,10 +59,10 @@ class Permit:
 
 
 class RateLine:
-    """The steps of this node that wait for one rate, or have a permit.
+    """Queues the step attempts of this node for one rate, and fetches their permits from the cluster-wide limiter.
 
     Attributes:
-        due: the time of the next report, unless something changes before.
+        due: the time of the next request to the limiter, unless something changes before.
     """
 
     def __init__(
@@ -116,13 +116,16 @@ class RateLine:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a report or the use of a permit is under way, so that steps may start without any advance of the clock."""
+        """Whether a request to the limiter is due or under way, or granted permits are not yet used and reported.
+
+        A `TestSystem` waits for that before it moves its clock.
+        """
         return self.due == math.inf or self._changed.is_set() or bool(self._held or self._used)
 
     async def run(self, serve: Callable[[], None]) -> None:
-        """Send reports to the `RateLimiterEntity` until no step waits, and all uses are reported.
+        """Request permits from the limiter entity, and report their use, until no step waits and all uses are reported.
 
-        ``serve`` lets this node host limiters.
+        ``serve`` is called before each request. It makes sure that this node serves the entity type of limiters.
         """
         failures = 0
         while True:
@@ -145,9 +148,9 @@ class RateLine:
                 await self._changed.wait()
 
     async def _report(self) -> float | None:
-        """Send one report to the limiter, and accept its permits.
+        """Tell the limiter which permits this node has used and wants, and pass the granted ones to waiting steps.
 
-        Returns the seconds until the next report; None if there is nothing more to report.
+        Returns the seconds until the next call; None if no step waits, and all uses are reported.
         """
         with self._lock:
             sent, held, used = self._now(), list(self._held), list(self._used)
@@ -164,7 +167,11 @@ class RateLine:
             return delay if first or self._waiting or self._held or self._used else None
 
     def _accept(self, grant: Grant, sent: float, *, may_take: bool) -> float:
-        """Give granted permits to the first waiting steps, and return the seconds until the next report."""
+        """Give granted permits to the first waiting steps, and return the seconds until the next request to the limiter.
+
+        ``sent`` is the time of the request, from which the validity of the permits counts. ``may_take`` is whether it has
+        asked for new permits, and not only renewed unused ones.
+        """
         loan, took = self._loan, self._now() - sent
         self._valid_until, self._loan = sent + loan, max(MIN_LOAN, 4 * min(took, REPORT_TIMEOUT))
         permits = max(0, grant.permits - len(self._used))  # steps have used them while the report was under way
@@ -227,9 +234,9 @@ class NodeRates:
         return name
 
     def line_of(self, name: str, rate: Rate) -> RateLine:
-        """Return the `RateLine` of a rate, and start it if necessary.
+        """Return this node's queue of the steps that wait for a rate, and create it if necessary.
 
-        Join it before the next await, because an empty line ends.
+        Call its ``join`` before the next await, because an empty queue is removed.
         """
         if name not in self.lines:
             self.lines[name] = RateLine(name, rate, self._entities.gateway, self._numbers, self.clock)

@@ -142,7 +142,7 @@ class StepFailure(msgspec.Struct, omit_defaults=True):
         attempts: the number of failed attempts.
         due: the time of the next attempt; 0 once it has come.
         reason: why the step is paused; empty while it has attempts left.
-        calls: the encoded `FailureRecord` of its calls of entities.
+        calls: the entity calls that these attempts have made, encoded, so that the next one does not repeat their effects.
         usage: the usage of these attempts, and of those that were postponed or cancelled.
     """
 
@@ -171,7 +171,8 @@ class Message(msgspec.Struct, frozen=True, array_like=True):
     """A message that waits for ``receive``.
 
     Attributes:
-        after: if it has come late for a paused workflow, the time of its arrival. Earlier timers fire first.
+        after: the time of its arrival, if the workflow was paused and had an overdue timer; otherwise 0. Timers that were
+            due before it fire before the message is received.
     """
 
     encoded: bytes
@@ -179,12 +180,12 @@ class Message(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The keywords of a start; `WorkflowHandle.start` describes them.
+    """The queue key, the priority and the delay with which a workflow is started.
 
     Attributes:
         delay: seconds.
         not_before: the end of the delay, if it was given as a point in time.
-        ticket: the ticket that the sender has enqueued, in the commit that has stored the start. Stored starts reach their
+        ticket: the request for a place that the sender has sent to the queue itself, if any. Stored starts reach their
             workflows in any order, so only the sender can keep their order in the queue (J2).
     """
 
@@ -199,7 +200,10 @@ PLAIN_START: Final = StartOptions()
 
 
 class PendingStart(WithEncodedValues, frozen=True, omit_defaults=True):
-    """A start whose ``run`` has not been called yet. A schedule sets ``planned`` and ``zone`` to its planned time."""
+    """The argument and the options of a start, which are kept while the workflow waits for its queue or its delay.
+
+    If a schedule has started it, ``planned`` is the planned time, and ``zone`` the name of its time zone.
+    """
 
     argument: bytes
     options: StartOptions
@@ -222,7 +226,7 @@ class PlaceStatus(Enum):
 
 
 class Place(msgspec.Struct, omit_defaults=True):
-    """The place of a workflow in its queue.
+    """A workflow's own record of the place that it has requested, holds or has given up in its queue.
 
     Attributes:
         resumes: whether it was resumed while it had no place. That takes effect with the admission.
@@ -382,7 +386,7 @@ def short_text(text: str) -> str:
 
 
 def cancelled(text: str) -> Raised:
-    """The outcome of a cancelled workflow."""
+    """Return the error record that is stored as the outcome of a cancelled workflow. ``text`` is its error message."""
     return Raised(CANCELLED, short_text(text), b"", {})
 
 

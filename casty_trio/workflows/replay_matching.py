@@ -35,11 +35,11 @@ _decode_map: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class Arguments(NamedTuple):
-    """The arguments that identify an operation.
+    """The arguments of a step, a call or a child, by which a replay finds that operation in the journal.
 
     Attributes:
         encoded: a MessagePack map of the encoded values.
-        method: has their annotations; None if they are plain values.
+        method: the signature with which they are decoded; None if they are plain values.
     """
 
     encoded: bytes = b""
@@ -58,13 +58,19 @@ class Arguments(NamedTuple):
         return sha256(self.encoded).digest()[:DIGEST_BYTES] if self.is_large else self.encoded
 
     def stored_form(self) -> tuple[bytes, bytes, bytes]:
-        """The values of ``arguments``, ``digest`` and ``fields`` for a new `Operation`. Large arguments are only hashed."""
+        """Return the stored form: the encoded arguments, their digest, and hashes of the field names of their classes.
+
+        Large arguments have only the digest, and small ones have none. Missing parts are empty.
+        """
         if self.is_large:
             return b"", self.key + fingerprint(self._decode(self.encoded)), b""
         return self.encoded, b"", b"" if self.method is None else _hashes_of(self.method.field_keys)
 
     def comparison(self) -> Callable[[Operation], bool]:
-        """Return a function that tells whether a stored operation has these arguments in another encoding."""
+        """Return a predicate that tells whether a stored operation has these arguments, compared after decoding.
+
+        The bytes may differ although the values are equal, because a deploy has changed their classes.
+        """
         values = self._decode(self.encoded)
         digest = fingerprint(values)
 
@@ -87,7 +93,10 @@ class Arguments(NamedTuple):
         return method.without_defaults({name: method.parameters[name].decode(parts[name], stored=True) for name in known})
 
     def _only_adds_fields(self, stored: Operation, earlier: dict[str, Any], values: dict[str, Any]) -> bool:
-        """Whether the values differ only in fields that the release which has stored the operation did not have."""
+        """Whether the current arguments differ from the stored ones only in fields that a deploy has added to their classes.
+
+        ``earlier`` are the decoded arguments of ``stored``, and ``values`` the current ones.
+        """
         if self.method is None or earlier.keys() != values.keys():
             return False
         known = {stored.fields[start : start + 2] for start in range(0, len(stored.fields), 2)}

@@ -52,7 +52,7 @@ class WorkflowReply(msgspec.Struct, frozen=True):
 
 
 class _Waiter:
-    """A query that waits, and the state that has woken it."""
+    """One waiting ``result()`` call. It gets the workflow's state when that ends or pauses."""
 
     __slots__ = ("state", "woken")
 
@@ -62,7 +62,7 @@ class _Waiter:
 
 
 class WorkflowResults:
-    """The queries for the workflows of one type on this node.
+    """Replies to ``result()`` and ``info()`` for the workflows of one type on this node, without starting their entities.
 
     Attributes:
         under_way: the ids of the workflows in memory whose last commit has neither ended nor paused them.
@@ -115,7 +115,10 @@ class WorkflowResults:
         return waiter.state
 
     async def _read(self, workflow_id: str) -> tuple[WorkflowState | None, bool]:
-        """Read the state of a workflow, and whether a message, such as its start, waits in the store or the outbox."""
+        """Read the state of a workflow from the store; None if it has not started.
+
+        The second value is whether a message for it, such as its start, waits in the store or the outbox.
+        """
         stored, has_mail = await self._calls.retry(partial(self._calls.store.read_with_mail, self._type_name, workflow_id))
         state = None if stored is None or stored.state is None else self._codec.decode(stored.state)
         return state if isinstance(state, WorkflowState) and state.run_id else None, has_mail

@@ -30,7 +30,7 @@ from casty_trio.workflows.workflow_type import WorkflowType
 
 
 class WorkflowService:
-    """Turns workflow classes into entity classes.
+    """Serves workflow classes on one node, by creating and serving an entity class for each.
 
     Parameters:
         entities: serves them.
@@ -42,7 +42,8 @@ class WorkflowService:
         served: the types that this node serves, by name.
         queues: the queues that they declare, by name.
         limits: the limits of their steps.
-        max_review_delay: see `MAX_REVIEW_DELAY`. A test system has none, or skipping a month would take 4 000 reviews.
+        max_review_delay: the maximum seconds between two checks of a queue for leaked places. A test system has no maximum,
+            or skipping a month would take 4 000 checks.
     """
 
     def __init__(
@@ -116,9 +117,10 @@ class WorkflowService:
 async def _encode_json(
     workflow: WorkflowType, host: EntityType, workflow_id: str, query: ArgumentsFromJson
 ) -> EncodedArguments | Refused:
-    """Encode the JSON arguments of ``casty-trio call`` for a workflow.
+    """Encode the JSON arguments of ``casty-trio call`` for ``host``, the entity type that runs a workflow class.
 
-    ``start`` takes the parameter of ``run``, by its name.
+    ``start`` takes the parameter of ``run``, by its name. Wrong arguments are refused, and so are methods other than start,
+    info, cancel and resume.
     """
     if query.method in ("info", "cancel", "resume"):
         return await encode_arguments(host, workflow_id, query)

@@ -86,7 +86,7 @@ class Failed(NamedTuple):
 
     Attributes:
         is_mistake: whether another attempt would fail in the same way.
-        calls: the encoded `FailureRecord` of its calls of entities; None if it has made none.
+        calls: the entity calls that it has made, encoded, so that a retry does not repeat their effects; None for none.
     """
 
     error: BaseException
@@ -101,14 +101,14 @@ class Attempt:
     Attributes:
         number: the number of the operation.
         attempt: 1 plus the failures so far.
-        calls: the encoded `FailureRecord` of the calls to entities that earlier attempts have made.
+        calls: the entity calls that earlier attempts have made, encoded, so that their effects are not repeated.
         is_repetition: whether the step has the call id of an earlier one.
-        since: the time that decides its place in the lines of the limits.
+        since: the time from which it counts as waiting. The oldest attempt passes a limit first.
         recorder: collects its usage while it runs.
         started: the time at which its task has started; 0 before.
-        admission: holds its places and its permit; None before its task runs.
+        admission: holds its concurrency slots and its rate permit; None before its task runs.
         is_admitted: whether it has passed the limits.
-        has_turn: whether the store says that it may run, although its workflow is a suspect.
+        has_turn: whether a commit has allowed it to run, although its workflow is suspected of crashing nodes.
         result: None while it runs, and if it was cancelled.
         usage: the usage that is stored together with the result.
         is_taken: whether a transaction has seen the result.
@@ -159,7 +159,10 @@ current_step: Final[ContextVar[Attempt | None]] = ContextVar("casty_trio.step", 
 
 
 class _PermitExpiredError(Exception):
-    """The function has not started, because its permit had expired. For example, the node was paused."""
+    """The function of a step was not called, because its permit from the rate limiter had expired.
+
+    This happens, for example, if the process was suspended. The step then waits for a new permit.
+    """
 
 
 class StepAttempts:
@@ -167,12 +170,12 @@ class StepAttempts:
 
     Parameters:
         run_step: wraps each attempt, so that ``check_workflow`` can crash before and after it.
-        notify: lets the entity look at `ended`.
+        notify: wakes the workflow's entity, so that it commits the results.
 
     Attributes:
-        active: by the number of the operation: the attempts that wait for their commit, run or linger.
+        active: by the number of the operation: the attempts that are planned, or whose task has not ended.
         ended: the attempts whose result, or whose end, is not stored yet.
-        lingering: the active attempts that have a result.
+        lingering: the attempts that have reported their result, but whose threads or clean-up still run.
         freed: the operations whose attempts have stopped lingering since the last transaction.
         unstarted: the open steps with limits of their own whose function has certainly never run. No shield protects them.
         usage_names: the names that the workflow has passed to ``record_usage``.
@@ -206,7 +209,7 @@ class StepAttempts:
                 attempt.task = self._cell.ensure_children().start_task(partial(self._run, attempt), attempt.name, math.inf)
 
     def roll_back(self) -> None:
-        """Roll back a failed transaction: drop the attempts that it has planned, and offer its results again.
+        """Undo a failed transaction: drop its unstarted attempts, and mark the results of ended ones as unstored.
 
         Call it only when all earlier transactions are stored.
         """
@@ -224,12 +227,12 @@ class StepAttempts:
     # --- Suspects -----------------------------------------------------------------------------------------------------
 
     def may_run(self, crashes: int) -> bool:
-        """Whether an attempt may run after the current commit. If so, a crash counts against the workflow.
+        """Return whether a step may be running after the current commit, so that a crash would count against the workflow.
 
-        It also arranges that the commit releases the attempts of a suspect whose turn has come.
-
-        The attempts of a suspect count only once they have their turn, which takes a commit. Otherwise, some deploys would
-        pause a workflow that has only waited for a rate.
+        ``crashes`` counts the interruptions of its steps since its last progress. Above `HARMLESS_CRASHES`, the workflow is
+        suspected of causing them, and its attempts wait for one of the node's few slots for suspects. If it has a slot now,
+        this method lets them continue after the commit. Until then they do not count, or deploys could pause a workflow that
+        has only waited for a rate.
         """
         is_suspect = crashes > HARMLESS_CRASHES
         chosen = list(self._want_turn) if self._has_turn or not is_suspect else []
@@ -238,7 +241,11 @@ class StepAttempts:
         return bool(chosen) or any(each.has_turn or not is_suspect for each in self.active.values())
 
     def on_stored(self, crashes: int, *, is_working: bool) -> None:
-        """Take the stored count of crashes after a commit, and request or end the workflow's turn among the suspects."""
+        """After a commit, request or release one of the node's few slots for workflows that are suspected of crashing nodes.
+
+        A workflow needs a slot while it has steps to run (``is_working``), and ``crashes``, the interruptions of its steps
+        since its last progress, exceed `HARMLESS_CRASHES`.
+        """
         self._crashes = crashes
         if not is_working or crashes <= HARMLESS_CRASHES:
             if self._turn is not None:
@@ -306,7 +313,11 @@ class StepAttempts:
         self._notify()
 
     async def _admit(self, attempt: Attempt, admission: Admission) -> None:
-        """Wait for the limits. If the attempt ends without a result, the entity starts another one when it can."""
+        """Wait until the rate and concurrency limits let an attempt start, and set ``attempt.is_admitted``.
+
+        An invalid rate or a timeout of the wait for a thread fails the attempt. If the shard has started to move during the
+        wait, the attempt is neither admitted nor failed, and the entity starts another one later.
+        """
         policy, options = self._cell.policy, attempt.work.options
         assert isinstance(policy, HostedActor)  # it is an entity
         try:
@@ -327,7 +338,10 @@ class StepAttempts:
         attempt.is_admitted = not admission.has_waited or policy.may_start_work
 
     async def _linger(self, attempt: Attempt) -> None:
-        """Wait for the threads that a failed or cancelled attempt has left running. Its result is reported before."""
+        """Wait for the threads that a failed or cancelled attempt has left running.
+
+        The entity gets its result before the wait.
+        """
         if not isinstance(attempt.result, Returned) and has_worker_thread(current_step, attempt):
             self._report(attempt, attempt.result)
             text = "the step %s has left a thread running, for which its workflow waits"
@@ -336,7 +350,10 @@ class StepAttempts:
                 await anyio.sleep(THREAD_INTERVAL)
 
     def _report(self, attempt: Attempt, result: Returned | Raised | Failed | None) -> None:
-        """Give the entity the result of an attempt whose clean-up or threads still run, and mark it as lingering."""
+        """Pass the result of an attempt to the entity early, while its clean-up or its threads still run.
+
+        None means that it was cancelled. Retries and compensations wait until the attempt has really ended.
+        """
         if attempt.number not in self.lingering and not attempt.is_taken:
             attempt.result, self.lingering[attempt.number], self.ended[attempt] = result, attempt, None
             attempt.usage = attempt.recorder.take()
@@ -373,6 +390,8 @@ class StepAttempts:
         """Call the function of a step, and return its encoded result. Exceptions of the function propagate.
 
         Returns `Failed` after a misuse of the API, and None if the rate permit had expired before the start.
+
+        ``nested`` records the calls that the step makes to entities.
         """
         work = attempt.work
         try:
@@ -453,7 +472,10 @@ class StepAttempts:
 
 
 def _outcome_of(result: Returned | Raised | Failed | None) -> str:
-    """The label of an attempt in the metrics."""
+    """Return the label for the metrics: ``ok``, ``application_error``, ``failed`` or ``cancelled``.
+
+    An attempt without a result, or one that has raised `RetryAfter`, counts as cancelled.
+    """
     if isinstance(result, Failed) and not isinstance(result.error, RetryAfter):
         return "failed"
     return "ok" if isinstance(result, Returned) else "application_error" if isinstance(result, Raised) else "cancelled"

@@ -98,7 +98,7 @@ step_caller: Final[ContextVar[StepCaller | None]] = ContextVar("casty_trio.step_
 
 
 class StepDecorator(Protocol):
-    """The result of `step` with options."""
+    """The type of the decorator that ``@step(...)`` returns when it is called with options."""
 
     @overload
     def __call__(self, function: F, /) -> F: ...  # type: ignore[overload-overlap] # async functions match first
@@ -223,7 +223,7 @@ class StepCodecs:
 
 
 def encode_result(title: str, codec: AnnotationCodec, result: object) -> bytes:
-    """Encode the result of ``run`` or of a step.
+    """Encode the result of ``run`` or of a step. ``title`` names that function in error messages.
 
     Raises:
         EncodeError: it does not fit the annotation, or is too large.

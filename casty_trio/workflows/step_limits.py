@@ -123,8 +123,8 @@ class NodeLimits:
 
     Attributes:
         waits_for_rates: False in ``check_workflow``, where a crash must not change the times at which steps run.
-        threads: the places of plain functions.
-        steps: the places of all attempts.
+        threads: limits the steps that run in threads.
+        steps: limits all running attempts to ``max_steps``.
     """
 
     def __init__(self, runtime: BaseRuntime, rates: NodeRates) -> None:
@@ -143,14 +143,18 @@ class NodeLimits:
 
     @property
     def has_suspects(self) -> bool:
-        """Whether a workflow that is suspected of crashing nodes is inside `turn`, or is about to enter it."""
+        """Whether a workflow that is suspected of crashing nodes is allowed to run steps now, or waits for that permission.
+
+        Such workflows run only a few at a time, to find the one that causes the crashes.
+        """
         return self._turns[0].locked() or self._turns[1].value < GROUP_SIZES[0]
 
     @asynccontextmanager
     async def turn(self, group_size: int) -> AsyncGenerator[None]:
-        """Let a workflow that is suspected of crashing nodes run, in a group of at most ``group_size`` such workflows.
+        """Hold a slot in which a workflow that is suspected of crashing nodes may run its steps.
 
-        This is group testing: the next crash does not count against those that still wait.
+        Entering waits until at most ``group_size`` suspects would run on this node together. The next crash counts only
+        against these, so ever smaller groups single out the cause.
         """
         (queue, places), taken = self._turns, 0
         try:
@@ -202,12 +206,14 @@ class NodeLimits:
 
 
 class Admission(ExitStack):
-    """Acquires the places and the rate permit for one attempt. Its exit releases the places, and an unused permit.
+    """Acquires the concurrency slots and the rate permit that one step attempt needs before it starts.
+
+    It is a context manager. Its exit releases the slots, and the permit if that was not used.
 
     Parameters:
         limits: those of the node.
         meter: counts the waiting attempts of the step.
-        since: the time that decides its place in each line.
+        since: the time from which the attempt counts as waiting. The oldest one passes a limit first.
         on_wait: called before each wait.
 
     Attributes:
@@ -225,7 +231,10 @@ class Admission(ExitStack):
         self._has_place_on_node = False
 
     async def pass_own_limits(self, step: str, options: StepOptions) -> None:
-        """Wait for ``limit_per_node`` and ``rate``. Raises the `UsageError` of `NodeRates.define`."""
+        """Wait until ``limit_per_node`` and ``rate`` of a step, such as ``Document.enrich``, let this attempt start.
+
+        Raises a `UsageError` if the name of the rate has another definition, or cannot be stored.
+        """
         limits, rate = self._limits, options.rate
         name = "" if rate is None else limits.rates.define(rate, step)
         if options.limit_per_node is not None:
@@ -241,7 +250,10 @@ class Admission(ExitStack):
             await self.wait("rate", f"rate {name}", permit.granted.wait)
 
     async def take_thread(self, timeout: float) -> None:
-        """Wait for one of the `MAX_THREADS` places. Raises a `TimeoutError` if none is released for ``timeout`` seconds."""
+        """Reserve one of the node's `MAX_THREADS` threads for a sync step, and wait if all are busy.
+
+        Raises a `TimeoutError` if no step releases a thread for ``timeout`` seconds.
+        """
         threads = self._limits.threads
         has_place = threads.take_if_free()
         while not has_place:
@@ -270,7 +282,10 @@ class Admission(ExitStack):
             self._limits.steps.release()
 
     async def wait(self, label: str, description: str, until: Callable[[], Awaitable[object]]) -> None:
-        """Await a function, and show the wait in the metrics and in `waits_for`."""
+        """Await ``until``, and count the attempt as waiting for a limit meanwhile.
+
+        ``label`` names the limit in the metrics. ``description`` names it in the status of the workflow.
+        """
         started, self.waits_for, self.has_waited = anyio.current_time(), description, True
         self._meter.waiting[label] += 1
         self._on_wait()

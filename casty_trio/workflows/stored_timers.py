@@ -49,7 +49,11 @@ def set_alarm(cell: ActorCell[Any], state: WorkflowState) -> None:
 
 
 def schedule_review(cell: ActorCell[Any], state: WorkflowState, retention: float, latest: float = math.inf) -> None:
-    """Set the timer ``review`` for the current phase, or cancel it. While steps run, it fires within ``latest`` seconds."""
+    """Set the stored timer that wakes a workflow without a message, or cancel it if none is needed.
+
+    While steps run, it fires within ``latest`` seconds, to restart them after a crash. With open calls or after a pause, it
+    fires to check on them. After the end, it fires in ``retention`` seconds, to delete the workflow.
+    """
     delay = math.inf
     idle = cell.runtime.env.wall_time() - state.changed
     if state.has_ended:
@@ -66,5 +70,8 @@ def schedule_review(cell: ActorCell[Any], state: WorkflowState, retention: float
 
 
 def review_reasons(state: WorkflowState) -> tuple[Phase, bool]:
-    """The parts of a state that decide which review it needs. A commit that changes them sets the timer again."""
+    """Return the phase, and whether a workflow without running steps has open calls or a pause to check on.
+
+    These decide when the stored timer ``review`` has to wake the workflow. A commit that changes them sets it again.
+    """
     return state.phase, state.phase is not Phase.WORKING and bool(state.calls or state.paused_on)

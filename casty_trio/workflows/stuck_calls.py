@@ -43,13 +43,20 @@ class SetAsideCalls:
         self._lock = anyio.Lock(fast_acquire=True)
 
     async def contains(self, prefix: str) -> bool:
-        """Whether a call of the run with this `call_prefix` is set aside. The result may be out of date."""
+        """Whether a call of one workflow is set aside. The result may be out of date.
+
+        ``prefix`` is the start that all call ids of that workflow share.
+        """
         with anyio.move_on_after(READ_TIMEOUT):
             await self._refresh()
         return prefix in self._positions
 
     async def retry(self, prefix: str) -> None:
-        """Send the set-aside calls of a run again. If the store is unavailable, the next review pauses it again."""
+        """Retry the set-aside calls of the workflow whose call ids start with ``prefix``.
+
+        If the store is unavailable, this gives up silently. The workflow later finds the calls still set aside, and pauses
+        again.
+        """
         with anyio.move_on_after(READ_TIMEOUT):
             await self._refresh()
             for position in self._positions.pop(prefix, ()):

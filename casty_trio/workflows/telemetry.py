@@ -23,7 +23,7 @@ def trace_of_start(cell: ActorCell[Any], trace: TraceContext | None) -> Abstract
 
 @contextmanager
 def step_span(cell: ActorCell[Any], trace: TraceContext | None, step: str, attempt: int) -> Generator[None]:
-    """The span of one attempt."""
+    """Trace the block as the span of one step attempt. ``trace`` is the trace in which the workflow was started, if any."""
     tracer, entity = cell.runtime.tracer, cell.context.entity
     if tracer is None:
         yield

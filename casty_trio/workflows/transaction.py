@@ -65,7 +65,7 @@ class LoadedRun:
 
 
 class Effects(NamedTuple):
-    """The settings of one workflow, and the parts through which its transactions send and log.
+    """The dependencies of one workflow's transactions: its id and settings, and the objects that send messages and log.
 
     Attributes:
         rng: the source of the jitter between attempts.
@@ -106,7 +106,7 @@ class WorkflowTransaction:
     # --- Entries ------------------------------------------------------------------------------------------------------
 
     def append(self, entry: JournalEntry) -> JournalEntry:
-        """Add an entry to the journal, without applying it."""
+        """Add an entry to the journal, and return it. Unlike `record`, this does not pass it to ``run``."""
         self.run.journal.add(entry)
         self.entries.append(entry)
         return entry
@@ -120,7 +120,10 @@ class WorkflowTransaction:
             self.open_wanted(entry)
 
     def end_operation(self, number: int, outcome: Returned | Raised | None, attempts: int = 0) -> None:
-        """Record the end of an open operation. Without an outcome, it was cancelled."""
+        """Append the outcome of the operation ``number`` to the journal, and pass it to ``run``.
+
+        None means that it was cancelled. For a step, ``attempts`` is the number of attempts that it took.
+        """
         entry = JournalEntry("cancelled", self.now, number, self.run.journal.operations[number].name)
         if isinstance(outcome, Returned):
             entry.kind, entry.value = "ok", outcome.value
@@ -136,9 +139,10 @@ class WorkflowTransaction:
         self.record(entry)
 
     def open_wanted(self, entry: JournalEntry) -> None:
-        """Record the new operations and the timers of ``run`` in ``entry``, which is the last one.
+        """Open the operations that ``run`` has requested in response to ``entry``, the last entry of the journal.
 
-        Then send the calls, and register the steps and receives.
+        They are written into that entry, together with a summary of the running timers. Calls are sent with the commit,
+        steps become ready to start, and receives wait for messages.
         """
         execution, opened = self.run.execution, list[Operation]()
         assert execution is not None
@@ -175,7 +179,7 @@ class WorkflowTransaction:
             self.run.startable[request.number] = None
 
     def _must_wait(self) -> bool:
-        """Whether new operations have to wait, because a step that has ended for ``run`` still has a thread or a clean-up.
+        """Whether new operations have to wait, because a failed or cancelled step still runs a thread or its clean-up.
 
         A compensation must not overtake that work.
         """
@@ -301,14 +305,20 @@ class WorkflowTransaction:
         return request.work.options.shield and request.number not in self.attempts.unstarted
 
     def _recheck_step(self, number: int) -> None:
-        """Mark an open step as ready for another attempt, and repeat its cancellation if it has one."""
+        """Mark the unfinished step ``number`` as ready for another attempt.
+
+        If its task was cancelled meanwhile, that cancellation is processed again.
+        """
         if (execution := self.running) is not None and number in execution.open:
             self.run.startable[number] = None
             if self._is_cancelled(number):
                 execution.cancelled[execution.open[number]] = None
 
     def end_backoffs(self, *, resumes: bool = False) -> None:
-        """Let the steps start whose next attempt is due. ``resumes`` gives all failing steps new attempts now."""
+        """Mark the failed steps whose back-off is over as ready to start.
+
+        With ``resumes``, all failed steps become ready now, and paused ones get their full number of attempts again.
+        """
         for number, failure in self.state.failures.items():
             if resumes or 0 < failure.due <= self.now:
                 failure.due, failure.reason, failure.attempts = 0.0, "", 0 if failure.reason else failure.attempts

@@ -121,9 +121,9 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
         self._served.places.drop_ticket(options)
 
     async def admit(self, ticket: Ticket) -> None:
-        """Take the place that the queue grants, and start or continue ``run``.
+        """Handle the queue's message that grants this workflow a place: start ``run``, or continue it after a pause.
 
-        A ticket that this workflow does not have is given back.
+        ``ticket`` is the request that is granted. If it is not this workflow's, as after a deletion, the place is released.
         """
         state, place = self.state, self.state.place
         if place is None or place.ticket.id != ticket.id:
@@ -142,7 +142,8 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
     async def start_scheduled(self, start: ScheduledStart) -> None:
         """Start the workflow for a schedule, unless it exists.
 
-        The argument and the queue key are completed here, because the node of the schedule may not have the class.
+        The defaults of the argument and the queue key are filled in here, because the node of the schedule may not have the
+        workflow class.
         """
         if self.state.run_id:
             self._on_unchanged()
@@ -268,7 +269,10 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
             self._cell.ref.put(WAKE)
 
     async def wake(self) -> None:
-        """Load the journal again after a failed method, and commit the results of the attempts that have ended."""
+        """Commit the results of finished step attempts, after loading and replaying the journal if necessary.
+
+        `advance` sends this call if the memory is out of date, as after a failed transaction.
+        """
         if self.state.has_run:
             self._commit(await self._loader.load(self.state))
 

@@ -78,7 +78,10 @@ class WorkflowType:
         return self.encode_argument(local_time(start.planned, start.zone) if takes_time else None)
 
     def check_scheduled_argument(self, remedy: str) -> None:
-        """Raise an `InvalidCallError` if a schedule without an argument cannot start the class."""
+        """Raise an `InvalidCallError` unless ``run`` takes a `datetime` or None, which a schedule passes by default.
+
+        ``remedy`` is further advice for the end of the error message.
+        """
         try:
             self.scheduled_argument(ScheduledStart("", 0.0, "UTC"))
         except InvalidCallError:

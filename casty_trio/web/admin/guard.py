@@ -25,7 +25,10 @@ ACTIONS_OFF: Final = "actions are off: start the node with --http-actions, or pa
 
 
 class Guard:
-    """ASGI middleware that refuses requests. ``login`` is None if the program checks the users itself."""
+    """ASGI middleware that refuses cross-site requests, those without a login, and changes unless ``actions`` is set.
+
+    ``login`` is None if the program checks the users itself.
+    """
 
     def __init__(self, app: ASGIApp, *, login: Login | None, actions: bool) -> None:
         self._app = app

@@ -88,7 +88,10 @@ class Login:
         self._env = RealEnv()
 
     def intercept(self, request: HTTPConnection) -> Response | None:
-        """The response to a request that must not reach its route; None if it has the token or a valid cookie."""
+        """Authenticate a request. Returns None if it may pass, because it has the token in a header or a valid cookie.
+
+        Otherwise it returns the response to send: a refusal, or a redirect that exchanges the token in a link for a cookie.
+        """
         system, is_reading = self._admin.find_system(request), request.scope.get("method") in READING
         keys = self._keys(request)
         if is_reading and (key := _matching(keys, request.query_params.get("token", ""))):
@@ -117,7 +120,10 @@ class Login:
         return hmac.compare_digest(signature.encode(), _sign(key, expiry).encode()) and int(expiry) > self._env.wall_time()
 
     def _admit(self, request: HTTPConnection, key: bytes, target: str) -> Response:
-        """Set the cookie, and redirect to a page of the app."""
+        """Return a redirect to ``target`` that sets the session cookie, signed with ``key``, the hash of the accepted token.
+
+        A target outside the app is replaced by its start page.
+        """
         base = base_path(request)
         if not target.startswith(f"{base}/") or target.startswith("//"):  # browsers take //name for another site
             target = f"{base}/"
@@ -141,7 +147,10 @@ def _own_address(request: HTTPConnection) -> str:
 
 
 def _url_of_socket(request: HTTPConnection) -> str:
-    """The address of the dashboard at the socket of the server. For a Unix socket, it is only the path."""
+    """Return the dashboard's URL, from the address at which the server listens, and not from the untrusted ``Host`` header.
+
+    For a Unix socket, it is only the path.
+    """
     host, port = request.scope.get("server") or ("", None)
     scheme = "https" if request.scope["scheme"] == "https" else "http"
     return (f"{scheme}://{format_address(host, port)}" if port else "") + f"{base_path(request)}/"
@@ -156,7 +165,10 @@ def _sign(key: bytes, text: str) -> str:
 
 
 def _cookie_name(key: bytes) -> str:
-    """The name of the session cookie. It depends on the token, because browsers share cookies between ports."""
+    """Return the name of the session cookie.
+
+    It depends on ``key``, the hash of the token, because browsers share cookies between the ports of a host.
+    """
     return f"casty_admin_{_sign(key, 'name')[:8]}"
 
 

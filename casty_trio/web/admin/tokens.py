@@ -53,11 +53,14 @@ class Tokens:
         self._logged_token, self._logged_at = "", -math.inf
 
     def valid(self, system: Observed | None) -> list[str]:
-        """All tokens that are valid now, the one for links first."""
+        """Return all tokens that the app accepts now. Login links use the first one."""
         return [*self.of_cluster(system), self._own]
 
     def of_cluster(self, system: Observed | None) -> list[str]:
-        """The generated tokens that other processes accept, too. There are two while the secret is being replaced."""
+        """Return the tokens that are derived from the cluster's secret, so that all its processes accept them.
+
+        There are two while the secret is being replaced, and none without a system or if the program has given a token.
+        """
         if system is None or not self.are_generated:
             return []
         if isinstance(system, ClusterClient):
@@ -77,7 +80,10 @@ class Tokens:
         return f"log in to the dashboard at {url}?token={token}" + (f" ({ONLY_HERE})" if token == self._own else "")
 
     def log_invitation(self, system: Observed | None, url: str) -> None:
-        """Log the `invitation`, unless the program has given the token, or it was logged recently."""
+        """Log the login link for the dashboard at ``url``.
+
+        Nothing is logged if the program has given the token, or if the link was logged recently.
+        """
         token, now = self.valid(system)[0], self._env.wall_time()
         if self.are_generated and (token != self._logged_token or now >= self._logged_at + LINK_PERIOD):
             self._logged_token, self._logged_at = token, now

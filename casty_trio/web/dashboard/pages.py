@@ -41,7 +41,7 @@ class Visit:
 
 
 async def _together(**queries: Callable[[], Awaitable[object]]) -> Variables:
-    """Run queries concurrently, and return their results by name. So a silent member delays a page only once."""
+    """Run queries concurrently, and return their results by name. So their timeouts do not add up if a member hangs."""
     results: Variables = {}
 
     async def ask(name: str) -> None:

@@ -43,7 +43,7 @@ _FILES: Final = {"dashboard.css": "text/css", "dashboard.js": "text/javascript",
 
 
 def dashboard_routes(admin: Admin) -> list[BaseRoute]:
-    """The routes of the dashboard. They belong behind the guard of the admin app."""
+    """Return the routes of the dashboard. They check no login, so mount them behind the middleware `Guard`."""
     dashboard = _Dashboard(admin)
     return [
         *(Route(path, partial(dashboard.show, template, page)) for path, (template, page) in _PAGES.items()),

@@ -15,7 +15,7 @@ RECENT_SECONDS: Final = 15.0
 
 
 def types_of(cluster: ClusterDetail) -> dict[str, dict[str, TypeReport]]:
-    """The reports of each type, by node. Entities come first, and then other actors."""
+    """Group the members' reports by the name of the actor type, and then by node id. Entity types come first."""
     types: dict[str, dict[str, TypeReport]] = {}
     found = [(member.node, report) for member in cluster.members if member.report for report in member.report.types]
     for node, report in sorted(found, key=lambda pair: (pair[1].kind != "sharded", pair[1].name)):
@@ -70,7 +70,10 @@ def steps_of(reports: Iterable[WorkflowReport]) -> list[StepReport]:
 
 
 def recent(points: Sequence[Point]) -> Point:
-    """The last seconds of a series as one point, so that the numbers of a page do not jump with each step."""
+    """Summarize the last `RECENT_SECONDS` of a time series as one point, so that displayed numbers do not jump.
+
+    Rates and medians are averaged, and ``p99`` is the maximum.
+    """
     last = [point for point in points if point.at > points[-1].at - RECENT_SECONDS] or [Point(0.0)]
     medians = [point.p50 for point in last if point.p50 is not None]
     return Point(
