@@ -74,7 +74,9 @@ def parse_dsn(dsn: str) -> dict[str, Any]:
 
 
 def split_schema(dsn: str, schema: str | None) -> tuple[str, str | None]:
-    """Return a connection string that libpq can read, and the schema from its parameter ``schema`` or from the argument.
+    """Take the option ``schema``, which libpq would reject, out of a connection string.
+
+    Returns the usable string and the schema: that of the option, or else the argument ``schema``.
 
     Raises:
         SettingsError: the two schemas differ, or the name is not allowed.
@@ -107,7 +109,10 @@ def _is_unambiguous(dsn: str) -> bool:
 
 
 def _is_misplaced(key: str, value: str) -> bool:
-    """Whether a parameter may contain a password. For example, libpq reads ``host= password=x`` as one parameter."""
+    """Whether a password seems to have ended up in another parameter of a parsed connection string.
+
+    For example, libpq reads ``host= password=x`` as a host, which its errors would then show.
+    """
     if key == "port":
         return re.fullmatch(r"[0-9,]*", value) is None
     return key not in SECRET_KEYS and (may_contain_password(value) or (key == "user" and ":" in value))

@@ -42,7 +42,7 @@ real_time: Callable[[], float] = time.perf_counter
 
 
 class ThreadOwned(Protocol):
-    """A system or client whose block was entered. Only the thread that has entered it may use it."""
+    """A running system or client. Only the thread that has entered its ``async with`` block may use it."""
 
     def refuse_threads(self) -> None:
         """Make all further calls raise an error, in any thread. Called in the child process after a fork."""

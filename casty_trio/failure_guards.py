@@ -59,9 +59,10 @@ def _add_advice(error: Exception) -> None:
 
 
 def split_failure(error: BaseException) -> tuple[Exception | None, BaseException | None]:
-    """Return the failure in an exception, as `as_failure`, and the cancellations beside it.
+    """Split an exception or exception group into the error of the program's code and the cancellations, if any.
 
-    A nursery that fails while it is cancelled raises both in a group. Without a failure, both results are None.
+    A nursery that fails while it is cancelled raises both in a group. Both results are None if the exception only cancels
+    the task or ends the process.
     """
     failure = as_failure(error)
     if failure is None and isinstance(error, BaseExceptionGroup):
@@ -75,7 +76,7 @@ def split_failure(error: BaseException) -> tuple[Exception | None, BaseException
 
 @contextmanager
 def catch_failures(handle: Callable[[Exception], object]) -> Generator[None]:
-    """Pass a failure of the block to a function. Cancellations leave the block, also those in a group with others."""
+    """Catch an exception of the block, and pass it to ``handle``. Cancellations propagate, also from within a group."""
     try:
         yield
     except BaseException as raised:
@@ -89,7 +90,7 @@ def catch_failures(handle: Callable[[Exception], object]) -> Generator[None]:
 
 @contextmanager
 def catch_task_failures(handle: Callable[[Exception], object]) -> Generator[None]:
-    """Pass a failure of the block to a function. Use it around user code in a task of the system, such as a hook.
+    """Catch an exception of the block, and pass it to ``handle``. Use it around user code in a task of the system.
 
     The system cancels its tasks only with cancel scopes. So ``Task.cancel`` of asyncio is a failure of this code.
     """
@@ -103,7 +104,7 @@ def catch_task_failures(handle: Callable[[Exception], object]) -> Generator[None
 def limit_hooks(
     what: str, timeout: float, log: Log, handle: Callable[[Exception], object], *, shield: bool = False
 ) -> Callable[[], AbstractContextManager[None]]:
-    """Create the guard for several hooks that run one after the other. It handles failures as `catch_failures` does.
+    """Return a factory of context managers, one for each hook of a sequence. They catch failures, and share one deadline.
 
     All hooks together have ``timeout`` seconds. Then the running hook is cancelled. The next ones still run, but are
     cancelled as soon as they wait.

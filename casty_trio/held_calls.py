@@ -107,7 +107,10 @@ def held_calls() -> list[HeldCall] | None:
 
 
 def hold(call: Callable[..., object], *arguments: object, kind: type[HeldCall] = partial) -> bool:
-    """Keep a call until the state is stored. Returns False if the caller is not in the handler of a durable actor."""
+    """Defer ``call(*arguments)`` until the running durable handler or entity method has committed, and return True.
+
+    Outside such code, return False: the caller then acts immediately. ``kind`` is the class that records the call.
+    """
     calls = held_calls()
     if calls is None:
         return False
@@ -127,7 +130,7 @@ def held_reply(slot: object, calls: list[HeldCall]) -> HeldCall | None:
 
 
 def drop_calls(calls: list[HeldCall]) -> None:
-    """Forget held calls that will not be made, or have failed, and close the coroutines in them."""
+    """Empty a list of calls that were deferred until a commit, without making them. Close coroutines in their arguments."""
     for call in calls:
         for argument in call.args:
             if inspect.iscoroutine(argument):

@@ -291,9 +291,10 @@ class KubernetesLease(Lease):
         await self._update(lambda spec, now: {"holderIdentity": ""} if spec.get("holderIdentity") == holder else {})
 
     def _acquired(self, holder: str, spec: _Spec, now: float) -> _Spec:
-        """Return the fields of ``spec`` to write when ``holder`` requests the lease.
+        """Return the fields of the Kubernetes lease to change when ``holder`` requests it; empty if none.
 
-        They name ``holder`` only if the lease is free, expired or its own. All times are the server's, in whole seconds.
+        ``spec`` is its current content. ``holder`` gets the lease only if it is free, expired or its own. ``now`` is the
+        server's time, in whole seconds.
         """
         time = datetime.fromtimestamp(now, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         mine = {"holderIdentity": holder, "leaseDurationSeconds": math.ceil(self.ttl), "renewTime": time}
@@ -332,7 +333,7 @@ class KubernetesLease(Lease):
         raise OSError(f"the lease {self._name} has changed during each of {MAX_ATTEMPTS} attempts to write it")
 
     async def _call(self, method: str, name: str, body: object = None, *, accepted: tuple[int, ...]) -> ApiResponse:
-        """Call the API. ``accepted`` has the statuses of failures that the caller handles."""
+        """Send an HTTP request about the lease ``name``. An error status that is not in ``accepted`` raises `OSError`."""
         namespace = self._namespace or await self._api.namespace()
         path = f"/apis/coordination.k8s.io/v1/namespaces/{quote(namespace, safe='')}/leases/{quote(name, safe='')}"
         response = await self._api.call(method, path.rstrip("/"), body)

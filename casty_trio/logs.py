@@ -97,7 +97,7 @@ class ThrottledLogger:
         self._suppressed = 0
 
     def warning(self, key: Hashable, text: str, *values: object, exc_info: BaseException | None = None) -> None:
-        """Log a warning, unless one with the same key was logged in this period."""
+        """Log ``text % values`` as a warning, unless one with the same ``key`` was logged in the current minute."""
         now = self._now()
         if now - self._period_start >= LOG_PERIOD:
             if self._suppressed:
@@ -128,7 +128,7 @@ class LossLog:
         self._period_end = -math.inf
 
     def info(self, text: str, *values: object) -> None:
-        """Log a lost message, unless enough of them were logged in this minute."""
+        """Log ``text % values`` about a lost message, unless the limit of lines for the current minute is reached."""
         now = self._now()
         if now >= self._period_end:
             self._period_end, self._logged = now + LOG_PERIOD, 0
@@ -161,7 +161,7 @@ class RepeatLog:
         self._omitted: Counter[str] = Counter()
 
     def allows(self, topic: str, *, once_for: str = "") -> bool:
-        """Whether the caller may log a line now.
+        """Count a log line, and return whether it may be written. Lines with the same ``topic`` share a limit per minute.
 
         Parameters:
             topic: a noun in the plural, such as ``slow handlers of /cart``.
@@ -190,27 +190,27 @@ class RepeatLog:
         return self.allows(failure_topic(path, failure))
 
     def is_repeated(self, topic: str) -> bool:
-        """Whether the line that was just allowed is not the first one of its topic in this period."""
+        """Whether `allows` has permitted more than one log line about ``topic`` in the current minute."""
         return len(self._logged.get(topic, ())) > 1
 
     def log_omitted(self) -> None:
-        """Log how many lines were left out."""
+        """Log how many lines of each kind the rate limit has suppressed, and reset these counts."""
         omitted, self._omitted = self._omitted, Counter()
         for topic, count in omitted.items():
             self._log.warning("%d more %s were not logged", count, topic)
 
 
 def failure_topic(path: str, failure: BaseException, method: str = "") -> str:
-    """Return the topic under which a `RepeatLog` counts a failure.
+    """Describe a failure of the actor at ``path`` in words that similar failures share, as a key for limiting the log.
 
-    Failures share a topic if they have the same method or top-level actor, exception class and source line.
+    The key names the entity's ``method`` or else the top-level actor, the exception class, and the source line.
     """
     lines = [f" at {Path(frame.f_code.co_filename).name}:{line}" for frame, line in traceback.walk_tb(failure.__traceback__)]
     return f"failures of {method or family_of(path)} with {type(failure).__name__}{''.join(lines[-1:])}"
 
 
 def family_of(path: str) -> str:
-    """The path of an actor's top-level ancestor, which for an entity is its type. Actors without a name are one family.
+    """Return the first segment of an actor's path, to group log lines. All generated names give ``/$``.
 
     Examples:
         >>> family_of("/cart/user-1/child"), family_of("/$17")
@@ -238,7 +238,7 @@ def enable_loggers() -> None:
 
 
 def _clean_record(record: logging.LogRecord) -> bool:
-    """Escape and truncate the message and the traceback of a record. A harmless record stays as it is."""
+    """A logging filter that escapes and truncates a record's message and traceback in place. It always returns True."""
     with suppress(Exception):  # the handlers of `logging` report arguments that do not match the message
         message = record.getMessage()
         if len(message) > MAX_MESSAGE or not message.isprintable():

@@ -47,11 +47,11 @@ class ChannelSource(Protocol[M_co]):
     open_receivers: int
 
     def receive_nowait(self) -> M_co:
-        """See `MailboxReceiveChannel.receive_nowait`."""
+        """Take the next message from the mailbox, or raise ``WouldBlock``; see `MailboxReceiveChannel.receive_nowait`."""
         ...
 
     async def receive(self, side: MailboxReceiveChannel[Any]) -> M_co:
-        """See `MailboxReceiveChannel.receive`."""
+        """Wait for the next message. ``side`` is the calling channel: closing it ends the wait with an error."""
         ...
 
     def close_receiver(self, side: object) -> None:

@@ -697,12 +697,12 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
 
     @property
     def node_id(self) -> str:
-        """The id of the node. With ``port=0``, the default id contains the port from the start of the block."""
+        """The id of the node. With ``port=0``, the default id contains the chosen port only once the system has started."""
         return self._runtime.node_id
 
     @property
     def address(self) -> ActorAddress:
-        """The address of the node. With ``port=0``, it contains the port from the start of the block."""
+        """The address of the node. With ``port=0``, it contains the chosen port only once the system has started."""
         return self._runtime.address_of("/", 0)
 
     def resolve(self, uri: str | ActorAddress) -> ActorRef[Any]:
@@ -845,7 +845,7 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
 
     @property
     def inspector(self) -> Inspector:
-        """The view into the whole cluster: its members, its busiest and its stuck entities, its dead letters and its store.
+        """Queries for operators about the whole cluster: members, busy and stuck entities, dead letters and the store.
 
         Examples:
             >>> print((await system.inspector.entity("Account", "ann")).state)
@@ -853,7 +853,10 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
         return Inspector(self._inspection.handle)
 
     async def _reports_of_workers(self, host: str, port: int | None) -> list[NodeReport]:
-        """The report of this node, and those of the other workers of the web server that listens at an address."""
+        """Return the metrics of this node, and of the nodes in the other worker processes of the same web server.
+
+        ``host`` and ``port`` are the address on which that web server listens.
+        """
         reports = [self.report()]
         if self._runtime.running and self.health in ("ready", "leaving"):  # otherwise, it has no members to ask
             request = GetWorkers(self._runtime.env.host_name(), host, port)

@@ -46,7 +46,7 @@ _Files = tuple[Path, Path, Path]
 
 
 class _Loaded(NamedTuple):
-    """The contexts from the files, and the content of the own certificate. Times are in seconds since 1970."""
+    """The SSL contexts built from the certificate files, with the certificate's URIs and expiry, in seconds since 1970."""
 
     server: ssl.SSLContext
     client: ssl.SSLContext
@@ -110,7 +110,7 @@ class Config:
         return next((unquote(uri.removeprefix(prefix)) for uri in self._loaded.uris if uri.startswith(prefix)), None)
 
     def check_own(self, system: str, role: str, node_id: str = "") -> None:
-        """Check that peers will accept the certificate.
+        """Check that this certificate is issued for the cluster ``system``, the role "node" or "client", and ``node_id``.
 
         Raises:
             SettingsError: it is for another cluster, role or node.
@@ -172,7 +172,7 @@ class Config:
 
 
 def _hash(files: _Files) -> bytes:
-    """A hash of the files, which changes with them. A missing file counts as empty."""
+    """Hash the contents of the certificate, CA and key files, to detect changes. A missing file counts as empty."""
     content = sha256()
     for path in files:
         with suppress(OSError):
@@ -405,7 +405,7 @@ def _explain_read(error: ssl.SSLError) -> str:
 
 
 def explain(error: OSError) -> str:
-    """Describe an error of TLS or of a file."""
+    """Return a readable reason for a failed TLS handshake or an unreadable certificate file, for error messages."""
     cause = error.reason if isinstance(error, ssl.SSLError) else error.strerror
     reason = (cause or str(error)).replace("_", " ").lower()
     if isinstance(error, ssl.SSLCertVerificationError):

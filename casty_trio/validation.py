@@ -32,12 +32,12 @@ def is_typed_dict(cls: Any) -> bool:
 
 
 def refuse(what: str, value: object, allowed: str) -> NoReturn:
-    """Raise a `SettingsError` for a value that is not allowed."""
+    """Raise a `SettingsError` with the message "<what> must be <allowed>, not <value>"."""
     raise SettingsError(f"{what} must be {allowed}, not {safe_repr(value):.200}")
 
 
 def check_message(what: str, value: Any) -> Any:
-    """Return a message. A class is refused, because the program probably forgot to create an instance."""
+    """Return ``value``, the argument named ``what``. Raise `SettingsError` if it is a class, and not a message instance."""
     if isinstance(value, type):
         refuse(what, value, f"a message, such as {value.__name__}(), and no class")
     return value
@@ -59,7 +59,10 @@ def check_number(what: str, value: object, allowed: str, minimum: float, maximum
 
 
 def check_seconds(what: str, value: Any, *, positive: bool = False, finite: bool = False) -> None:
-    """Check for a time in seconds, 0 or more. ``math.inf`` is allowed unless the time must be finite."""
+    """Raise `SettingsError` unless the argument named ``what`` is a number of seconds, 0 or more.
+
+    ``positive`` excludes 0, and ``finite`` excludes ``math.inf``.
+    """
     allowed = f"seconds, {'more than 0' if positive else '0 or more'}{' and finite' if finite else ''}"
     check_number(what, value, allowed, 0, MAX_DURATION if finite else math.inf)
     if positive and not value > 0:
@@ -75,7 +78,10 @@ Interval = Annotated[float, partial(check_seconds, positive=True, finite=True)]
 
 
 def check_fields(value: object) -> None:
-    """Check each field of a dataclass by the function in its type, such as `Seconds`. Call it in ``__post_init__``."""
+    """Validate each field of a dataclass with the function in its ``Annotated`` type, such as `Seconds`.
+
+    Call it in ``__post_init__``. An invalid value raises `SettingsError`.
+    """
     cls: Any = type(value)
     for name, check in _field_checks(cls).items():
         check(f"{cls.__name__}.{name}", getattr(value, name))
@@ -88,44 +94,44 @@ def _field_checks(cls: type[Any]) -> dict[str, Callable[[str, Any], None]]:
 
 
 def check_choice(what: str, value: object, choices: Collection[object]) -> None:
-    """Check that a value is one of ``choices``."""
+    """Raise `SettingsError` unless the argument named ``what`` is one of ``choices``."""
     if value not in choices:
         refuse(what, value, f"one of {', '.join(map(repr, choices))}")
 
 
 def check_flag(what: str, value: object) -> None:
-    """Check for a bool."""
+    """Raise `SettingsError` unless the argument named ``what`` is a bool."""
     if not isinstance(value, bool):
         refuse(what, value, "True or False")
 
 
 def check_instance(what: str, value: object, kind: type) -> None:
-    """Check for None or an instance of a class."""
+    """Raise `SettingsError` unless the argument named ``what`` is None or an instance of ``kind``."""
     if value is not None and not isinstance(value, kind):
         refuse(what, value, f"of class {kind.__module__}.{kind.__qualname__}")
 
 
 def check_given(what: str, value: object, cls: type[Any]) -> None:
-    """Check for an instance of a class. None is not allowed."""
+    """Raise `SettingsError` unless the argument named ``what`` is an instance of ``cls``. None is not allowed."""
     if value is None:
         refuse(what, value, f"of class {cls.__module__}.{cls.__qualname__}")
     check_instance(what, value, cls)
 
 
 def check_callable(what: str, value: object) -> None:
-    """Check for a callable."""
+    """Raise `SettingsError` unless the argument named ``what`` is callable."""
     if not callable(value):
         refuse(what, value, "a function")
 
 
 def check_awaitable(what: str, value: object) -> None:
-    """Check for an awaitable."""
+    """Raise `SettingsError` unless the argument named ``what`` is awaitable."""
     if not inspect.isawaitable(value):
         refuse(what, value, "awaitable")
 
 
 def check_hook(what: str, value: object) -> None:
-    """Check for None or a callable."""
+    """Raise `SettingsError` unless the argument named ``what`` is None or callable."""
     if value is not None and not callable(value):
         refuse(what, value, "a function")
 
@@ -162,7 +168,7 @@ def check_port(what: str, value: object, *, minimum: int = 0) -> None:
 
 
 def check_permission(what: str, value: Any) -> None:
-    """Check for a bool, or a tuple of the names of client certificates."""
+    """Raise `SettingsError` unless the setting named ``what`` is a bool, or a tuple of names of client certificates."""
     if not isinstance(value, bool | tuple | list):
         refuse(what, value, "True, False, or a tuple with the names of client certificates, such as ('ann',)")
     for name in cast("tuple[object, ...]", () if isinstance(value, bool) else value):
@@ -177,7 +183,7 @@ Port = Annotated[int, partial(check_port, minimum=1)]
 
 
 def check_addresses(what: str, value: Iterable[object]) -> tuple[tuple[str, int], ...]:
-    """Return the addresses in an argument, pairs of host and port, without duplicates."""
+    """Validate the argument named ``what`` as pairs of host and port, and return them without duplicates."""
     allowed = "addresses, each a host and a port such as ('10.0.0.1', 25520) or system.self_node.address"
     if isinstance(value, str | bytes) or not isinstance(value, Iterable):
         refuse(what, value, allowed)
@@ -194,7 +200,7 @@ def check_addresses(what: str, value: Iterable[object]) -> tuple[tuple[str, int]
 
 
 def check_roles(what: str, value: Iterable[object] | None) -> tuple[str, ...]:
-    """Return the roles in an argument, sorted and without duplicates; () for None."""
+    """Validate the argument named ``what`` as node roles, and return them sorted and without duplicates; () for None."""
     value = () if value is None else value
     roles = [value] if isinstance(value, str | bytes) or not isinstance(value, Iterable) else [*value]
     for role in roles:
@@ -206,7 +212,7 @@ def check_roles(what: str, value: Iterable[object] | None) -> tuple[str, ...]:
 
 
 def check_role(what: str, value: object) -> str:
-    """Return the role in an argument; "" for None."""
+    """Validate the argument named ``what`` as the name of a node role, and return it; "" for None."""
     if value is None:
         return ""
     if not isinstance(value, str) or not 0 < len(value) <= MAX_ROLE_LENGTH:
@@ -215,7 +221,7 @@ def check_role(what: str, value: object) -> str:
 
 
 def check_types(what: str, value: Iterable[object] | None) -> tuple[object, ...]:
-    """Return the message types in an argument; () for None."""
+    """Validate the argument named ``what`` as an iterable of message types, and return it as a tuple; () for None."""
     value = () if value is None else value
     if isinstance(value, str | bytes) or not isinstance(value, Iterable):
         refuse(what, value, "an iterable of message types")

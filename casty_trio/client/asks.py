@@ -44,7 +44,7 @@ class AskStream(Protocol):
 
 
 class ClientAsk(msgspec.Struct, eq=False):
-    """An ask whose message goes to the cluster. It is the `Carrier` of its reply ref.
+    """A client's record of an ask that it has sent to the cluster. It keeps the message, so that it can be sent again.
 
     Attributes:
         slot: the reply ref.
@@ -74,13 +74,16 @@ class ClientAsk(msgspec.Struct, eq=False):
         self.slot.tell(value)
 
     def fail(self, error: Any) -> None:
-        """End the ask with an exception, unless it has ended or can be repeated."""
+        """Fail the ask with ``error``, or send it again if its entity is durable and the error allows a retry.
+
+        No effect if the ask has ended.
+        """
         if not self.slot.closed and not self.asks.repeat(self, error):
             self.forget()
             self.slot.fail(after_repetition(error) if self.repeated else error)
 
     def forget(self) -> None:
-        """Remove the ask without a notice to the node, which has ended it or has never got it."""
+        """Remove the ask from the client's open asks, without sending a cancellation to the node."""
         if self.asks.open.pop(self.number, None) is not None:
             self.slot.carrier = None
 
@@ -131,7 +134,10 @@ class ClientAsks:
             raise
 
     def find(self, number: int) -> ClientAsk | None:
-        """The open ask with this number. It may be an ask of a local actor that has sent the reply ref to the cluster."""
+        """Return the open ask for the number in a received reply; None if it has ended.
+
+        This includes an ask to an actor of this client, if that actor has passed the reply ref on to the cluster.
+        """
         ask = self.open.get(number)
         if ask is not None:
             return None if ask.slot.closed else ask
@@ -139,7 +145,7 @@ class ClientAsks:
         return None if slot is None else ClientAsk(self, number, slot, slot)
 
     def on_delay(self, frame: DelayFrame) -> None:
-        """Keep the reason why an ask has no reply yet."""
+        """Record a node's report of why an ask has no reply yet. It becomes the explanation in `AskTimeoutError`."""
         if frame.ask in self.open:
             self.open[frame.ask].slot.on_delay(frame.delay)
 
@@ -152,7 +158,9 @@ class ClientAsks:
     # --- Repetitions --------------------------------------------------------------------------------------------------
 
     def repeat(self, ask: ClientAsk, error: Exception) -> bool:
-        """Send the message of an ask again soon. Returns False if the caller has to fail the ask with the error.
+        """Schedule a retry of an ask that has failed with ``error``. Returns False if the caller has to fail it instead.
+
+        Only asks of durable entities are retried, after temporary errors and within their timeout.
 
         All repetitions of a client pass here. Nodes also repeat asks: see `SentEntityAsk.repeat`.
         """
@@ -172,7 +180,7 @@ class ClientAsks:
         return True
 
     def is_old(self, ask: ClientAsk) -> bool:
-        """Whether the ask started more than `REPEAT_FOR` seconds ago, so that it must not be repeated."""
+        """Whether the ask is too old for a retry: after `REPEAT_FOR` seconds, its entity may not recognize a duplicate."""
         return self._actors.env.now() >= ask.asked_at + REPEAT_FOR
 
     def end_old(self, ask: ClientAsk) -> None:
@@ -196,7 +204,11 @@ class ClientAsks:
 
 
 def ask_error(error: Exception, prefix: str = "") -> Exception:
-    """Convert the error of a message that could not be sent into the one that is documented for asks."""
+    """Convert the error of an ask's unsent message into the exception that the asker gets.
+
+    A full connection gives `MailboxFullError`, and a closed one `SystemClosedError`, with ``prefix`` before the message.
+    Other errors are returned unchanged.
+    """
     if isinstance(error, LinkFullError):
         return MailboxFullError(f"{prefix}{error}")
     if isinstance(error, LinkClosedError):

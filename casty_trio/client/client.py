@@ -288,7 +288,7 @@ class ClusterClient(ScheduleAccess, Asker):
     def region_ref(
         self, key: str, factory: Callable[[str], Behavior[M]], *, num_shards: int | None = None
     ) -> ActorRef[ShardEnvelope[M]]:
-        """Return the same as `entity_ref`, for programs that share the factory of the entities with the nodes.
+        """Return the ref to all entities of a sharded type, which takes `ShardEnvelope`s. ``factory`` gives it its type.
 
         Parameters:
             key: the name under which the cluster spawned the type.
@@ -395,6 +395,8 @@ class ClusterClient(ScheduleAccess, Asker):
 
         If there is no such actor, the message becomes a dead letter on the contact.
 
+        With ``local_affinity``, an actor on the contact is preferred. ``receptionist`` is the name of the registry.
+
         Raises:
             EncodeError: the message cannot be encoded.
         """
@@ -405,7 +407,10 @@ class ClusterClient(ScheduleAccess, Asker):
         self._path_ref(SEND_TO_ALL, receptionist, actor_path(path)).tell(message)
 
     def publish(self, topic: Topic[M] | str, message: M, *, receptionist: str = RECEPTIONIST) -> None:
-        """Send a message to the actors registered with `register_subscriber` for a topic; in each group, to one."""
+        """Send a message to the actors that the nodes have registered for a topic with `register_subscriber`.
+
+        Of the subscribers that share a group name, only one gets it.
+        """
         self._path_ref(PUBLISH, receptionist, topic_name(topic)).tell(message)
 
     @overload
@@ -477,7 +482,9 @@ class ClusterClient(ScheduleAccess, Asker):
 
     @property
     def inspector(self) -> Inspector:
-        """The view into the whole cluster, through the contact. The nodes have to permit it; see `AccessSettings`.
+        """Queries for operators about the whole cluster, such as its members and the states of its entities.
+
+        The nodes have to permit them; see `AccessSettings`.
 
         Examples:
             >>> print((await client.inspector.entity("Account", "ann")).state)

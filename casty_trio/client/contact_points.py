@@ -50,7 +50,7 @@ LASTING_REFUSALS: Final = PERMANENT | UNTRUSTED
 
 
 def accepting_members(topology: TopologySnapshot, role: str) -> list[Member]:
-    """The reachable members with this role; "" means any role. Not all of them have a status in `SERVING`."""
+    """Return the reachable members with the ``role`` that accepts clients ("" for any), also joining and leaving ones."""
     return [each for each in topology.members if role in ("", *each.roles) and each not in topology.unreachable]
 
 
@@ -83,7 +83,7 @@ class ContactFinder:
 
     @property
     def points(self) -> tuple[Contact, ...]:
-        """All contact points without duplicates."""
+        """The addresses that the client may dial: members that it has learned of, and given or discovered nodes."""
         return tuple(dict.fromkeys((*self._members, *self.seeds)))
 
     def candidates(self) -> tuple[Contact, ...]:
@@ -101,7 +101,7 @@ class ContactFinder:
             self._publish_changes(before)
 
     def set_seeds(self, contacts: tuple[Contact, ...]) -> None:
-        """Replace the nodes that the discovery found before."""
+        """Store the latest result of the discovery in place of the previous one, and publish the changed contact points."""
         before = self.points
         self.seeds = contacts
         self._publish_changes(before)
@@ -118,7 +118,7 @@ class ContactFinder:
                 publish(ContactPointAdded, *contact)
 
     def mark_working(self, contact: Contact) -> None:
-        """Note that a node has sent the state of the cluster; the next search starts without a delay."""
+        """Record that the connection to a contact point has succeeded: clear its failure, and reset the back-off."""
         self._rounds = 0
         self._seeds_are_current = self._discovery is None
         self._failed = [each for each in self._failed if each != contact]
@@ -133,7 +133,9 @@ class ContactFinder:
     # --- Connecting -------------------------------------------------------------------------------------------------------
 
     async def connect(self, timeout: float, *, is_first: bool) -> tuple[Contact, Link] | None:
-        """Dial all contact points, round after round, until one accepts. The time of a reconnect starts at `lost_at`.
+        """Dial the contact points repeatedly until one accepts, and return its address and the connection.
+
+        ``is_first`` is False for a reconnect. Then ``timeout`` counts from the loss of the previous contact.
 
         Returns:
             None if it is the first connection, no contact point has accepted, and the client `can_do_without_node`.
@@ -182,7 +184,7 @@ class ContactFinder:
         return directory is not None and directory.has_cluster and not self._settings.needs_node
 
     def connect_error(self, timeout: float) -> Exception:
-        """The `ConnectError` for the current search, which has lasted so many seconds."""
+        """Create the `ConnectError` for no connection within ``timeout`` seconds, with a note for each contact point."""
         errors = dict(self._errors)
         places = ", ".join(format_address(*contact) for contact in self.points)
         places = places or f"none is known: {errors.pop('discovery', 'the discovery was not called')}"
@@ -202,7 +204,7 @@ class ContactFinder:
             raise self._with_notes(first, errors)
 
     def _with_notes(self, failed: Exception, errors: dict[str, Exception]) -> Exception:
-        """Add the last error of each contact point and of the discovery as notes, except ``failed`` itself."""
+        """Return ``failed`` with a note for each other error in ``errors``, whose keys are addresses or "discovery"."""
         places = [format_address(*contact) for contact in self.points]
         for place in dict.fromkeys((*places, *errors)):
             if errors.get(place, failed) is not failed:
@@ -210,9 +212,10 @@ class ContactFinder:
         return failed
 
     async def _dial_all(self, errors: dict[str, Exception], *, is_first: bool) -> tuple[Contact, Link] | None:
-        """Dial each contact point once, and return the first that accepts.
+        """Dial each contact point once, and return the first that accepts, with its connection; None if none does.
 
-        A node may reply late over a slow network, or never. So its dial goes on while the next contact points are dialled.
+        A slow dial goes on while the next ones start. Failures are put into ``errors`` by address. During the client's first
+        connect (``is_first``), they are only logged after some seconds.
         """
         links: list[tuple[Contact, Link]] = []
 
@@ -250,7 +253,10 @@ class ContactFinder:
                     await link.run(lambda kind, body: None)
 
     async def _discover(self, discovery: Lookup, errors: dict[str, Exception], *, is_first: bool) -> bool:
-        """Ask the discovery, and return whether it has found a node."""
+        """Update the contact points from the discovery, and return whether it has found a node.
+
+        A failure is put into ``errors``. During the client's first connect (``is_first``), a `WrongStoreError` is raised.
+        """
         timeout = self._settings.discovery_timeout
         errors.setdefault("discovery", DiscoveryError("it has not replied"))
         error = DiscoveryError(f"it did not reply in {timeout:g} s")
@@ -271,6 +277,9 @@ class ContactFinder:
         return False
 
     async def _back_off(self, minimum: float = 0.0) -> None:
-        """Wait longer in each round, but dial once more before the deadline of the caller."""
+        """Sleep before the contact points are dialled again: ``minimum`` seconds or more, and longer after each failure.
+
+        The sleep is shortened so that one more attempt fits before the caller's deadline.
+        """
         left = anyio.current_effective_deadline() - anyio.current_time()
         await anyio.sleep(max(min(minimum, left / 2), RETRY.delay(self._rounds, self._runtime.env.rng, left)))

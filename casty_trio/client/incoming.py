@@ -24,7 +24,9 @@ from casty_trio.transport.link import Link
 
 
 class NodeAsk(ReplySlot):
-    """The client's record of a node's ask. It only reports failures: the actor replies to the ref in the message.
+    """An ask that a node has sent to an actor of this client. It serves to send the node an error if the ask fails.
+
+    A reply does not pass through it: the actor replies to the ref in the message.
 
     Parameters:
         link: the connection that the ask came from.
@@ -91,7 +93,7 @@ class IncomingMessages:
         self.watches: dict[ActorRef[Any], dict[tuple[Link, int], None]] = {}
 
     def on_frame(self, link: Link, frame: messages.ActorFrame) -> None:
-        """Deliver a message, or start a watch."""
+        """Deliver a node's message to an actor of this client, or register the node's request to watch such an actor."""
         runtime = self._runtime
         if frame.path.startswith(messages.WATCH_PATH):
             self._on_watch(link, frame.path.removeprefix(messages.WATCH_PATH), frame.incarnation)

@@ -17,7 +17,7 @@ NO_SERVICES = "only the actors of nodes offer services: send the ref of this act
 
 
 class ClientListings(RemoteListings):
-    """The services of the cluster, as the contact has reported them. The receptionist of the client's actors lists them.
+    """A client's copy of the services that are registered in the cluster. Look-ups of services read this copy.
 
     The contact sends the changes since a version. Large changes come in several frames, and are applied with the last one.
     If a change is missing, the client ends the connection, and the next one starts with all services.
@@ -59,7 +59,7 @@ class ClientListings(RemoteListings):
         raise NotSupportedOnClientError(NO_SERVICES)
 
     def on_frame(self, body: memoryview) -> None:
-        """Handle a report of services.
+        """Apply an update of the cluster's services from the contact. An update in several frames applies with the last.
 
         Raises:
             ProtocolError: it is malformed, too large, or does not follow the version that this client has.

@@ -30,7 +30,7 @@ log: Log = library_logger("client")
 
 
 class ClientParts:
-    """Creates the parts of one client, and passes received frames to them. A part gets only parts that exist before it.
+    """Creates the internal objects of a `ClusterClient`, such as connections and routing, and passes them received frames.
 
     Attributes:
         contact: the connection to the contact.

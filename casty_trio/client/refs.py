@@ -61,7 +61,7 @@ PAUSE: Final = 0.2
 
 
 class ClientRefs:
-    """Encodes and decodes refs in messages, and has the parts of the client that refs use to send."""
+    """Creates, encodes and decodes the refs of a client. It also gives them the codec and the router for sending."""
 
     def __init__(self, runtime: ClientRuntime, router: StreamRouter) -> None:
         self.runtime: ClientRuntime = runtime
@@ -72,7 +72,7 @@ class ClientRefs:
         self.state_codec: StateCodec = StateCodec(self.codec, self._write_lasting_ref, self.read_ref)
 
     def entity_ref(self, shard_type: str, entity_id: str | None, num_shards: int | None = None) -> ActorRef[Any]:
-        """See `ClusterClient.entity_ref`."""
+        """Return the ref to an entity or, without an id, to its whole sharded type; see `ClusterClient.entity_ref`."""
         self.runtime.check_open()
         check_name(shard_type, "sharded type")
         if num_shards is not None:
@@ -88,7 +88,7 @@ class ClientRefs:
         return ClientEntityRef[Any](self, shard_type, entity_id)
 
     def write_ref(self, ref: ActorRef[Any]) -> tuple[int, bytes]:
-        """Encode a ref in a message.
+        """Encode a ref in an outgoing message. Returns its MessagePack extension type and payload.
 
         Raises:
             EncodeError: the ref belongs to another client or system.
@@ -113,7 +113,7 @@ class ClientRefs:
         return self.write_ref(ref) if isinstance(ref, ClientEntityRef) else None  # others do not outlive their nodes
 
     def read_ref(self, code: int, payload: memoryview) -> ActorRef[Any]:
-        """Decode a ref in a message.
+        """Decode a ref in a received message. ``code`` is its MessagePack extension type.
 
         Raises:
             DecodeError: it is malformed.
@@ -135,7 +135,7 @@ class ClientRefs:
 
 
 class ClusterRef(AskableRef[M]):
-    """The base of all refs to actors of the cluster. Subclasses encode a message and choose its stream."""
+    """The base of a client's refs to actors of the cluster. Subclasses encode a message and choose its connection."""
 
     __slots__ = ("refs", "runtime")
     unsupported: ClassVar[str] = (
@@ -165,11 +165,11 @@ class ClusterRef(AskableRef[M]):
         """
 
     def route(self, message: object, ask: ClientAsk | None) -> Stream:
-        """Choose the stream for a message; by default, that to the contact."""
+        """Choose the connection for a message; by default, the one to the contact. ``ask`` is None for a tell."""
         return self.refs.router.contact
 
     def submit(self, message: object, ask: ClientAsk) -> None:
-        """Write the message of an ask.
+        """Encode the message of an ask, and queue it on its connection. Each retry of the ask calls this again.
 
         Raises:
             LinkFullError: the queue of the connection is full.
@@ -215,7 +215,7 @@ class ClusterRef(AskableRef[M]):
             raise
 
     async def prepare_send(self, message: object) -> tuple[int, bytes]:
-        """Encode a message for `send` as the kind and body of a frame. Refs of entities also wait for mailbox credit."""
+        """Encode a message for `send` as a frame's kind and body. Refs of entities also wait for room in the mailbox."""
         return self.frame(message, 0, None)
 
     def fail_unsent(self, error: Exception) -> None:
@@ -223,7 +223,7 @@ class ClusterRef(AskableRef[M]):
 
 
 class ClientRegionRef(ClusterRef[ShardEnvelope[M]]):
-    """The ref to all entities of a sharded type. It takes envelopes."""
+    """A client's ref to all entities of a sharded type. Each message is a `ShardEnvelope` with the id of an entity."""
 
     __slots__ = ("shard_type",)
 
@@ -312,7 +312,7 @@ def _entity_frame(
 
 
 class ClientRef(ClusterRef[Any]):
-    """The ref to an actor or ask of a node, by its address. Such refs come in messages."""
+    """A client's ref to an actor or reply ref on a node, by its address. The client gets it in a message or a listing."""
 
     __slots__ = ("_address",)
 
@@ -376,7 +376,7 @@ class PathRef(ClusterRef[Any]):
 
 
 class DataRef(ClusterRef[messages.ValueRequest]):
-    """The ref to the shared values of the contact."""
+    """The ref through which a client sends reads and changes of shared data to its contact node."""
 
     __slots__ = ()
 
@@ -433,7 +433,7 @@ class ClientData(DataAccess):
         return ValueChanges(partial(self._wait_changed, name, copy), lambda: copy.view.value)
 
     async def _wait_changed(self, name: ValueName, copy: _ValueCopy) -> None:
-        """Wait until a value differs from a copy, and update the copy."""
+        """Long-poll the contact until the shared value ``name`` differs from the client's ``copy``, and update the copy."""
         if copy.view.reader.knows_more_classes():
             copy.position = None
         while True:

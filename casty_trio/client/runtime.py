@@ -102,7 +102,7 @@ class ClientRuntime:
     # --- The block --------------------------------------------------------------------------------------------------------
 
     def enter(self) -> None:
-        """Give the client an identity.
+        """Create the client's random name and uid, at the start of its ``async with`` block.
 
         Raises:
             SystemClosedError: the client was entered before, maybe by the process of which this one is a fork.
@@ -129,7 +129,7 @@ class ClientRuntime:
 
     @property
     def is_open(self) -> bool:
-        """Whether tasks can still be started. They cannot after a failure of the client, which also cancels the block."""
+        """Whether the client is inside its ``async with`` block and has not failed, so that it can start tasks."""
         return self.actors.running and not self.failure
 
     def check_open(self) -> None:
@@ -157,8 +157,8 @@ class ClientRuntime:
     async def dial(self, address: tuple[str, int], *, any_cluster: bool = False) -> Link:
         """Open a connection to a node; see `Connector.dial`.
 
-        A stranger may have got the address of a previous member. So the node has to be in the cluster of the last contact,
-        unless ``any_cluster`` is set. If the node refuses the stored secret, that may have been replaced.
+        Unless ``any_cluster`` is set, the node must be in the same cluster as the last contact: another deployment may have
+        taken over its address. If the node refuses the secret and the store has a newer one, the dial is repeated.
         """
         admit = None if any_cluster else self._refuse_stranger
         dial = partial(self.connector.dial, self.identity, *address, admit, Dial(int(address in self.direct)))
@@ -172,7 +172,7 @@ class ClientRuntime:
         return await dial()
 
     def without_store_connection(self) -> AbstractAsyncContextManager[object]:
-        """Return a block in which the client has no connection to its store, which a forked process must not inherit."""
+        """Return a context manager that keeps the client's database connection closed, so that no fork inherits it."""
         return nullcontext() if self.directory is None else self.directory.without_connection()
 
     def _refuse_stranger(self, offer: Offer) -> HandshakeError | None:
@@ -183,7 +183,7 @@ class ClientRuntime:
     # --- Tasks, asks and actors -------------------------------------------------------------------------------------------
 
     def start_soon(self, run: Callable[[], Awaitable[object]], name: str) -> None:
-        """Run a task until the end of the block, also if the block is cancelled."""
+        """Start a background task that runs until the client has shut down, even if the client's block is cancelled."""
         self._nursery.start_soon(run, name)
 
     def call_later(self, delay: float, call: Callable[[], object]) -> ScheduledCall:
@@ -198,7 +198,10 @@ class ClientRuntime:
         watch: bool,
         idempotency_key: str | None = None,
     ) -> Coroutine[Any, Any, Any]:
-        """See `ClusterClient.ask`. Another thread may create the coroutine, so the thread is checked when it runs."""
+        """Return the coroutine that sends a message and waits for its reply; `ClusterClient.ask` has the parameters.
+
+        Another thread may create the coroutine, so the thread is only checked when it runs.
+        """
         if not self.actors.running or self.failure:
             raise self._closed_error()
         if getattr(ref, "runtime", None) is not self and not self.is_local(ref):
@@ -210,7 +213,7 @@ class ClientRuntime:
         return isinstance(ref, ActorRef) and ref.address.uid == self.actors.uid
 
     def find_actor(self, path: str, incarnation: int) -> WatchableRef[Any] | None:
-        """The living actor at a path, or one of its adapters; incarnation 0 matches any."""
+        """Return the client's actor or message adapter at a path; None if there is none. Incarnation 0 matches any."""
         ref = self.actors.lookup(path)
         if not isinstance(ref, LocalRef):
             return find_adapter(self.actors.lookup, path, incarnation)
@@ -219,7 +222,7 @@ class ClientRuntime:
     # --- Lost messages ----------------------------------------------------------------------------------------------------
 
     def drop(self, message: object, reason: str, *, late: bool = False) -> None:
-        """Count, log and publish that a message is lost. ``late`` is for late and second replies."""
+        """Count, log and publish that a message is lost. ``late`` marks a reply to an ended ask: it is logged as debug."""
         self.count_dropped(f"a {type(bare_message(message)).__name__}", reason, late=late)
 
     def drop_unsent(self, ask: ClientAsk | None, error: Exception) -> None:
@@ -229,7 +232,10 @@ class ClientRuntime:
             ask.fail(ask_error(error))
 
     def count_dropped(self, message: str, reason: str, *, late: bool = False) -> None:
-        """Count, log and publish the loss of a message. ``message`` describes it for the log."""
+        """Count, log and publish the loss of a message. ``message`` describes it for the log.
+
+        ``late`` marks a reply to an ask that has ended. That is only logged at the debug level.
+        """
         self.dropped += 1
         if late:  # harmless, and must not use up the log lines for losses
             log.debug("%s was dropped: %s", message, reason)

@@ -71,9 +71,9 @@ class StoredStarts:
         runtime.events.add_listener(Disconnected, self._on_disconnected)
 
     def expect_late_nodes(self) -> None:
-        """Record that the client has started without a node, so that it also stores starts that a node refuses as unknown.
+        """From now on, store the start of a workflow whose class the nodes do not serve, instead of raising an error.
 
-        A new node accepts clients before its program serves the workflow classes.
+        Called if the client has started while no node ran. A new node accepts clients before it serves its workflow classes.
         """
         self._had_no_node = True
 
@@ -132,7 +132,7 @@ class StoredStarts:
 
 
 class StoringHandle(ProxyHandle[A, R]):
-    """The handle of a workflow on a client with a store."""
+    """A client's workflow handle whose ``start`` writes the request to the store if no node can be reached."""
 
     __slots__ = ("_starts",)
 

@@ -82,7 +82,10 @@ def buffered_message(kind: int, body: bytes) -> BufferedMessage:
 
 
 def ends_node_ask(kind: int, body: bytes) -> bool:
-    """Whether a frame is the failure of an ask of a node, which has a meaning on its own connection only."""
+    """Whether a frame tells a node that its ask to an actor of this client has failed.
+
+    Such a frame must not be sent on another connection, because each connection numbers these asks separately.
+    """
     return kind == FrameKind.ACTOR and messages.unpack_actor(body).path == messages.NODE_ASK
 
 
@@ -134,25 +137,35 @@ class Stream(ABC):
 
     @abstractmethod
     def _buffer_or_reroute(self, message: BufferedMessage) -> None:
-        """Buffer a message that could not be written, or send it another way. The errors are those of `write`."""
+        """Buffer a message for which there is no usable connection. The errors are those of `write`.
+
+        A direct stream whose node has left or cannot be reached passes the message to the contact instead.
+        """
 
     def is_waiting(self, ask: int) -> bool:
         """Whether the message of an ask waits for a connection."""
         return self._buffer.has_ask(ask)
 
     def cancel(self, ask: int) -> None:
-        """Drop the message of an ask for which nobody waits, or tell the node, so that it can skip the message."""
+        """Cancel the ask with this number: drop its message if it is still buffered, or tell the node to skip it."""
         if not self._buffer.remove_ask(ask) and self.link is not None:
             with suppress(LinkClosedError, LinkFullError):  # the node drops the ask at its deadline
                 self.link.write(FrameKind.CANCEL, messages.pack(messages.CancelFrame(ask)))
 
     def refuse_reply(self, body: bytes) -> None:
-        """Send the encoded failure of a node's ask whose reply could not be sent. It uses the connection's reserved room."""
+        """Tell an asker on a node that its reply could not be sent. ``body`` is the encoded error frame.
+
+        The frame may exceed the usual limit of the write queue, because a full queue may be the cause.
+        """
         with suppress(LinkClosedError, LinkFullError):  # the ask ends at its timeout
             (self.link.write_reserved if self.link is not None else self.write)(FrameKind.ACTOR, body)
 
     def on_leaving(self) -> None:
-        """Send new messages another way, because the node leaves. But a `NodeStream` still writes to the node's actors."""
+        """Stop writing to a node that leaves the cluster, and confirm this to it.
+
+        New messages are buffered, and later go through the contact, or through a new contact. A direct connection still
+        carries the messages for plain actors, which exist only on that node.
+        """
         if self._active_link is not None:
             with suppress(LinkClosedError, LinkFullError):
                 self._active_link.write(FrameKind.LEAVING, b"")
@@ -161,10 +174,13 @@ class Stream(ABC):
 
     @abstractmethod
     def _redirect_later(self) -> None:
-        """Send new messages another way as soon as the node has handled the earlier ones."""
+        """Schedule the switch from a leaving node to another one, which then gets the buffered messages.
+
+        The delay lets the leaving node handle the earlier messages first, so that the order is kept.
+        """
 
     def take_over(self, message: BufferedMessage) -> None:
-        """Write or buffer a message that has waited for a connection."""
+        """Send a message from the buffer of this or another stream, or buffer it here. If that fails, it is dropped."""
         ask = self._asks.open.get(message.ask)
         if ask is not None:
             if ask.repeated and self._asks.is_old(ask):  # the client's machine was suspended
@@ -194,7 +210,10 @@ class Stream(ABC):
             self.take_over(message)
 
     def _end_link(self, reason: str) -> None:
-        """Put the messages that were not written at the start of the buffer, and fail the asks that were written."""
+        """Clean up after the connection has ended: put its unsent messages back at the start of the buffer.
+
+        Asks that were already sent fail with ``OutcomeUnknownError(reason)``, or are repeated if their entity is durable.
+        """
         link, node_leaves = self.link, self._active_link is None
         self.link = self._active_link = None
         if link is not None:
@@ -211,7 +230,7 @@ class Stream(ABC):
         self._asks.fail_all(OutcomeUnknownError(reason), self._has_written)
 
     def _has_written(self, ask: ClientAsk) -> bool:
-        """Whether the node may have the message of an ask."""
+        """Whether an ask's message was passed to this stream's connection, so that the node may have handled it."""
         return ask.stream is self and not self.is_waiting(ask.number)
 
 
@@ -257,7 +276,7 @@ class ContactStream(Stream):
         self._trim(limit)
 
     def _trim(self, limit: float = math.inf) -> None:
-        """Drop messages while there are more than ``limit``, or too many bytes for a new link."""
+        """Drop the oldest buffered messages until at most ``limit`` are left, and they fit into a connection's queue."""
         while len(self._buffer) > limit or self._buffer.overflowing:
             if not self._drops_messages:
                 self._drops_messages = True
@@ -372,7 +391,10 @@ class ContactStream(Stream):
             log.log(level, "the connection to %s ended: %s", link.peer_name, reason)
 
     def on_state(self) -> None:
-        """Handle a new state of the cluster. The first one on a connection makes the node the contact."""
+        """Complete a new connection when its node first sends the cluster's state. Later calls do nothing.
+
+        This sends the buffered messages, and publishes `Connected`.
+        """
         link = self.link
         if link is None or link is self._active_link or self._node_leaves:
             return
@@ -395,7 +417,10 @@ class ContactStream(Stream):
         self.on_leaving()
 
     def _redirect_later(self, timeout: float = LAST_REPLIES_TIMEOUT) -> None:
-        """Look for another contact when this one has replied to all asks, or after some seconds."""
+        """Close the connection to a leaving contact when it has replied to all asks, or after ``timeout`` seconds.
+
+        The client then connects to another node.
+        """
         self._node_leaves = True
         # A client that follows a shared value or an entity asks the next contact again.
         repeated = messages.FollowValue, messages.ShardQuery
@@ -434,7 +459,10 @@ class NodeStream(Stream):
         self._end_reason = ""  # why this client ends the stream
 
     def _link_for(self, kind: int) -> Link | None:
-        """The connection, if it takes messages of this kind."""
+        """Return the connection for a frame of this kind; None if there is none.
+
+        A leaving node still gets messages for its plain actors, but none for entities.
+        """
         return self.link if kind == FrameKind.ACTOR else self._active_link
 
     def _buffer_or_reroute(self, message: BufferedMessage) -> None:
@@ -466,7 +494,10 @@ class NodeStream(Stream):
         self._runtime.call_later(REDIRECT, self._redirect)
 
     def _redirect(self) -> None:
-        """Pass the buffered messages to the contact, and all later ones except those that still use the connection."""
+        """Send the buffered and all later messages through the contact, because this node leaves or is disconnected.
+
+        Messages for plain actors of the node keep using the direct connection while it lasts.
+        """
         self._redirected = True
         self._route_known.set()
         self._router.unpin(self)
@@ -510,7 +541,7 @@ class NodeStream(Stream):
 
 
 class StreamPin(msgspec.Struct, eq=False):
-    """The stream that the messages for one shard, or for the actors of one node, use.
+    """Keeps the messages for one shard, or for the actors of one node, on the same connection to preserve their order.
 
     Another stream could be faster, and a new message would overtake older ones. So the stream changes only when the last
     message was an ask that has got its reply, or after `SETTLED` seconds without a message.
@@ -521,7 +552,10 @@ class StreamPin(msgspec.Struct, eq=False):
     last_ask: int = 0
 
     def on_reply(self, ask: int) -> None:
-        """Note the reply to an ask: if that was the last message, all messages have arrived."""
+        """Record the reply to the ask with this number.
+
+        If no message was sent after it, all have arrived. So the next one may use another connection without overtaking any.
+        """
         if ask == self.last_ask:
             self.sent_at = -math.inf
 
@@ -575,7 +609,7 @@ class StreamRouter:
         return self._runtime.num_shards[shard_type]
 
     def update(self, topology: TopologySnapshot, members: Iterable[Member], contact_uid: int) -> None:
-        """Use a new state of the cluster; ``members`` are its `accepting_members`."""
+        """Update the routes from a new state of the cluster. ``members`` are the reachable ones that accept clients."""
         is_first, now = not self._contact_uid, anyio.current_time()
         self._shard_homes = dict(topology.shard_homes)
         for name, homes in self._shard_homes.items():
@@ -607,7 +641,10 @@ class StreamRouter:
             self._runtime.call_later(REDIAL.delay(1, self._runtime.env.rng), self._reopen)
 
     def to_entity(self, shard_type: str, entity_id: str, ask: ClientAsk | None) -> Stream:
-        """The stream for a message to an entity."""
+        """Choose the connection for a message to an entity: directly to its shard's node if possible, else the contact.
+
+        ``ask`` is None for a tell.
+        """
         if shard_type not in self.spread:
             return self.contact
         homes = self._shard_homes[shard_type]
@@ -615,7 +652,10 @@ class StreamRouter:
         return self._pinned((shard_type, shard), homes[shard], ask)
 
     def to_node(self, address: ActorAddress, ask: ClientAsk | None) -> Stream:
-        """The stream for a message to an actor or reply ref of a node."""
+        """Choose the connection for a message to an actor's address: directly to its node if possible, else the contact.
+
+        ``ask`` is None for a tell.
+        """
         uid = address.uid
         if not uid:
             place = (address.host, address.port)
@@ -626,7 +666,11 @@ class StreamRouter:
         return self._pinned(("", uid), self._members.get(uid), ask)
 
     def _pinned(self, key: tuple[str, int], member: Member | None, ask: ClientAsk | None) -> Stream:
-        """The stream to a member, or that of earlier messages if a new message could overtake them."""
+        """Choose the connection to ``member``, but keep the previous one for ``key`` while messages may be in flight there.
+
+        This preserves their order. ``key`` is a sharded type and a shard, or "" and the uid of a node. Without a member, the
+        contact is used. The reply to ``ask`` will show that the earlier messages have arrived.
+        """
         now, pin = self._runtime.actors.clock(), self._pins.get(key)
         if pin is None:
             since = self.spread.get(key[0], -math.inf)
@@ -640,7 +684,10 @@ class StreamRouter:
         return pin.stream
 
     def _to_member(self, member: Member | None) -> Stream:
-        """The direct stream to a member, which is opened if necessary; otherwise that to the contact."""
+        """Return the direct connection to a member, and open it if necessary.
+
+        Returns the connection to the contact if ``member`` is None, accepts no clients, or could not be reached recently.
+        """
         if member is None or member.uid == self._contact_uid or member.uid not in self._members:
             return self.contact
         stream = self._streams.get(member.uid)
@@ -665,15 +712,15 @@ class StreamRouter:
         self._runtime.call_later(delay, self._reopen)
 
     def _reopen(self) -> None:
-        """Replace lost connections if the client has actors: a node reaches them only over its own connection."""
+        """Reopen lost direct connections if the client has actors, because nodes cannot dial a client to reach them."""
         for uid in list(self._lost) if self._runtime.actors.meters.actors else ():
             if uid in self._members and self._members[uid].status in SERVING:
                 self._to_member(self._members[uid])
 
     def unpin(self, stream: NodeStream) -> None:
-        """Move the shards of a stream to the contact, because its unsent messages go there, too.
+        """Route the messages for all shards that have used this direct connection through the contact.
 
-        The actors of its node follow when the connection has ended.
+        Its unsent messages go there too, so the order is kept. Messages for plain actors switch only when it has ended.
         """
         for (shard_type, _), pin in self._pins.items():
             if pin.stream is stream and (shard_type or stream.link is None):

@@ -381,11 +381,14 @@ class SyncQueues:
         limit: int | EllipsisType | None = ...,
         limit_per_key: int | EllipsisType | None = ...,
     ) -> None:
-        """Replace limits of the class until `reset_limits`; see `Queues.set_limits`."""
+        """Override how many workflows of a queue may run, in all and for each key, until `reset_limits`.
+
+        ``...`` leaves a limit unchanged, and None means no limit. See `Queues.set_limits`.
+        """
         self._connection.call(lambda client: client.queues.set_limits(queue, limit=limit, limit_per_key=limit_per_key))
 
     def reset_limits(self, queue: str | type[WorkflowShape[Any, Any]], /) -> None:
-        """Return to the limits of the class; see `Queues.reset_limits`."""
+        """Undo `set_limits`: the queue has the limits that its workflow class declares again."""
         self._connection.call(lambda client: client.queues.reset_limits(queue))
 
 
@@ -457,7 +460,10 @@ class _NamedSchedules(AsyncIterator[tuple[str, ScheduleInfo]]):
 
 
 class _SyncIterator(Iterator[tuple[K, T]]):
-    """Iterates over pairs of a key and a value. After a fork or Ctrl-C, a new async iterator starts after the last key."""
+    """A blocking iterator over an async iterator of the client, such as that of ``find``. Items are (key, value) pairs.
+
+    After a fork or Ctrl-C, it creates a new async iterator that continues after the last key.
+    """
 
     def __init__(
         self, connection: SyncConnection, start: Callable[[ClusterClient, K], AsyncIterator[tuple[K, T]]], after: K

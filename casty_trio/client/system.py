@@ -29,7 +29,7 @@ NEEDS_NODE = (Broadcasted, Durable, Projection, Sharded, Singleton)
 
 
 class ClientSystem(ScheduleAccess, System):
-    """The client as its actors see it. `ClusterClient` describes the methods."""
+    """The ``ctx.system`` of actors that run in a client. Its methods work as those of `ClusterClient`."""
 
     def __init__(self, refs: ClientRefs, data: ClientData, starts: StoredStarts | None) -> None:
         self._starts = starts

@@ -53,7 +53,7 @@ class State(Enum):
 
 
 class Follower(BufferedEvents):
-    """The iterator of one ``follow`` block.
+    """Buffers the messages of a topic for one ``async with client.follow(...)`` block, which iterates over it.
 
     Attributes:
         decided: set when the block can be entered, or has failed.
@@ -73,10 +73,10 @@ class Follower(BufferedEvents):
 
 
 class SharedSubscription(msgspec.Struct, eq=False):
-    """One topic, and the blocks that follow it.
+    """A client's single subscription to a topic, which all its ``client.follow(...)`` blocks for that topic share.
 
     Attributes:
-        in_gap: see `Following`.
+        in_gap: whether messages are being lost, because the contact does not receive those of some member.
     """
 
     request: Follow
@@ -85,14 +85,17 @@ class SharedSubscription(msgspec.Struct, eq=False):
     in_gap: bool = False
 
     def admit(self, follower: Follower) -> None:
-        """Let a follower enter its block, unless it has done so."""
+        """Wake a caller that waits to enter ``client.follow(...)``. It first gets `Lagged` if messages are being lost."""
         if not follower.decided.is_set():
             follower.decided.set()
             if self.in_gap:
                 follower.lag(None)
 
     def confirm(self, missed: int | None) -> None:
-        """Mark the subscription as confirmed by the contact, admit waiting followers, and report ``missed`` messages."""
+        """Record that the contact has confirmed the subscription, and let waiting ``follow`` blocks start.
+
+        Unless ``missed`` is 0, their iterators get a `Lagged` for that many lost messages. None is an unknown number.
+        """
         if self.state is not State.CONFIRMED:
             self.state = State.CONFIRMED
             self.lag(None)
@@ -102,7 +105,7 @@ class SharedSubscription(msgspec.Struct, eq=False):
             self.lag(missed)
 
     def lag(self, count: int | None) -> None:
-        """Report missed messages to the followers that have entered their block."""
+        """Put a `Lagged` for ``count`` lost messages into each running ``follow`` iterator. None is an unknown number."""
         for follower in self.followers:
             if follower.decided.is_set():
                 follower.lag(count)
@@ -132,7 +135,10 @@ class FollowedTopics:
 
     @asynccontextmanager
     async def follow(self, receptionist: str, topic: str, capacity: int) -> AsyncGenerator[AsyncIterator[Any]]:
-        """See `ClusterClient.follow`."""
+        """Subscribe to a topic for the block, and yield an iterator that buffers up to ``capacity`` of its messages.
+
+        ``receptionist`` names the registry in which the nodes have registered the topic. See `ClusterClient.follow`.
+        """
         follower = Follower(capacity)
         await checkpoint_if_cancelled()
         subscription = self._by_name.get((receptionist, topic)) or self._add(receptionist, topic)
@@ -187,7 +193,7 @@ class FollowedTopics:
     # --- The contact ------------------------------------------------------------------------------------------------------
 
     def on_connect(self, link: Link) -> None:
-        """Request all topics from a new contact."""
+        """Subscribe again to all followed topics, on the connection to a new contact."""
         self._link = link
         for subscription in self._by_number.values():
             self._request(subscription)
@@ -210,7 +216,7 @@ class FollowedTopics:
                 self._link.write_always(FrameKind.FOLLOW, messages.pack(frame))
 
     def on_report(self, body: memoryview) -> None:
-        """Handle a FOLLOWING frame.
+        """Handle the contact's notice that a subscription is confirmed or refused, or has missed messages.
 
         Raises:
             ProtocolError: it is malformed.
@@ -227,7 +233,7 @@ class FollowedTopics:
                 raise ProtocolError("this report about topics has no meaning for a client")
 
     def on_published(self, body: memoryview) -> None:
-        """Handle a PUBLISHED frame.
+        """Decode a published message, and pass it to all ``follow`` iterators of its topic.
 
         Raises:
             ProtocolError: it is malformed.

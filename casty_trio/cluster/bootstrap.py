@@ -91,7 +91,7 @@ class Bootstrap:
         now: the time in seconds.
         required: how many nodes found a cluster together, this node included; None for a majority of the seeds.
         found_after: the time before which this node founds nothing, because it expects a survey from a cluster.
-        moves: see `Join`.
+        moves: whether the previous cluster of this node has dissolved to join another one.
 
     Attributes:
         may_found: whether this node has the right to found a cluster now.
@@ -162,7 +162,10 @@ class Bootstrap:
         return messages
 
     def receive(self, now: float, sender: Address, message: Message) -> list[SendToAddress]:
-        """Handle a survey, a founding claim, or a reply to either. Other messages are ignored."""
+        """Handle another node's query for a cluster, its request to found one, or a reply to either.
+
+        Returns the messages to send. Other kinds of messages are ignored.
+        """
         match message:
             case Survey(0):
                 if self._required is not None and sender not in self._seeds:
@@ -191,7 +194,10 @@ class Bootstrap:
     # --- Decisions ----------------------------------------------------------------------------------------------------
 
     def _next_step(self, now: float) -> list[SendToAddress]:
-        """Join a cluster if there is one, otherwise claim the right to found one if this node may."""
+        """Return a request to join a reported cluster. If there is none, request the right to found one from the seeds.
+
+        The list is empty while this node has to wait.
+        """
         if now < self._joining_until:
             return []
         contact = self._best_contact(now)
@@ -220,7 +226,10 @@ class Bootstrap:
         return self._claim_until > -math.inf
 
     def _send_claim(self, now: float) -> list[SendToAddress]:
-        """Send the founding claim to the seeds in no cluster that have not received it since the last survey."""
+        """Return this node's requests for the right to found a cluster, one for each seed that is in no cluster.
+
+        Each seed gets the request at most once between two polls of the seeds.
+        """
         new = [address for address, _ in self._seeds_in_no_cluster(now) if address not in self._claim_sent_to]
         self._claim_sent_to.update(new)
         return [_send(address, FoundingClaim(self._claim_number)) for address in new]
@@ -251,7 +260,10 @@ class Bootstrap:
 
     @property
     def _counts_itself(self) -> bool:
-        """Whether this node belongs to the nodes of which a majority is needed."""
+        """Whether this node's own vote counts towards founding a cluster.
+
+        It does if this node or another one lists it as a seed, if there are no seeds, or if the quorum is a fixed number.
+        """
         if self._required is not None or not self._seeds or self._is_seed:
             return True
         return any(reply.counts for _, reply in self._replies.values())

@@ -128,7 +128,7 @@ class ClientTopology:
         )
 
     def client_subscribed(self, connection: PeerConnection) -> None:
-        """Send the state to a new client."""
+        """Send the members and the homes of shards to a new client, and subscribe it to their changes."""
         self.changed()
         self.clients.subscribed(connection)
 

@@ -25,7 +25,10 @@ LEASE_RETRY: Final = 0.5
 
 
 async def probe_lease(node: Node, lease: Lease) -> None:
-    """Send one request to the lease, so that a wrong address or password shows before a member fails."""
+    """Test whether the lease's server can be reached, and log an error if not. This does not acquire the lease.
+
+    So a wrong address or password is noticed at the start, and not only when a member fails.
+    """
     text = (
         "the lease of KeepLease cannot be requested, so all nodes may stop when a member fails; "
         "check its address and account: %s"

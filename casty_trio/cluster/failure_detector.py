@@ -188,12 +188,15 @@ class MonitoredMember(msgspec.Struct):
         return self.acked_ping_sent_at > -math.inf
 
     def excuse(self, now: float) -> None:
-        """Stop the probe, and give the member the full time to reply again."""
+        """Restart the member's heartbeat timeout, and stop waiting for other members that were asked to ping it."""
         self.probe = None
         self.detector.restart_silence(now)
 
     def on_pong(self, now: float, seq: int) -> bool:
-        """Record the member's reply to a ping. Returns False, and ignores the reply, if that ping is no longer open."""
+        """Record the member's reply to the ping with the number ``seq``.
+
+        Returns False, and ignores the reply, if it is a duplicate or the ping is too old.
+        """
         pings = self.open_pings
         if all(number != seq for number, _ in pings):
             return False
@@ -216,7 +219,9 @@ class HelperProbe(msgspec.Struct, frozen=True):
 
 
 def ring_position(uid: int) -> tuple[int, int]:
-    """The position of a node on the ring. It is part of the protocol: all nodes must compute the same.
+    """Return a node's sort key for the hash ring, on which each node monitors its successors.
+
+    It is part of the protocol: all nodes must compute the same.
 
     Examples:
         >>> sorted([1, 2, 3, 4], key=ring_position)
@@ -276,7 +281,7 @@ class FailureDetector:
 
     @property
     def neighbours(self) -> tuple[int, ...]:
-        """The next members on the ring, which this node monitors."""
+        """The uids of the members that this node pings: its successors on the hash ring, or all after `monitor_all`."""
         return self._ring if self._monitors_all else self._ring[: self._neighbour_count]
 
     @property
@@ -293,7 +298,7 @@ class FailureDetector:
         )
 
     def set_members(self, now: float, uids: Sequence[int]) -> None:
-        """Set the members that may be monitored and asked for help, in any order."""
+        """Set the members that this node may monitor, or ask to ping a silent member. Their order does not matter."""
         members = frozenset(uids) - {self._uid}
         if members == self._members:
             return
@@ -307,7 +312,7 @@ class FailureDetector:
             self._next_beat = now
 
     def tick(self, now: float) -> list[DetectorEffect]:
-        """Send heartbeats, and make the decisions that are due."""
+        """Return the effects that are due: heartbeats, indirect pings of silent members, and new suspicions."""
         effects = self.check_lateness(now)
         if now >= self._next_beat:
             effects += self._ping_all(now)
@@ -359,7 +364,10 @@ class FailureDetector:
         return effects
 
     def _on_probe(self, now: float, requester: int, probe: Probe) -> list[DetectorEffect]:
-        """Ping a member for another node. A node that is not a member cannot be reached."""
+        """Handle another node's request to ping a member for it, and return that ping.
+
+        If the target is no member or refuses connections, return a negative reply instead.
+        """
         target, number = probe.target, probe.number
         if target not in self._members or target in self.refusing:
             return [SendHeartbeat(requester, ProbeReply(target, number, target == self._uid))]
@@ -370,7 +378,10 @@ class FailureDetector:
         return [SendHeartbeat(target, Ping(self._last_ping))]
 
     def _on_probe_reply(self, now: float, sender: int, reply: ProbeReply) -> list[DetectorEffect]:
-        """Handle a helper's result: restart the target's timeout if it is alive, or suspect it if all helpers failed."""
+        """Handle the result of a member that was asked to ping a silent member for this node.
+
+        A success restarts the silent member's timeout. If all asked members have failed, it becomes suspected.
+        """
         member = self._monitored.get(reply.target)
         probe = member.probe if member is not None else None
         if member is None or probe is None or probe.number != reply.number or sender not in probe.pending:
@@ -394,7 +405,10 @@ class FailureDetector:
     # --- Refuted suspicions -------------------------------------------------------------------------------------------
 
     def on_refuted(self, now: float, uid: int) -> None:
-        """Withdraw a suspicion that a member has refuted. If this node has refuted one, worsen its own health score."""
+        """Stop suspecting a member, because it has announced by gossip that it is alive.
+
+        If ``uid`` is this node, others have suspected it. It may be slow itself, so it extends its timeouts for them.
+        """
         if uid == self._uid:
             self._change_health_score(1)
         member = self._monitored.get(uid)
@@ -404,7 +418,7 @@ class FailureDetector:
             member.excuse(now)
 
     def monitor_all(self, now: float, *, wanted: bool) -> None:
-        """Monitor all members instead of the neighbours, and ping them immediately; or return to the neighbours."""
+        """With ``wanted``, monitor all members and ping them immediately. Otherwise, monitor only the usual few again."""
         self._monitors_all = wanted
         self._select_monitored(now)
         if wanted and self._monitored:
@@ -467,7 +481,11 @@ class FailureDetector:
         return effects
 
     def _evaluate_last_beat(self, now: float) -> None:
-        """Lower the health score if all members have replied. Monitor further members in the place of silent ones."""
+        """Adapt the monitoring to the replies to the previous heartbeat.
+
+        If all unsuspected members have replied, this node is not slow, so its extended timeouts shrink. For each silent
+        member, two more members are monitored.
+        """
         trusted = [member for member in self._monitored.values() if not member.suspected]
         self._isolated = all(member.open_pings for member in self._monitored.values())
         all_replied = trusted and all(member.has_replied and not member.open_pings for member in trusted)
@@ -477,7 +495,7 @@ class FailureDetector:
         self._select_monitored(now)
 
     def _select_monitored(self, now: float) -> None:
-        """Monitor the neighbours and all suspected members."""
+        """Recompute which members this node pings: its successors on the hash ring, and all that it suspects."""
         suspected = [uid for uid, member in self._monitored.items() if member.suspected and uid in self._members]
         selected = dict.fromkeys((*self.neighbours, *suspected))
         self._monitored = {uid: self._monitored.get(uid) or self._new_member(now, uid) for uid in selected}
@@ -490,7 +508,7 @@ class FailureDetector:
     # --- Suspicion ----------------------------------------------------------------------------------------------------
 
     def _start_probe(self, now: float, member: MonitoredMember) -> list[DetectorEffect]:
-        """Ask helpers to ping a silent member: any other members that are not known to be silent as well."""
+        """Return requests to a few random other members to ping a silent member. If none can be asked, suspect it now."""
         others = [
             uid for uid in self._ring if uid not in self._monitored or (self._is_responsive(uid) and uid != member.uid)
         ]
@@ -503,12 +521,15 @@ class FailureDetector:
         return [SendHeartbeat(uid, Probe(member.uid, self._last_probe)) for uid in helpers]
 
     def _is_responsive(self, uid: int) -> bool:
-        """Whether a member is monitored and has replied to a ping of the last two beats."""
+        """Whether a member is monitored, is not suspected, and has replied to one of its last two pings."""
         member = self._monitored.get(uid)
         return member is not None and member.has_replied and not member.suspected and len(member.open_pings) < 2
 
     def _suspect(self, now: float, member: MonitoredMember) -> list[DetectorEffect]:
-        """Suspect a member that no helper has reached. Helpers that reply only to pings raise the health score."""
+        """Mark a member as suspected after direct and indirect pings have failed, and return the effect that reports it.
+
+        If responsive members have not reported on their indirect pings, this node may be slow, so it extends its timeouts.
+        """
         pending = member.probe.pending if member.probe is not None else []
         missing = sum(map(self._is_responsive, pending))
         member.probe, member.suspected = None, True

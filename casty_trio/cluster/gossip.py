@@ -91,7 +91,10 @@ class ViewChanged(msgspec.Struct, frozen=True):
 
 
 class MemberRefuted(msgspec.Struct, frozen=True):
-    """A suspected member has refuted the suspicion. ``uid`` is this node itself if others suspected it."""
+    """An effect: tell the failure detector that a suspected member has announced that it is alive.
+
+    ``uid`` is this node itself if others suspected it.
+    """
 
     uid: int
 
@@ -211,12 +214,15 @@ class Gossip:
 
     @property
     def _listed(self) -> list[Address]:
-        """The addresses of the members in the table."""
+        """The addresses of the joined nodes in the store's table of members; empty without a store."""
         return [row.address for row in self.table.rows if row.joined] if self.table is not None else []
 
     @property
     def _contacts(self) -> tuple[Address, ...]:
-        """The seeds, and the previous or stored members: the nodes that count when this node looks for a cluster."""
+        """The addresses that this node polls, and counts as voters, while it looks for a cluster.
+
+        These are the seeds, and the members in the store or, without a store, those of this node's previous cluster.
+        """
         return (*self._seeds, *(self._previous_members if self.table is None else self._listed))
 
     @property
@@ -239,7 +245,7 @@ class Gossip:
         return self._survey_absent(now, self.view) if self.view is not None and not self.ended else []
 
     def survey_progress(self, now: float) -> SurveyProgress:
-        """The progress of the survey, while this node is in no cluster."""
+        """Return how many seeds this node needs to found a cluster, and which have not replied. For the log."""
         return self._bootstrap.survey_progress(now)
 
     # --- Inputs -------------------------------------------------------------------------------------------------------
@@ -361,11 +367,11 @@ class Gossip:
     # --- Joining or founding a cluster --------------------------------------------------------------------------------
 
     def _found_or_send(self, now: float, messages: list[SendToAddress]) -> list[GossipEffect]:
-        """Send the messages of `Bootstrap`, or found a cluster if this node may."""
+        """Found a cluster if the seeds have granted this node the right. Otherwise, return ``messages`` as the effects."""
         return self._found(now, new_cluster_id(self._rng)) if self._bootstrap.may_found else [*messages]
 
     def _found(self, now: float, cluster: int) -> list[GossipEffect]:
-        """Found a cluster with this node as its first member."""
+        """Found a cluster with the id ``cluster``, and with this node as its first member."""
         founder = replace(self.me, status=MemberStatus.UP, up_number=1)
         view = MembershipView(cluster, (founder,))
         return self._enter(now, view) + self._survey_absent(now, view)  # nodes without a cluster learn of this one
@@ -415,9 +421,11 @@ class Gossip:
     def _follow_table(
         self, now: float, view: MembershipView, table: MemberTable, known: Collection[int]
     ) -> list[GossipEffect]:
-        """Declare the members without a row down, and add those that have joined elsewhere.
+        """Align the view with the store's table of members: declare members without a row down, and add missing ones.
 
-        Otherwise, two nodes that have never met could both continue when the members that have admitted them crash.
+        Only the uids in ``known`` can go down: they were members before the table was read.
+
+        Without the additions, two nodes that have never met could both continue when the members that admitted them crash.
         """
         for member in view.members:
             if member.uid in known and member.status < MemberStatus.EXITING and table.row(member.uid) is None:
@@ -428,7 +436,11 @@ class Gossip:
         return self._update(now, view) if view is not self.view else []
 
     def _handle_unlisted_joins(self, now: float, started: float) -> list[GossipEffect]:
-        """Handle the join requests that have waited for the member table: admit nodes with a row, and refuse the others."""
+        """Handle the join requests that have waited for the member table: admit nodes with a row, and refuse the others.
+
+        ``started`` is the time at which the read of the table started. A later request without a row waits for the next
+        read.
+        """
         effects: list[GossipEffect] = []
         for uid, (at, sender, request) in list(self._unlisted_joins.items()):
             if self.table is not None and self.table.row(uid) is not None:
@@ -446,7 +458,10 @@ class Gossip:
     def _compare_clusters(
         self, now: float, sender: Sender, view: MembershipView, cluster: int, size: int
     ) -> list[GossipEffect]:
-        """Compare this cluster with the sender's. If they differ and this one is smaller, it dissolves to join the other."""
+        """Compare this cluster with the sender's. If they differ and this one is smaller, it dissolves to join the other.
+
+        ``cluster`` and ``size`` are the id and the number of members of the sender's cluster.
+        """
         if cluster == view.cluster and view.member(sender.uid) is None:  # the sender may have removed this node
             return [send_to(sender, GossipStatus(view.cluster, membership_view.fingerprint(view)))]
         if cluster in (0, view.cluster) or self.table is not None:
@@ -458,7 +473,10 @@ class Gossip:
         return self._update(now, replace(view, yields_to=cluster))
 
     def _join_instead(self, now: float, contact: Address, cluster: int, size: int) -> list[GossipEffect]:
-        """Join another cluster without an end of this membership, because this node is still alone."""
+        """Give up this node's cluster of one, and ask ``contact`` to join its cluster, which has this id and size.
+
+        This node hosts nothing yet, so it keeps its uid and stops no actors.
+        """
         self.view = None
         self._leader_actions = LeaderActions(self.me.uid, self._settings)
         self._bootstrap = Bootstrap(self.me, self._seeds, now, self._required, found_after=now + JOIN_TIMEOUT)
@@ -479,10 +497,10 @@ class Gossip:
     def _meet_other_part(
         self, now: float, sender: Sender, view: MembershipView, theirs: MembershipView
     ) -> list[GossipEffect]:
-        """Decide between two views without a common member. A merge would remove the members of both.
+        """Decide which side continues when two sides of a healed partition meet, and have no live member in common.
 
-        If only one view has removed members of the other one, that other view loses. Otherwise, the weaker one loses. A node
-        that may have been out of touch is down then. Other nodes have continued after a partition, and yield.
+        A merge of their views would remove the members of both. If only one side has removed members of the other, it wins.
+        Otherwise, the larger side wins. The losers join it as new members, or go down if they were only paused or cut off.
         """
         we_are_out = any(_is_removed_or_down(theirs, uid) for uid in _live_uids(view))
         they_are_out = any(_is_removed_or_down(view, uid) for uid in _live_uids(theirs))
@@ -527,7 +545,10 @@ class Gossip:
     def _reply_to_removed(
         self, now: float, sender: Sender, view: MembershipView, theirs: MembershipView
     ) -> list[GossipEffect]:
-        """Tell a removed node that it is out. If it has removed this node too, the larger side stays."""
+        """Reply to the gossip of a removed or down node with this node's view, which shows it that it is no member.
+
+        If the sender has removed this node too, and its side is larger, this node goes down instead.
+        """
         if _is_removed_or_down(theirs, self.me.uid) and _strength(theirs) > _strength(view):
             return self._update(
                 now, view.with_status(self.me.uid, MemberStatus.DOWN), "the larger part of the cluster continues without it"
@@ -537,7 +558,11 @@ class Gossip:
     # --- Changes of the view ------------------------------------------------------------------------------------------
 
     def _update(self, now: float, view: MembershipView, why: str = "") -> list[GossipEffect]:
-        """Adopt a view, in which this node first refutes suspicions and, if it leads, changes statuses."""
+        """Make ``view`` the current membership view, and return the effects of the change.
+
+        Before that, this node refutes suspicions of itself and, as the leader, changes the statuses of members. ``why`` is
+        the reason for the log if this node is down in the view.
+        """
         old = self.view
         view, effects = self._refute(view)
         view = self._lead(now, view)
@@ -558,7 +583,10 @@ class Gossip:
         self._next_gossip = min(self._next_gossip, now + NEWS_DELAY)
 
     def _refute(self, view: MembershipView) -> tuple[MembershipView, list[GossipEffect]]:
-        """Refute suspicions of this node, and drop its own suspicions that others have refuted."""
+        """Return the view with this node marked as alive if others suspect it, and a `MemberRefuted` for each refutation.
+
+        The new view also lacks this node's suspicions of members that have announced since that they are alive.
+        """
         effects: list[GossipEffect] = []
         me, suspicions = view.member(self.me.uid), [pair for each in view.observations for pair in each.unreachable]
         counter = max((counter for uid, counter in suspicions if uid == self.me.uid), default=-1)
@@ -574,7 +602,7 @@ class Gossip:
         return view, effects
 
     def _lead(self, now: float, view: MembershipView) -> MembershipView:
-        """Mark the view as seen and, if this node leads, apply the leader actions until nothing more is due."""
+        """Return the view, marked as seen by this node. On the leader, all due status changes and removals are applied."""
         while not view.yields_to and view.member(self.me.uid) is not None:
             seen = view.with_seen(self.me.uid, membership_view.digest(view))
             view = self._leader_actions.step(now, seen)
@@ -585,7 +613,11 @@ class Gossip:
     # --- The end ------------------------------------------------------------------------------------------------------
 
     def _end_if_out(self, view: MembershipView, why: str) -> list[GossipEffect]:
-        """End this membership if the cluster yields, this node is removed or down, or it leaves and no other one stays."""
+        """End this node's membership if the view requires it; otherwise return no effects.
+
+        It ends if the cluster dissolves to join another one, if this node is removed or down, or if it leaves and no other
+        member stays. ``why`` is the reason for the log if this node is down.
+        """
         me = view.member(self.me.uid)
         if view.yields_to:
             why = "there is a larger cluster with the same name"
@@ -620,7 +652,10 @@ class Gossip:
         return [self.ended]
 
     def _size(self) -> int:
-        """The size of the cluster that other nodes compare with theirs. No cluster yields to one with a store."""
+        """The number of live members that this node reports to other clusters. A smaller cluster joins a larger one.
+
+        It is 0 if this node has a store or an outdated view, so that no other cluster dissolves because of it.
+        """
         if self.view is None or self.outdated or self.table is not None:
             return 0
         return sum(member.status < MemberStatus.DOWN for member in self.view.members)

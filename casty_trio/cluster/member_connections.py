@@ -50,7 +50,7 @@ class MemberConnections:
         return self._peers.at(*member.address) if member is not None and uid != self._runtime.uid else None
 
     def ref_at(self, uid: int, path: str) -> WatchableRef[Any] | None:
-        """The ref of whichever actor has a path on another member; None if the uid is no member."""
+        """Return a ref to the actor at ``path`` on the member ``uid``, in any incarnation; None if that is no member."""
         member = self.by_uid.get(uid)
         if member is None:
             return None
@@ -88,7 +88,9 @@ class MemberConnections:
             self._write(write, kind, body, content)
 
     def write_control(self, connection: PeerConnection, kinds: tuple[int, int], body: bytes, content: str) -> None:
-        """Like `write`, for a message that is sent before all others, unless it is too large for a control frame.
+        """Send a frame ahead of all queued messages, or behind them if it is too large for a control frame.
+
+        It is dropped if the connection is closed or full. ``content`` names it in the log if it exceeds the size limit.
 
         Parameters:
             kinds: the kind of the control frame, and that of the normal frame for a large message.
@@ -100,7 +102,10 @@ class MemberConnections:
             self._write(connection.link.write, normal, body, content)
 
     def send(self, address: Address, uid: int, message: object) -> None:
-        """Send a membership message, or drop it without a connection: each one is repeated or becomes superfluous."""
+        """Send a gossip message or heartbeat to the process ``uid`` at an address; 0 stands for any process there.
+
+        Without a connection, the message is dropped. The membership protocol tolerates that.
+        """
         connection = self._peers.connection_to(address, uid)
         if connection is None:
             return
@@ -142,7 +147,7 @@ class MemberConnections:
                 self._peers.at(*member.address).process_removed(member.uid, "it is no longer a member")
 
     def quarantine_removed(self, old: ClusterState) -> None:
-        """Quarantine the members of an old state that are no longer members."""
+        """Refuse all further communication with the nodes that were members in ``old``, and are no members now."""
         for member in old.members:
             if member.uid not in self.by_uid:
                 left = member.status in (MemberStatus.LEAVING, MemberStatus.EXITING)
@@ -150,7 +155,10 @@ class MemberConnections:
                 self._peers.remove(member, why, left=left)
 
     def confirm_before_exit(self, state: ClusterState) -> None:
-        """Ask each exiting member to confirm the messages that it has received. If this node exits, ask all members."""
+        """Ask each exiting member to confirm the messages that it has received. If this node exits, ask all members.
+
+        So the end of these connections does not report delivered messages as possibly lost.
+        """
         # The connections of a leaving member end soon. `LinkLost` must not report messages that have arrived.
         exiting = {member.uid for member in state.members if member.status == MemberStatus.EXITING}
         for uid in self.by_uid if self._runtime.uid in exiting else exiting:

@@ -66,7 +66,7 @@ def changes(old: ClusterState, new: ClusterState) -> Iterator[EventArgs]:
 
 
 def current_events(state: ClusterState) -> Iterator[EventArgs]:
-    """The state as events, for a new subscriber: the latest event of each member, and the leader."""
+    """Yield the events that describe ``state`` to a new subscriber: statuses, unreachable members and the leader."""
     for member in state.members:
         yield _STATUS_EVENTS[member.status], (member,)
     for member in state.unreachable:

@@ -57,14 +57,16 @@ class MembershipCheck:
         self.restart(now)
 
     def restart(self, now: float) -> None:
-        """Give the check its full duration again, because this process was paused or the pending decision has changed."""
+        """Restart the time limit of the check, because this process was paused or the members to down have changed."""
         self.until: float = now + self._max_duration
 
     def replies_count_since(self, now: float) -> float:
         return max(self.started, now - self._reply_valid_for)
 
     def confirmed(self, now: float, others: Mapping[int, float]) -> bool:
-        """Whether enough members have replied since the check started.
+        """Whether a majority has replied to heartbeats since the check started, so that this node is still a member.
+
+        If most members are about to be declared down, a majority of the remaining ones is enough.
 
         Parameters:
             now: the time in seconds.

@@ -101,7 +101,7 @@ class MembershipView(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def removals(self) -> int:
-        """The number of members that were removed. Two leaders may have given the same running number to two of them."""
+        """The number of members that were removed since the cluster was founded, including those no longer listed."""
         return max([len(self.removed), *(number for _, number in self.removed)])
 
     @property
@@ -122,18 +122,21 @@ class MembershipView(msgspec.Struct, frozen=True, array_like=True):
         return _find(self.observations, uid) or Observation(uid, 0)
 
     def with_member(self, member: Member) -> MembershipView:
-        """Add a member, or replace the one with the same uid."""
+        """Return a view with this member added. It replaces a member with the same uid."""
         return msgspec.structs.replace(self, members=_with(self.members, member))
 
     def with_status(self, uid: int, status: MemberStatus) -> MembershipView:
-        """Raise the status of a member. A lower status changes nothing, because merging would undo it."""
+        """Return a view in which a member has advanced to ``status``. An earlier status in its life cycle is ignored."""
         member = self.member(uid)
         if member is None or status <= member.status:
             return self
         return self.with_member(msgspec.structs.replace(member, status=status))
 
     def with_observation(self, uid: int, unreachable: Iterable[tuple[int, int]]) -> MembershipView:
-        """Replace the observation of a member. Returns the same view if nothing changes."""
+        """Return a view with a new list of the members that the member ``uid`` cannot reach; this view if it is the same.
+
+        Each pair is the uid of such a member and its ``counter``, which SWIM calls the incarnation number.
+        """
         old, new = self.observation(uid), tuple(sorted(unreachable))
         if old.unreachable == new:
             return self
@@ -141,14 +144,14 @@ class MembershipView(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.structs.replace(self, observations=_with(self.observations, observation))
 
     def with_seen(self, uid: int, view_digest: int) -> MembershipView:
-        """Record which view a member has seen. Returns the same view if nothing changes."""
+        """Return a view which records that the member ``uid`` has seen the view with this hash; this view if it does."""
         old = _find(self.seen, uid) or SeenView(uid, 0, 0)
         if old.digest == view_digest:
             return self
         return msgspec.structs.replace(self, seen=_with(self.seen, SeenView(uid, old.version + 1, view_digest)))
 
     def without(self, uids: Iterable[int]) -> MembershipView:
-        """Remove members for good."""
+        """Return a view in which these members are removed. Their uids are remembered, so that no merge adds them again."""
         removed = dict(self.removed) | {uid: number for number, uid in enumerate(uids, self.removals + 1)}
         return _drop_removed(msgspec.structs.replace(self, removed=_latest(removed)))
 
@@ -179,7 +182,7 @@ def merge(one: MembershipView, other: MembershipView) -> MembershipView:
 
 
 def is_consistent(view: MembershipView) -> bool:
-    """Whether the rows of a received view are sorted and unique, and about its members."""
+    """Whether a received view is well-formed: its lists are sorted by uid, have no duplicates, and agree on the members."""
     uids, removed = [member.uid for member in view.members], [uid for uid, _ in view.removed]
     observers, seeing = [each.uid for each in view.observations], [each.uid for each in view.seen]
     return (
@@ -191,12 +194,15 @@ def is_consistent(view: MembershipView) -> bool:
 
 
 def digest(view: MembershipView) -> int:
-    """A hash of the part on which members must agree: ``cluster``, ``members``, ``observations`` and ``yields_to``."""
+    """Return a hash of the view's members, statuses, reachability and cluster ids. Members agree when it is equal."""
     return _digests(view)[0]
 
 
 def fingerprint(view: MembershipView) -> int:
-    """A hash of the same fields as `digest`, and of ``seen``. Nodes with equal fingerprints do not exchange their views."""
+    """Return a hash of the members, their reachability, and which view each has seen.
+
+    Gossip sends it first. Two nodes exchange their whole views only if their fingerprints differ.
+    """
     return _digests(view)[1]
 
 
@@ -214,7 +220,10 @@ def _hash(value: object) -> int:
 
 
 def unreachable_pairs(view: MembershipView) -> tuple[tuple[int, int], ...]:
-    """The uids of observer and unreachable member, sorted. Refuted entries and those of down members do not count."""
+    """Return sorted pairs of uids: a member, and another member that it cannot reach.
+
+    A pair is left out if the first member is down, or if the second one has announced since that it is alive.
+    """
     members = {member.uid: member for member in view.members}
     found: list[tuple[int, int]] = []
     for observation in view.observations:
@@ -349,7 +358,10 @@ class LeaderActions:
         return view
 
     def _advance(self, view: MembershipView) -> MembershipView:
-        """Set joining members to up, numbered in the order of their addresses, and leaving ones to exiting."""
+        """Return the view with joining members set to up, and leaving ones to exiting.
+
+        New members get their ``up_number``, which defines their age, in the order of their addresses.
+        """
         number = max((member.up_number for member in view.members), default=0)
         for member in sorted(view.members, key=by_address):
             if member.status in (MemberStatus.JOINING, MemberStatus.WEAKLY_UP):

@@ -71,12 +71,12 @@ class Survey(msgspec.Struct, frozen=True, array_like=True, tag=11):
 
 
 class SurveyReply(msgspec.Struct, frozen=True, array_like=True, tag=12):
-    """The reply to `Survey`.
+    """Reports which cluster the sender is in, as the reply to a `Survey`.
 
     Attributes:
         cluster: the id of the cluster; 0 for none.
         size: the number of its members.
-        able: whether the replying node is able to found a cluster; see `casty_trio.cluster.bootstrap`.
+        able: whether the replying node could found a cluster, because enough of its seeds are in none.
         counts: whether the receiver is a seed of the replying node.
     """
 
@@ -93,14 +93,14 @@ class FoundingClaim(msgspec.Struct, frozen=True, array_like=True, tag=13):
 
 
 class FoundingClaimReply(msgspec.Struct, frozen=True, array_like=True, tag=14):
-    """The reply to `FoundingClaim`. A node that grants a claim grants no other one for a while."""
+    """Grants or refuses a node's request to found a cluster. After a grant, a seed refuses other nodes for a while."""
 
     number: int
     granted: bool
 
 
 class Join(msgspec.Struct, frozen=True, array_like=True, tag=15):
-    """Requests to be admitted to the cluster. ``moves`` means that the last cluster of the sender has yielded."""
+    """Requests to be admitted to the cluster. ``moves`` means that the sender's cluster has dissolved to join this one."""
 
     member: Member
     moves: bool = False
@@ -116,7 +116,7 @@ class JoinRefused(msgspec.Struct, frozen=True, array_like=True, tag=16):
 
 
 class GossipStatus(msgspec.Struct, frozen=True, array_like=True, tag=17):
-    """The fingerprint of the sender's view. A receiver with another view replies with `GossipView`."""
+    """A hash of the sender's membership view. A receiver whose hash differs replies with its whole view."""
 
     cluster: int
     fingerprint: int

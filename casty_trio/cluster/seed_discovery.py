@@ -84,9 +84,10 @@ class SeedDiscovery:
                 await self._pause(LOOKUP_RETRY if errors else FIRST_LOOKUP_INTERVAL)
 
     async def _pause(self, minimum: float) -> None:
-        """Wait for the next look-up. It comes early if this node has lost its membership, or connects to an outside seed.
+        """Sleep until the next look-up of seeds, for at least ``minimum`` seconds. Larger clusters wait longer.
 
-        A member asks a seed for its cluster only directly after a look-up; see `Gossip.set_seeds`.
+        The wait ends early if this node has lost its membership, or connects to a seed that is no member. That seed may be
+        in another cluster, and is only asked about it directly after a look-up.
         """
         members = len(self._cluster.members)
         interval = min(LOOKUP_INTERVAL * members, MAX_LOOKUP_INTERVAL)
@@ -110,7 +111,10 @@ class SeedDiscovery:
     async def _try(
         self, problem: str, call: Callable[[], Awaitable[T]], errors: list[str], timeout: float = LOOKUP_TIMEOUT
     ) -> T | None:
-        """Call the discovery. If it fails, add the problem and its reason to the errors."""
+        """Await a call of the discovery, and return its result; None after a failure or a timeout.
+
+        In that case, a message that starts with ``problem`` is appended to ``errors``.
+        """
         with catch_failures(lambda error: errors.append(f"{problem}: {describe_error(error)}")):
             with anyio.move_on_after(timeout):
                 return await call()

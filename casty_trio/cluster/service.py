@@ -170,7 +170,7 @@ class ClusterService:
 
     @asynccontextmanager
     async def open(self) -> AsyncGenerator[None]:
-        """Look for a cluster, and call the parts whenever their next work is due."""
+        """Run the membership during the block: look for a cluster, and run the timers of gossip, heartbeats and downing."""
         async with self._nursery.open():
             self._start()
             self._nursery.start_soon(self._timer.run, "membership")
@@ -245,7 +245,10 @@ class ClusterService:
         self.connections.update(self.state, self.gossip.addresses)
 
     def connected(self, peer: Peer) -> None:
-        """Handle a new connection: the node's process is alive. If it is a seed outside the cluster, request a look-up."""
+        """Record that a node's process is alive, because there is a new connection to it.
+
+        If it is a seed that is no member, run the seed discovery soon, which then asks it whether it is in another cluster.
+        """
         self._detector.refusing.discard(peer.uid)
         is_dialled = peer.connection is not None and peer.connection.link.session.dial.number
         if is_dialled and peer.wanted and self.members and peer.uid not in self.by_uid:
@@ -261,9 +264,10 @@ class ClusterService:
         return member.status == MemberStatus.DOWN and member.uid in self._detector.refusing
 
     def refused_as_gone(self, host: str, port: int) -> None:
-        """Count a member that refuses this node as removed. If half of the members do so, this node declares itself down.
+        """Record that the member at this address has refused a connection, because it regards this node as removed.
 
-        Half is enough, because in a cluster of two, only one member is left to refuse this node.
+        When half of the members have done so, this node declares itself down. Half is enough, because in a cluster of two,
+        only one member is left to refuse this node.
         """
         self._reported_removed_by.update(member.uid for member in self.members if member.address == (host, port))
         if 2 * len(self._reported_removed_by & self.by_uid.keys()) >= len(self.members):
@@ -301,11 +305,14 @@ class ClusterService:
 
     @property
     def has_seeds(self) -> bool:
-        """Whether the program has given this node other seeds than itself, or a discovery."""
+        """Whether ``seed_nodes`` names at least one other node, or is a discovery function."""
         return self._seeds is None or bool(self.gossip.seeds)
 
     def set_table(self, table: MemberTable, started: float, known: Collection[int]) -> None:
-        """Apply a member table from the store that still contains this node; see `Gossip.set_table`."""
+        """Update the membership from a table of members that was read from the store, and still contains this node.
+
+        ``started`` is the time at which the read started, and ``known`` has the uids of the members at that time.
+        """
         self.store.table_read(started)
         self.gossip.reaches_store = True
         self._perform_all(self.gossip.set_table(self._now(), table, started, known))
@@ -326,7 +333,10 @@ class ClusterService:
         return due
 
     def _tick(self) -> None:
-        """Run the due work of all parts. The detector comes first, because a node that was paused must not down others."""
+        """Run the due work of the failure detector, the split-brain resolver and the gossip.
+
+        The detector comes first: it notices if this process was paused, and such a node must not down others.
+        """
         now = self._now()
         self._perform_all(self._detector.tick(now))
         self.gossip.reaches_store = self.store.has_recent_table(now)
@@ -351,21 +361,21 @@ class ClusterService:
     def is_unconfirmed(self) -> bool:
         """Whether this node may have been removed without noticing. Then its shards and singletons are suspended.
 
-        This starts a check if the node is late, because actors may run before the timer.
+        The call itself detects a pause of this process, because actors may run before the membership's timer does.
         """
         if self.resolver.check is None and self._now() > self._timer.due_at + self._late_after and not self.gossip.ended:
             self._perform_all(self._detector.check_lateness(self._now()))
         return self.resolver.check is not None
 
     async def wait_confirmed(self) -> None:
-        """Wait until it is clear whether this node is a member."""
+        """Wait while this node checks whether the others have removed it. Return immediately if no check runs."""
         while self.resolver.check is not None:
             await self.changed.wait()
 
     # --- Messages -----------------------------------------------------------------------------------------------------
 
     def _on_frame(self, connection: PeerConnection, body: memoryview) -> None:
-        """Handle a MEMBERSHIP or VIEW frame.
+        """Handle a heartbeat, a gossip message, or a notice about the store from another node.
 
         Raises:
             ProtocolError: the frame is malformed.
@@ -439,7 +449,10 @@ class ClusterService:
             self._publish(ClusterState())
 
     def _view_changed(self, now: float, view: MembershipView | None) -> None:
-        """Pass a new view to the other parts, and to all subscribers."""
+        """Pass a new view to the failure detector, the split-brain resolver and the connections, and publish its events.
+
+        ``view`` is None if this node is in no cluster.
+        """
         members = view.members if view is not None else ()
         monitored = [m.uid for m in members if m.uid != self.runtime.uid and m.status < MemberStatus.EXITING]
         self._detector.set_members(now, monitored)

@@ -86,7 +86,10 @@ class SplitBrainResolver:
         self._now = node.runtime.env.now
 
     def start(self, gossip: Gossip, detector: FailureDetector) -> None:
-        """Use the state machines of a new membership of this node. Call this before all other methods."""
+        """Reset the resolver for a new `Gossip` and `FailureDetector`, each time this node starts to look for a cluster.
+
+        Call this before all other methods.
+        """
         self._gossip = gossip
         self._detector = detector
         self._downing = Downing(self._strategy, self._settings)
@@ -103,14 +106,14 @@ class SplitBrainResolver:
         return min(self._downing.next_wakeup, math.inf if self.check is None else self.check.until)
 
     def tick(self, now: float) -> None:
-        """Start a membership check if this node seems to be cut off, and carry out a decision that is due."""
+        """Carry out a downing decision that is due. If this node seems cut off, start to check that it is still a member."""
         self._check_if_out_of_touch(now)
         decision = self._downing.tick(now)
         if decision is not None:
             self._carry_out(decision)
 
     def view_changed(self, now: float, view: MembershipView) -> None:
-        """Pass a new view to `Downing`, and drop a pending decision that no longer fits the view."""
+        """Record a new view. If statuses or reachability have changed, drop a downing decision that was not applied yet."""
         situation = Situation(self._runtime.uid, view.members, unreachable_uids(view), unreachable_pairs(view))
         self._downing.observe(now, situation)
         self._drop_outdated_suspects(now)
@@ -120,7 +123,7 @@ class SplitBrainResolver:
         self.finish_check_if_confirmed()
 
     def on_late(self, now: float, seconds: float) -> None:
-        """Delay the next decision and start a membership check, because this process was paused for some ``seconds``."""
+        """Handle a pause of this process of ``seconds``: postpone downing, and check that this node is still a member."""
         if seconds >= SHORT_PAUSE:
             text = "this process was blocked or had no CPU time for %.1f s, so it does not judge other nodes for now"
             self._node.throttled_log.warning(("late",), text, seconds)
@@ -133,14 +136,20 @@ class SplitBrainResolver:
     # --- Membership check ---------------------------------------------------------------------------------------------
 
     def expire_check(self, now: float) -> None:
-        """Log a membership check that lasts long, and end it when its time is over."""
+        """Give up the check whether this node is still a member, if its time is over. Shards and singletons then resume.
+
+        Also log a warning once if the check has suspended them for a second.
+        """
         if self.check is not None:
             self._log_pause(now, self.check)
             if now >= self.check.until:
                 self._finish_check(self.check, math.inf)
 
     def _start_check(self, now: float) -> None:
-        """Start or restart a membership check. None starts if no other node could have removed this one."""
+        """Suspend this node's shards and singletons until heartbeats or the store confirm that it is still a member.
+
+        A running check gets its full time again. No check starts if no other node could have removed this one.
+        """
         may_be_removed = self._state().members if self._store_decides else self._strategy is not None and self._others_up()
         if self.check is None and may_be_removed and not self._gossip.ended:
             patience = math.inf if self._store_decides else self._stable_after
@@ -164,7 +173,7 @@ class SplitBrainResolver:
         return max(self._detector_settings.pause, MIN_REPLY_VALIDITY) + self._detector_settings.heartbeat
 
     def _check_if_out_of_touch(self, now: float) -> None:
-        """Start a membership check if too many monitored members are silent.
+        """Start to check that this node is still a member, if at least half of the members that it pings are silent.
 
         After a check has timed out, the next one starts only when they have replied in between.
         """
@@ -197,14 +206,17 @@ class SplitBrainResolver:
         return any(member.status < MemberStatus.EXITING for member in self._state().unreachable)
 
     def _log_pause(self, now: float, check: MembershipCheck) -> None:
-        """Log that entities and singletons pause. Most checks end within milliseconds, and are not logged."""
+        """Warn once that entities and singletons are suspended, if the membership has been unconfirmed for a second."""
         if not check.logged and now >= check.started + SHORT_CHECK:
             check.logged = True
             text = "too few members reply, so this node may have been removed: its entities and singletons pause"
             self._node.cluster_log.warning(text)
 
     def _finish_check(self, check: MembershipCheck, no_other_before: float) -> None:
-        """End a membership check: resume the shards and singletons, and apply the decision that has waited for the check."""
+        """End the check of this node's membership: resume shards and singletons, and apply a waiting downing decision.
+
+        Until the time ``no_other_before``, silent members cause no new check.
+        """
         if check.logged:
             self._node.cluster_log.info("the entities and singletons of this node continue")
         self._no_check_before = no_other_before
@@ -254,7 +266,7 @@ class SplitBrainResolver:
     async def _acquire_lease(
         self, ask_lease: Callable[[], Awaitable[bool]], decision: downing.Decision, unreachable: tuple[Member, ...]
     ) -> None:
-        """Request a lease, and declare the other side down if it is granted, or this side if not.
+        """Request the lease, and declare the other side of the partition down if it is granted, or this side if not.
 
         Nothing happens if a member of the other side has become reachable, or was declared down, in the meantime.
         """

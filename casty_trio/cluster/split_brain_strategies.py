@@ -135,13 +135,13 @@ class Sides:
 
     @property
     def has_lowest_address(self) -> bool:
-        """Whether the counted member with the lowest address is on this side."""
+        """Whether this side of the partition has the voting member with the lowest address. This breaks a tie."""
         counted = [*self.certain, *self.possible]
         return bool(counted) and min(counted, key=by_address) in self.certain
 
     @property
     def kept(self) -> list[Member]:
-        """The members that continue if this side stays."""
+        """The members that continue if this side of the partition wins: not exiting, down or partly connected ones."""
         staying = [member for member in self.here if member not in self.partly_connected]
         return [member for member in staying if member.status < MemberStatus.EXITING]  # exiting ones are not monitored
 
@@ -198,7 +198,10 @@ class DowningStrategy(ABC):
 
 
 class _OneSideStays(DowningStrategy):
-    """A strategy that keeps one side. Without a partition, only partly connected members go down."""
+    """The base of strategies that keep one side of a partition, and declare the other side down.
+
+    If single connections fail without splitting the cluster, only the members that cannot reach each other go down.
+    """
 
     role: str | None
 
@@ -212,7 +215,7 @@ class _OneSideStays(DowningStrategy):
 
     @abstractmethod
     def _stays(self, sides: Sides) -> tuple[bool, str]:
-        """Whether this side stays, and why."""
+        """Return whether this node's side of the partition continues, and the reason for the log."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -344,7 +347,10 @@ class KeepLease(DowningStrategy):
 
 @dataclass(frozen=True, slots=True)
 class StoreDecides(DowningStrategy):
-    """The default strategy with a store. It only proposes members; `TableWatcher` decides which of them go down."""
+    """The default strategy with a store: the side that first deletes the other one from the table of members continues.
+
+    `decide` only names the unreachable members. `TableWatcher` decides when their rows may be deleted.
+    """
 
     def decide(self, situation: Situation) -> Decision:
         sides = Sides(situation)
@@ -389,7 +395,7 @@ class Downing:
 
     @property
     def decided(self) -> bool:
-        """Whether `tick` has decided on the current situation."""
+        """Whether `tick` has returned a decision, and the statuses and reachability of members have not changed since."""
         return self._situation is not None and self._decided
 
     @property
@@ -458,7 +464,7 @@ def _ask_strategy(strategy: DowningStrategy, situation: Situation) -> Decision:
 
 
 def _relevant_part(situation: Situation, sides: Sides) -> object:
-    """The part of a situation that has to be unchanged, and on which a decision may depend.
+    """Return a comparable value of the members' statuses and reachability. A change of it restarts the wait for downing.
 
     Reachable members that join are left out: otherwise, many of them in a row would delay the decision.
     """

@@ -33,7 +33,10 @@ class EffectQueue(Generic[E]):
         self._waiting.append(effect)
 
     def run(self, new: Iterable[E] = ()) -> bool:
-        """Perform effects. If an effect calls this method, that call returns False, and the outer call performs them."""
+        """Perform the queued effects and then the ``new`` ones, and return True.
+
+        A call from inside an effect only queues them and returns False. The outer call then performs them.
+        """
         self._waiting.extend(new)
         if self._running:
             return False
@@ -86,7 +89,7 @@ class WakeupTimer:
             self._do()
 
     def wake(self) -> None:
-        """Compute the next wake-up again."""
+        """Read the time of the next work again, and shorten the timer's sleep if that time is earlier now."""
         if self._sleep is not None and self._sleep.deadline > current_time():  # else the task is already waking up
             wakeup = self._wakeup()
             if wakeup < self._sleep.deadline:  # only then, because setting a deadline is slow

@@ -16,14 +16,14 @@ from casty_trio.remote.node import Node
 
 
 class LastSurvey(NamedTuple):
-    """When another node last reported its cluster, in a survey or a reply to one, and the id of that cluster."""
+    """The time at which another node last reported which cluster it is in, and the id of that cluster; 0 for none."""
 
     at: float
     cluster: int
 
 
 class PendingDecision(NamedTuple):
-    """A decision of `Downing` that the store still has to confirm."""
+    """The uids that this node has decided to declare down, and when. They are down once their stored rows are deleted."""
 
     at: float
     down: tuple[int, ...]
@@ -69,7 +69,7 @@ class StoreContact:
         self.read_at, self.pending, self.downed, self._members_with_store = -math.inf, None, set(), set()
 
     def members_changed(self, old: ClusterState, new: ClusterState) -> None:
-        """Request the table if this node has just joined, or if a member is down and may still have a row."""
+        """Record the members. Request a read of the store's member table if this node has just joined, or one is down."""
         self._members = {member.uid: member for member in new.members}
         before = {member.uid for member in old.members if member.status == MemberStatus.DOWN}
         down = {member.uid for member in new.members if member.status == MemberStatus.DOWN} - before
@@ -80,7 +80,7 @@ class StoreContact:
     # --- Reaching the store -------------------------------------------------------------------------------------------
 
     def table_read(self, started: float) -> None:
-        """Record a read that has found the row of this node."""
+        """Record that the store's member table still contained this node, in a read that started at the time ``started``."""
         self.read_at = started
         self.surveys = {address: each for address, each in self.surveys.items() if each.at > started - LATE_AFTER}
 
@@ -134,21 +134,27 @@ class StoreContact:
 
     @property
     def may_be_replaced(self) -> bool:
-        """Whether this node believes a report that a new cluster has replaced its own: only while it has lost the store.
+        """Whether a new cluster may have replaced this node's cluster in the store: only if this node cannot read it.
 
-        If this node reaches its store, the sender of the report may use a copy of that store.
+        Otherwise, this node ignores a `Replaced` message, because its sender may use a copy of the store.
         """
         return self.has_store and bool(self._members) and not self.has_recent_table(self._now())
 
     # --- Unreachable members ------------------------------------------------------------------------------------------
 
     def propose(self, down: tuple[int, ...]) -> None:
-        """Record the members that this node wants to declare down, and request a read of the table, which decides."""
+        """Record the uids that this node wants to declare down, and request a read of the store's member table.
+
+        They are down only when this node has deleted their rows there.
+        """
         self.pending = PendingDecision(self._now(), down)
         self.request_table()
 
     def heartbeat_received(self) -> None:
-        """Handle a heartbeat: shortly after a downing decision, request the table again, since this side may have grown."""
+        """Request another read of the store's member table if a downing decision was made within the last second.
+
+        The heartbeat's sender may complete the majority that this node needs to delete the rows of unreachable members.
+        """
         if self.pending is not None and self._now() < self.pending.at + INTERVAL:
             self.request_table()
 
@@ -168,7 +174,10 @@ class StoreContact:
     # --- Nodes that look for a cluster --------------------------------------------------------------------------------
 
     def note_survey(self, sender: Address, cluster: int) -> None:
-        """Record a survey, or a reply to one, with the id of the sender's cluster."""
+        """Record that another node has reported the id of its cluster; 0 for none.
+
+        If the report is new and this node has not joined yet, request a read of the store's member table.
+        """
         if self.has_store and len(self.surveys) < MAX_MEMBERS:
             last = self.surveys.get(sender)
             self.surveys[sender] = LastSurvey(self._now(), cluster)
@@ -176,7 +185,7 @@ class StoreContact:
                 self.request_table()  # the sender may have added its row, or founded the cluster
 
     def is_running(self, seed: Address) -> bool:
-        """Whether a process runs at a seed's address: it has sent a survey or reply recently, or refused the secret."""
+        """Whether a process runs at a seed's address: it has recently reported its cluster, or has another secret."""
         survey = self.surveys.get(seed)
         has_replied = survey is not None and survey.at > self._now() - LATE_AFTER
         return has_replied or self._node.peers.at(*seed).has_other_secret

@@ -53,11 +53,11 @@ suspend them before the others remove it.
 
 
 class Suspects(msgspec.Struct, frozen=True):
-    """The members that have been unreachable for long enough, and the side of this node.
+    """The members that this node wants to declare down, and those on its own side of the partition.
 
     Attributes:
         uids: the unreachable members.
-        side: the other members that have replied since.
+        side: the other members that have replied to a heartbeat since that decision.
     """
 
     uids: frozenset[int] = frozenset()
@@ -65,7 +65,9 @@ class Suspects(msgspec.Struct, frozen=True):
 
 
 class TableWatcher:
-    """Watches the table for one membership of a node, and computes its changes.
+    """Tracks the heartbeat counters in the store's table of members, and computes the changes that this node should write.
+
+    It does no I/O. A node that joins again gets a new one.
 
     Parameters:
         me: this node.
@@ -106,7 +108,7 @@ class TableWatcher:
         Parameters:
             now: when the calls of the store have ended.
             table: the table.
-            increased: whether the first call has increased the counter of this node.
+            increased: whether this node has increased its own counter just before the read. Only such reads count.
         """
         before, previous_version = {row.uid: row.counter for row in self.table.rows}, self.table.version
         self.table = table
@@ -142,7 +144,10 @@ class TableWatcher:
     # --- Changes ------------------------------------------------------------------------------------------------------
 
     def founding(self, cluster: int) -> MemberChange | None:
-        """The change that founds a cluster with an id; None while another member may be alive."""
+        """Return the change of the member table that founds a cluster with the id ``cluster``, and deletes all other rows.
+
+        Returns None until the heartbeat counters of all stored members have stopped growing.
+        """
         if not all(self.stands_still(row.uid) for row in self.members):
             return None
         others = [row.uid for row in self.table.rows if row.uid != self._row.uid]
@@ -150,7 +155,7 @@ class TableWatcher:
         return replace(change, cluster=cluster)
 
     def entry(self) -> MemberChange | None:
-        """The change that adds the row of this node; None if it has one."""
+        """Return the change that adds this node to the store's table of members; None if it has a row there."""
         return self._change(self._row) if self.own_row is None else None
 
     def removal(self, uids: Collection[int]) -> MemberChange | None:
@@ -179,9 +184,9 @@ class TableWatcher:
         return self._patience(suspects) == 0
 
     def _patience(self, suspects: Suspects) -> int:
-        """For how many heartbeats this side waits before it deletes the rows of unreachable members that are still alive.
+        """The number of heartbeats that this side of a partition waits before it deletes the other side from the table.
 
-        The sides cannot communicate, and the first mark wins. So the side that should win waits least.
+        The side that deletes first survives. So a majority waits for 0 heartbeats, and smaller sides wait longer.
         """
         members, side = self.members, {self._row.uid, *suspects.side}
         size, has_oldest = sum(row.uid in side for row in members), min(members, key=lambda row: row.joined).uid in side

@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 class ClusterActors:
-    """Passes each kind of behaviour to the service that runs it."""
+    """Spawns a node's top-level actors, sharded types, singletons, projections and broadcasts, and looks up entities."""
 
     def __init__(self, cluster: ClusterService, sharding: ShardingService, singletons: SingletonService) -> None:
         self._runtime = cluster.runtime
@@ -35,7 +35,7 @@ class ClusterActors:
         self._singletons = singletons
 
     def spawn(self, behavior: Behavior[Any], name: str | None = None, *, mailbox: Mailbox | None = None) -> ActorRef[Any]:
-        """Start an actor at the top of the tree, or a behaviour that spreads over the cluster."""
+        """Start a local top-level actor, or this node's part of a sharded type, singleton, projection or broadcast."""
         if issubclass(type(behavior), Sharded):
             return self._spawn_sharded(cast("Sharded[Any]", behavior), name, mailbox)
         if isinstance(behavior, Projection):

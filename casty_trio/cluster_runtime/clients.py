@@ -48,7 +48,7 @@ class ClientSubscriptions:
         return self._runtime.all_settings.receptionist.role in ("", *member.roles)
 
     def refusal(self) -> HandshakeError | None:
-        """The error for clients, if this node accepts none."""
+        """Return the handshake error for clients if this node lacks the role that accepts clients; otherwise None."""
         if self.takes_clients(self._cluster.self_node):
             return None
         node_id, role = self._runtime.node_id, self._runtime.all_settings.receptionist.role

@@ -26,7 +26,10 @@ from casty_trio.transport.message_buffer import BufferedMessage
 
 @dataclass(frozen=True, eq=False, repr=False)
 class ConnectionHooks:
-    """Implements `ClusterHooks`, which describes the methods."""
+    """Passes events and queries of the network layer to the cluster's services, such as membership and sharding.
+
+    It implements `ClusterHooks`, which describes the methods.
+    """
 
     cluster: ClusterService
     receptionist: ReceptionistService

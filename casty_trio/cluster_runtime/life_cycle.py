@@ -96,7 +96,7 @@ class MemberLifeCycle:
 
     @property
     def health(self) -> Health:
-        """See `ClusteredActorSystem.health`."""
+        """The phase of this node for health probes: joining, ready, leaving, left or ended."""
         if self._runtime.has_ended:
             return "ended"
         if self.ended is not None:
@@ -108,7 +108,11 @@ class MemberLifeCycle:
     # --- Waiting for the cluster --------------------------------------------------------------------------------------
 
     async def wait_for_start(self, required_quorum: int | None) -> None:
-        """Wait until the system's block may be entered: for the quorum or, without seeds, for this node's membership."""
+        """Delay the entry into the system's ``async with`` block until ``required_quorum`` members are up.
+
+        Without a quorum, a node with seeds does not wait. One without seeds waits until it has joined, or reports that it
+        cannot.
+        """
         if required_quorum:
             await self.wait_for(required_quorum)
         elif not self._cluster.has_seeds:
@@ -146,7 +150,7 @@ class MemberLifeCycle:
         return state.converged and len(up) >= n and any(member.uid == uid for member in up)
 
     async def barrier(self, name: str, n: int, *, timeout: float = 60.0) -> None:
-        """Wait at a barrier; see `ClusteredActorSystem.barrier`."""
+        """Wait until ``n`` callers in the cluster have reached the barrier ``name``; see `ClusteredActorSystem.barrier`."""
         self._runtime.check_running()
         check_name(name, "barrier")
         check_count("n", n, 1)
@@ -191,7 +195,10 @@ class MemberLifeCycle:
             await self._cluster.changed.wait()
 
     async def _leave_at_end(self) -> None:
-        """Leave in agreement with the others; immediately if the block is cancelled or the time of the phase is over."""
+        """Leave the cluster during the shutdown, and wait until the other members have agreed.
+
+        After a cancellation or a timeout, this node leaves without their agreement.
+        """
         try:
             await self._leave()
         finally:

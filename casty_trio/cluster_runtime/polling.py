@@ -12,7 +12,7 @@ POLL_INTERVAL: Final = 0.02
 
 
 async def wait_until(is_true: Callable[[], bool], timeout: float) -> None:
-    """Wait for a condition that causes no event when it becomes true, at most for ``timeout`` seconds."""
+    """Poll ``is_true`` until it returns True. After ``timeout`` seconds, return without an error."""
     with anyio.move_on_after(timeout):
         while not is_true():  # noqa: ASYNC110
             await anyio.sleep(POLL_INTERVAL)

@@ -58,13 +58,19 @@ class ClusterRefs:
                 raise DecodeError(f"extension type {code} is no ref")
 
     def _read_stored_ref(self, code: int, payload: memoryview) -> ActorRef[Any]:
-        """Decode a ref in a stored state or event."""
+        """Decode a ref in a stored state or event.
+
+        ``code`` is the MessagePack extension type, which names the kind of ref.
+        """
         if code == refs.ENTITY:
             return self._sharding.resolve_stored(*refs.unpack_entity(payload))
         return self.read_ref(code, payload)
 
     def _read_message_ref(self, code: int, payload: memoryview) -> ActorRef[Any]:
-        """Decode a ref in a stored message. Its actor or ask may have ended since."""
+        """Decode a ref in a stored message. Its actor or ask may have ended since.
+
+        ``code`` is the MessagePack extension type, which names the kind of ref.
+        """
         if code == refs.ADDRESS:
             address = refs.unpack_address(payload)
             # The message may be older than the cluster, and then the address of its sender may belong to a stranger.

@@ -145,7 +145,7 @@ class ClusterRuntime:
         return DataService(self.cluster, codec, calls)
 
     def _connect(self) -> None:
-        """Pass the events of the membership and of the connections to the services, in the order in which they need them."""
+        """Register the services' callbacks for changes of the membership and of connections. Their order matters."""
         cluster, runtime = self.cluster, self.node.runtime
         cluster.on_changed += [
             self.sharding.cluster_changed,
@@ -196,7 +196,10 @@ def _create_membership(
 
 
 def _create_entity_store(runtime: ActorRuntime, calls: StoreCalls | None, shard_type: str, num_shards: int) -> EntityStore:
-    """Create the store for the remembered entities of a type."""
+    """Create the store for the ids of a type with ``remember_entities``, whose entities restart after a move.
+
+    ``calls`` is the access to the node's store. If it is None, this raises `UsageError`.
+    """
     if calls is None:
         raise UsageError(f"{shard_type!r} has remember_entities=True: give its system a store, such as store='state.db'")
     return DurableEntityStore(runtime.log, calls, shard_type, num_shards)

@@ -70,6 +70,6 @@ class NodeAddresses:
             raise
 
     def id_at(self, port: int, env: Env) -> str:
-        """Return `node_id`, or else the host or the name of the machine, followed by the port unless that is 0."""
+        """Return the configured node id, or else ``<host or machine name>-<port>``. A port of 0 is left out."""
         name = re.sub(r"[^\w.-]", "-", self.host or env.host_name(), flags=re.ASCII)[:MAX_HOST_LENGTH]
         return self.node_id or (f"{name}-{port}" if port else name)

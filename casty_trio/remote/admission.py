@@ -105,7 +105,10 @@ class AdmissionControl:
 
     @contextmanager
     def track(self, stream: ByteStream) -> Generator[PendingConnection, None, None]:
-        """Count a new connection while it lasts."""
+        """Register an incoming connection for the duration of the block.
+
+        If too many connections are in their handshake, a random one of them is cancelled.
+        """
         connection = PendingConnection(stream)
         if len(self._handshaking) >= self.settings.max_unauthenticated:
             # If new connections were refused instead, silent ones could keep everybody out.
@@ -120,7 +123,10 @@ class AdmissionControl:
             self._admitted.pop(connection, None)
 
     def admit(self, connection: PendingConnection, *, client: bool) -> HandshakeError | None:
-        """Admit an authenticated peer. Returns the refusal if there is no room for a client; nodes always have room."""
+        """Count an authenticated connection as admitted, and return None.
+
+        For a ``client`` beyond ``max_connections``, return the error to refuse it with. Nodes are always admitted.
+        """
         if client and len(self._admitted) >= self.settings.max_connections:
             return HandshakeError("busy", "there are as many connections as there may be: try another node, or later")
         self._admitted[connection] = None
@@ -140,7 +146,7 @@ class AdmissionControl:
         self._throttled_log.warning(key, "refused a connection from %s: %s", connection.address, error)
 
     def ask_refused(self, peer_name: str) -> None:
-        """Count and log an ask above the limit of a client."""
+        """Count and log that an ask was refused, because its client has too many open asks."""
         self._asks_refused += 1
         text = "%s has %d open asks, the most allowed; further ones are refused"
         self._throttled_log.warning(("overloaded", peer_name), text, peer_name, self.settings.client_asks)

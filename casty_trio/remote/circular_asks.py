@@ -66,12 +66,15 @@ class CircularAskDetector:
                 await checkpoint()
 
     def hurry(self, slot: ReplySlot) -> None:
-        """Mark an ask as urgent, and all asks for which it waits, directly or not, also on other nodes."""
+        """Mark the ask ``slot`` as urgent, and all asks for which it waits, directly or not, also on other nodes.
+
+        An ask is urgent if the move of a shard waits for its reply. It may overtake other asks in an entity's mailbox.
+        """
         self._hurried += 2  # the numbers of asks are odd
         self._follow(slot, wire.WaitQuery(uid=self._runtime.uid, number=self._hurried, urgent=True))
 
     def on_query(self, connection: PeerConnection, body: memoryview) -> None:
-        """Continue the search of another node with an ask that it has sent to this one.
+        """Continue a deadlock search that another node has sent, from the local actor for which that node waits.
 
         Raises:
             ProtocolError: the body is malformed.
@@ -82,9 +85,10 @@ class CircularAskDetector:
             self._follow(slot, query)
 
     def _follow(self, slot: ReplySlot, query: wire.WaitQuery) -> None:
-        """Follow the chain of actors for which an ask waits, breadth first. Fail the first ask if the chain is a circle.
+        """Search for a deadlock: go from the ask ``slot`` to the actor that has it, to the asks of that actor, and so on.
 
-        An urgent query marks the asks on its way instead. Where the chain leaves this node, the query is sent on.
+        If this leads back to the ask that started ``query``, that ask fails. Where the chain leaves this node, the query is
+        sent on. With ``query.urgent``, the asks on the way are marked as urgent instead.
         """
         first = self._runtime.find_ask(query.number) if query.uid == self._runtime.uid else None
         visited = self._visited.setdefault((query.uid, query.number), set())

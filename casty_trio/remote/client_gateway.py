@@ -46,7 +46,9 @@ NIL: Final = b"\xc0"
 
 
 class ClientActorRef(WatchableRef[Any]):
-    """A ref to an actor of a client, on its gateway. It is valid while the client is connected there, and again afterwards.
+    """A node's ref to an actor that runs in one of its clients.
+
+    Messages become dead letters while the client is disconnected. The ref works again after a reconnect to this node.
 
     Parameters:
         clients: the clients of this node, the gateway.
@@ -122,7 +124,7 @@ class ClientActorRef(WatchableRef[Any]):
         return connection
 
     def client_address(self, connection: PeerConnection) -> ActorAddress:
-        """The address that the client itself uses."""
+        """The actor's address inside its client, for a ref that is sent back there. Nodes use an address on this node."""
         peer = connection.link.peer
         return ActorAddress(peer.system, self.client_path, peer.host, peer.port, peer.uid, self._incarnation)
 
@@ -153,7 +155,10 @@ class ConnectedClient(RemoteWatches):
         return super().watch(target, ref, watcher)
 
     def _send(self, kind: int, frame: messages.WatchFrame | messages.TerminatedFrame) -> None:
-        """Send a WATCH to the client as an ACTOR frame. An UNWATCH is not sent, because clients do not support it."""
+        """Ask the client to report the end of an actor, if ``kind`` is WATCH. Other kinds are dropped.
+
+        Clients do not support UNWATCH. They receive a watch as a message to a special path.
+        """
         if kind == FrameKind.WATCH and self._link is not None:
             with suppress(LinkClosedError, MessageTooLargeError):  # then the watch ends with the client
                 body = messages.pack_actor(0, None, (f"{messages.WATCH_PATH}{frame.path}", frame.incarnation), "", NIL)
@@ -161,7 +166,7 @@ class ConnectedClient(RemoteWatches):
 
 
 class ClientGateway:
-    """The actors of clients, on their gateway, and the watches of them.
+    """Lets the cluster send messages to, and watch, the actors that run in the clients of this node.
 
     The gateway asks the client to report the end of each watched actor. A watch also ends when the client sends GOODBYE, or
     is disconnected for `ABSENT_FOR` seconds.
@@ -179,11 +184,11 @@ class ClientGateway:
         return self.clients[uid].connections if uid in self.clients else []
 
     def connection_of(self, uid: int) -> PeerConnection | None:
-        """The connection for messages to a client."""
+        """The connection over which this node sends messages to a client; None if the client is not connected."""
         return next(reversed(self.connections_of(uid)), None)
 
     def at(self, path: str, incarnation: int) -> ClientActorRef | None:
-        """The actor of a client that a path on this node stands for; None if it is another path."""
+        """Return the ref to a client's actor for a path ``/$guests/<client uid>/<name>``; None for any other path."""
         match = CLIENT_ACTOR_PATH.fullmatch(path)
         return ClientActorRef(self, int(match[1]), match[2], incarnation) if match is not None else None
 
@@ -199,7 +204,10 @@ class ClientGateway:
         client.attach(client.connections[-1].link)
 
     def disconnected(self, connection: PeerConnection) -> None:
-        """Handle the end of a connection. If it was the last one of a client, its watches end soon."""
+        """Forget a client's connection, and turn its unsent messages into dead letters.
+
+        After the last one, the watchers of the client's actors get `Terminated`, unless a lost client reconnects in time.
+        """
         uid = connection.link.peer.uid
         client = self.clients[uid]
         client.connections.remove(connection)

@@ -101,7 +101,7 @@ class RemoteReplyRef(ReplySlot):
 
     @property
     def address(self) -> ActorAddress:
-        """The address for other nodes and clients, on this node."""
+        """An address on this node at which other nodes and clients can reply, if the reply ref is passed on to them."""
         connection = self.connection
         if connection.peer is not None:  # clients could guess the numbers of its asks
             self._secret = self._secret or connection.runtime.number_ask(self)
@@ -175,7 +175,11 @@ class RemoteReplyRef(ReplySlot):
         fail_unsent(self.connection.runtime, self.fail, error)
 
     def expire(self) -> None:
-        """Handle the ask's timer: shortly before the deadline, report the delay to the asker; later, end the ask."""
+        """Handle the ask's timer, which fires twice.
+
+        Shortly before the deadline, it sends the asker the reason why there is no reply yet. At the deadline, it ends the
+        ask.
+        """
         runtime = self.connection.runtime
         if self.closed or runtime.clock() >= self.deadline:
             self.end()
@@ -227,7 +231,7 @@ def unsent_ask_error(ref: ActorRef[Any], error: LinkClosedError | LinkFullError 
 
 
 def read_undelivered(runtime: ActorRuntime, codec: Codec, frame: Any) -> object:
-    """The message in a frame that was not delivered, for a dead letter. If it cannot be decoded, only its name is left."""
+    """Decode the message of an undelivered frame for a dead letter. If that fails, return a stub with its type name."""
 
     def read_ref(code: int, payload: memoryview) -> ActorRef[Any]:
         return runtime.dead_letters  # the message is only displayed, so its refs do not matter
@@ -328,18 +332,21 @@ class PeerConnection:
                 slot.callee.handle_directly(slot)
 
     def write_ref(self, ref: ActorRef[Any]) -> tuple[int, bytes]:
-        """Encode a ref for the other end."""
+        """Encode a ref in a message that is sent on this connection. Returns its MessagePack extension type and payload."""
         return self._refs.write_ref_to(self, ref)
 
     def read_ref(self, code: int, payload: memoryview) -> ActorRef[Any]:
-        """Decode a ref of the other end."""
+        """Decode a ref in a message that was received on this connection. ``code`` is its MessagePack extension type."""
         if code == REPLY:
             number = unpack_reply(payload)
             return self.incoming_asks.get(number) or RemoteReplyRef(self, number, math.inf)
         return self._refs.read_ref_of(self, code, payload)
 
     def has_permission(self, granted: bool | tuple[str, ...]) -> bool:
-        """Whether a permission of `AccessSettings` includes the client at the other end."""
+        """Whether the connected client has a permission, such as ``AccessSettings.client_inspect``.
+
+        ``granted`` is the value of that setting: a bool for all clients, or the names of the permitted client certificates.
+        """
         if isinstance(granted, bool):
             return granted
         uris = self.link.session.peer_uris or ()
@@ -358,7 +365,7 @@ class PeerConnection:
     # --- Asks of the other end ----------------------------------------------------------------------------------------
 
     def accept_ask(self, frame: AskFrame, *asked: str, is_query: bool = False) -> RemoteReplyRef:
-        """Create the reply ref of an ask.
+        """Register an ask that was received on this connection, start its timeout, and return its reply ref.
 
         Parameters:
             frame: contains the message.
@@ -419,14 +426,17 @@ class PeerConnection:
     # --- Asks of this node to actors of a client ----------------------------------------------------------------------
 
     def add_ask_to_client(self, slot: ReplySlot) -> int:
-        """Register an ask, and return its number. The client uses the number to report that there will be no reply."""
+        """Register an ask that this node sends to an actor of the connected client, and return its new number.
+
+        ``slot`` is the ask's reply ref. The client uses the number to report that there will be no reply.
+        """
         self._last_asked = number = self._last_asked + 1
         slot.carrier, slot.wire_number = self, number
         self.asks_to_client[number] = slot
         return number
 
     def ask_ended(self, slot: ReplySlot) -> None:
-        """Forget an ask that is over."""
+        """Forget an ask to an actor of the connected client, after its reply, failure or timeout."""
         self.asks_to_client.pop(slot.wire_number, None)
 
     def explain_delay(self, slot: ReplySlot) -> Delay:
@@ -434,7 +444,10 @@ class PeerConnection:
         return Delay(self.runtime.node_id, "reply", f"the message was sent on to the client {self.link.peer_name}")
 
     def end_asks(self) -> None:
-        """End the asks of the other end, and those to actors of a client. `Peer.detach` ends those to another node."""
+        """Clean up after the connection has ended: drop the asks received on it, and fail those sent to a client on it.
+
+        Asks that were sent to another node are left to `Peer.detach`.
+        """
         lost = f"the connection to {self.link.peer_name} ended before a reply came"
         for asked in list(self.asks_to_client.values()):
             asked.fail(OutcomeUnknownError(lost))

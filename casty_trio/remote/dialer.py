@@ -23,7 +23,9 @@ FINAL_REFUSALS: Final = PERMANENT | UNTRUSTED | {"address", "gone"}
 
 
 class Dialer:
-    """Connects to one other node while this one needs a connection. `run` is its task, until the peer is unused.
+    """Connects and reconnects to one other node while this node needs a connection.
+
+    `run` is its task. It ends when no connection has existed or was needed for a while.
 
     After each failure it waits longer, with jitter. What waits for a node that is no member is dropped when the node stays
     away for `LinkSettings.gone_after` seconds, or refuses this one for good. If it was connected and is not now, its process
@@ -75,7 +77,10 @@ class Dialer:
                     return
 
     async def _wait_and_dial(self) -> None:
-        """Wait for the back-off, and dial the other node once. Give the node up instead if its deadline has passed."""
+        """Wait for the back-off, and dial the other node once. Give the node up instead if its deadline has passed.
+
+        Only a node that is no member has a deadline. Giving it up drops the messages and watches that wait for it.
+        """
         peer = self._peer
         if current_time() > self._pause_until + RETRY.maximum:
             self._failures = 0
@@ -115,7 +120,10 @@ class Dialer:
         await self._peers.cluster.exchange_views(link)
 
     def _on_failure(self, error: Exception, uid: int) -> None:
-        """Record a failed dial, and back off, or give up if it was refused for good. ``uid`` is this node's at the dial."""
+        """Record a failed dial, and delay the next one. After a permanent refusal by a non-member, drop its messages.
+
+        ``uid`` is the uid that this node had when it dialled. It has another one if it has joined again since.
+        """
         peer = self._peer
         code = error.code if isinstance(error, HandshakeError) else ""
         where = (peer.host, peer.port)

@@ -92,7 +92,10 @@ class IncomingFrames:
         watches.on_terminated((frame.path, frame.incarnation), failure)
 
     def _on_actor(self, connection: PeerConnection, body: memoryview) -> None:
-        """Deliver a message. Nodes reach every actor; clients reach reply refs and actors that offer a service."""
+        """Deliver a received message to the actor or reply ref at its path.
+
+        Other nodes may send to any actor. Clients may only send to reply refs, and to actors that offer a service.
+        """
         frame = wire.unpack_actor(body)
         slot = connection.accept_ask(frame, frame.path) if frame.ask else None
         path, incarnation = frame.path, frame.incarnation
@@ -122,10 +125,10 @@ class IncomingFrames:
     def _on_no_message(
         self, connection: PeerConnection, frame: wire.ActorFrame, slot: RemoteReplyRef | None, target: ActorRef[Any] | None
     ) -> None:
-        """Handle a frame that no actor gets: pass it to an endpoint, refuse it, or end the ask that it names.
+        """Handle a received ACTOR frame that has no ``target`` actor, or that carries an error instead of a message.
 
-        The last kind means that there will be no reply. It comes from a client whose actor was asked, or for a reply ref
-        that was passed on.
+        Without a target, a built-in handler in `endpoints` gets the ask, or the message becomes a dead letter. An error
+        fails the ask that it names. ``slot`` is the reply ref if the frame itself is an ask.
         """
         if slot is not None and frame.path in self.endpoints:
             connection.queries.add(slot.number)  # so it is not counted among the asks of the program
@@ -152,10 +155,10 @@ class IncomingFrames:
         forward: bool = False,
         limit: MemoryLimit | None = None,
     ) -> Any:
-        """Decode the message in a frame; with ``forward``, it stays encoded for the node that gets it next.
+        """Decode and return the message in a frame. With ``forward``, only wrap its bytes, to send them on.
 
-        A message that cannot be decoded is refused alone, and the result is `REFUSED`. So is one that exceeds ``limit``,
-        which is that of the connection by default.
+        If it is invalid or exceeds the memory ``limit``, it becomes a dead letter, its ask ``slot`` fails, and the result is
+        `REFUSED`. The connection stays open.
         """
         try:
             if not forward:
@@ -170,7 +173,7 @@ class IncomingFrames:
             return REFUSED
 
     def refuse_message(self, connection: PeerConnection, frame: Any, slot: RemoteReplyRef | None, error: Exception) -> None:
-        """Log a message that is invalid by its sender's fault, at a limited rate, and then call `reject_message`."""
+        """Log an invalid received message at a limited rate, make it a dead letter, and fail its ask ``slot``, if any."""
         peer, text = connection.link.peer_name, "a message for %s from %s is refused: %s"
         target = escaped(", ".join(path for path, _ in wire.recipients_of(frame)))
         self._throttled_log.warning(("message", peer, frame.name[:KEY_LENGTH]), text, target, peer, error)
@@ -188,7 +191,9 @@ class IncomingFrames:
 
 
 def on_reply(connection: PeerConnection, body: memoryview) -> None:
-    """Handle a REPLY frame. A plain function, because it runs once for each ask.
+    """Pass a reply from another node to the ask that waits for it. A late reply becomes a dead letter.
+
+    This is a plain function for speed: it runs once for each ask.
 
     Raises:
         ProtocolError: the body is malformed.

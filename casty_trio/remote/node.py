@@ -121,7 +121,10 @@ class Node:
         runtime.shutdown.add_step("connections", self._close_connections)
 
     def attach(self, cluster: ClusterHooks) -> None:
-        """Connect the services of the cluster, before `open`. They are created after this object, because they use it."""
+        """Set the callbacks by which connections notify and query the cluster's services. Call this before `open`.
+
+        The constructor cannot take them, because the services need this object first.
+        """
         self.cluster = self.peers.cluster = cluster
 
     @property

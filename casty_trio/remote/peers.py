@@ -136,7 +136,7 @@ class RemoteRef(WatchableRef[Any]):
             raise
 
     def fail(self, error: AskError) -> None:
-        """If this is the reply ref of an ask that was passed on to this node, end the ask. Otherwise do nothing."""
+        """If this is the reply ref of an ask on another node, fail that ask with ``error``. Otherwise do nothing."""
         if refs.is_reply(self._address.path):
             self._peer.refuse_reply(messages.pack_failure(0, self._path, error, self._target_uid), self._uid)
 
@@ -228,17 +228,21 @@ class Peer:
 
     @property
     def has_waiting(self) -> bool:
-        """Whether messages or watches wait for a connection. They end if the node cannot be reached."""
+        """Whether this node has buffered messages for the other node, or watches any of its actors."""
         return bool(self.held or self.watches)
 
     def keep_connected(self, *, wanted: bool, member: bool) -> None:
-        """Set whether to stay connected to this node and whether it is a member, and wake its dialer."""
+        """Set how the connection to the other node is maintained, and wake the task that dials it.
+
+        With ``wanted``, it is dialled even if there is nothing to send. With ``member``, it belongs to the cluster, so
+        messages for it are kept however long it is unreachable.
+        """
         if (wanted, member) != (self.wanted, self.member):
             self.wanted, self.member = wanted, member
             self.notify()
 
     def notify(self) -> None:
-        """Wake all tasks that wait for a change."""
+        """Wake the dialer and waiting senders, because the connection or the need for one has changed."""
         self._peers.use(self)
         self.changed.set()
         self.changed = anyio.Event()
@@ -246,7 +250,7 @@ class Peer:
     # --- Messages -----------------------------------------------------------------------------------------------------
 
     def encode(self, message: object) -> tuple[str, bytes]:
-        """The wire name and the bytes of a message to this node.
+        """Encode a message for the other node. Returns the registered name of its type, and its bytes.
 
         Raises:
             LinkClosedError: the peer has no address. The message becomes a dead letter, so it need not be encodable.
@@ -257,7 +261,9 @@ class Peer:
         return self._peers.codec.encode(message, self.write_ref)
 
     def write(self, kind: int, body: bytes, uid: int, ask: int = 0) -> None:
-        """Queue a message for the process ``uid`` (0: any). Without a connection to it, hold the message.
+        """Queue an encoded message for the other node, or buffer it until there is a connection.
+
+        ``kind`` is a `FrameKind`. ``uid`` selects one start of that node; with 0, a restarted node may get the message, too.
 
         If this fails, the ``ask`` with this number is removed from `asks`.
 
@@ -281,7 +287,9 @@ class Peer:
             raise
 
     async def send(self, kind: int, body: bytes, uid: int) -> None:
-        """As `write`, but wait for room. A cancelled call has queued nothing.
+        """Queue an encoded message for the other node as `write` does, but wait for room if the queue is full.
+
+        ``uid`` selects one start of that node; 0 stands for any. A cancelled call has queued nothing.
 
         Raises:
             LinkClosedError: as `write`, also while waiting.
@@ -303,7 +311,10 @@ class Peer:
             await changed.wait()
 
     def refuse_reply(self, body: bytes, uid: int) -> None:
-        """Send the encoded failure of an ask whose reply could not be sent. It uses the connection's reserved room."""
+        """Tell an asker in the process ``uid`` that its reply could not be sent. ``body`` is the encoded error frame.
+
+        The frame may exceed the usual limit of the write queue, because a full queue may be the cause.
+        """
         connection = self.connection
         with suppress(LinkClosedError, LinkFullError):  # then the ask ends at its timeout
             if connection is not None and uid == self.uid:
@@ -334,7 +345,7 @@ class Peer:
             self.notify()
 
     def is_gone(self, uid: int) -> bool:
-        """Whether no message can reach a process any more."""
+        """Whether the process ``uid`` at this address is unreachable for good: removed, quarantined or restarted."""
         return uid != self.uid and self.why_gone(uid) is not None
 
     def why_gone(self, uid: int) -> str | None:
@@ -350,7 +361,7 @@ class Peer:
         return f"another start of {self.node_id} lives there"
 
     def _send_held(self, connection: PeerConnection) -> None:
-        """Send the held messages in order, before anything new."""
+        """Write the messages that were buffered while there was no connection, in order and before any new one."""
         for message in self.held.take({0, self.uid}):
             body = message.body
             if message.ask:  # the asker has less time left than when it was encoded
@@ -362,7 +373,7 @@ class Peer:
                 self._drop(message, str(error))
 
     def _drop(self, message: BufferedMessage, reason: str) -> None:
-        """Turn a held message into a dead letter, and end its ask."""
+        """Turn a message that has waited for a connection into a dead letter, and fail its ask, if any."""
         slot = self.asks.pop(message.ask, None)
         if slot is not None:
             slot.fail(AskError(reason))
@@ -371,9 +382,10 @@ class Peer:
     # --- Asks ---------------------------------------------------------------------------------------------------------
 
     def encode_with_ask(self, message: object, slot: ReplySlot | None) -> tuple[int, float | None, str, bytes]:
-        """Encode a message, and add its ask to `asks` if it has a slot.
+        """Encode a message for the other node. If it has a reply ref ``slot``, register it as an open ask.
 
-        Returns the number of the ask and its remaining seconds, and then the same as `encode`, which may also raise errors.
+        Returns the ask's number (0 for a tell), its remaining seconds (None for no limit), the name of the message's type,
+        and its bytes.
         """
         if slot is None:
             return 0, None, *self.encode(message)
@@ -396,7 +408,7 @@ class Peer:
         return getattr(slot, "reported", None) or silent_node(self.node_id)
 
     def ask_ended(self, slot: ReplySlot) -> None:
-        """Remove an ask that is over. Also remove its message if it is still held, otherwise notify the other node."""
+        """Forget an ask for which nobody waits any more. Drop its message if unsent, or tell the other node to skip it."""
         number = slot.wire_number
         if self.asks.pop(number, None) is None:
             return
@@ -407,7 +419,7 @@ class Peer:
                 self.connection.link.write(FrameKind.CANCEL, messages.pack(messages.CancelFrame(number)))
 
     def write_ref(self, ref: ActorRef[Any]) -> tuple[int, bytes]:
-        """Encode a ref for the other node."""
+        """Encode a ref in a message to the other node. Returns its MessagePack extension type and payload."""
         if ref is self._encoding_ask:
             return refs.REPLY, self._last_ask.to_bytes(8, "big")
         slot: Any = ref
@@ -424,7 +436,10 @@ class Peer:
     # --- Handshakes ---------------------------------------------------------------------------------------------------
 
     def next_dial(self) -> Dial:
-        """Count a new dial to this node, and return its numbers for the handshake; see `CrossingDials`."""
+        """Count a new attempt to connect to the other node, and return its sequence numbers for the handshake.
+
+        They decide which connection is kept if both nodes dial at the same time.
+        """
         self.dials += 1
         self._peers.last_dial += 1
         return self.crossing_dials.dial(self._peers.last_dial)
@@ -439,7 +454,7 @@ class Peer:
         return self._peers.refusal_of(offer) or self.crossing_dials.confirm(offer.uid, connected=connected)
 
     def admit_accepted(self, offer: Offer) -> HandshakeError | None:
-        """Decide whether a dial of the other node becomes the connection. Returns the refusal, if there is one."""
+        """Decide whether to keep a connection that the other node has opened. Returns the refusal, or None to keep it."""
         connection = self.connection
         if connection is not None and connection.link.peer.node_id != offer.node_id:  # with the same id, it is a restart
             reason = f"{self.node_id} is connected and announces the same address: correct host= or port="
@@ -450,7 +465,10 @@ class Peer:
     # --- Connections --------------------------------------------------------------------------------------------------
 
     def attach(self, connection: PeerConnection) -> str | None:
-        """Use a new connection. Returns the reason if it cannot be used."""
+        """Make this the current connection to the other node, and send the buffered messages and the watches on it.
+
+        Returns None on success. Otherwise, it returns the reason, and the caller closes the connection.
+        """
         peer, session = connection.link.peer, connection.link.session
         refusal = self._peers.refusal_of(peer)
         if refusal is not None:
@@ -471,7 +489,10 @@ class Peer:
         return None
 
     def detach(self, connection: PeerConnection, reason: str) -> None:
-        """Handle the end of a connection: hold its unsent messages, and end the asks whose messages were written."""
+        """Handle the end of a connection: buffer its unsent messages for the next one.
+
+        Asks that were already sent fail with `OutcomeUnknownError`, or are repeated if their entity is durable.
+        """
         if self.connection is not connection:  # it was refused or replaced
             return
         unsent, uid = connection.link.take_unsent(), connection.link.peer.uid
@@ -516,8 +537,8 @@ class Peer:
     def process_removed(self, uid: int | None, reason: str) -> None:
         """Disconnect from a process that has ended or was removed, and drop the messages and watches for it.
 
-        Messages that can go to another node are given back to the cluster. If ``uid`` is None, do all this for all processes
-        at this address.
+        Messages for entities and singletons are routed again instead. If ``uid`` is None, do all this for all processes at
+        this address.
         """
         if uid in (None, self.uid):
             self.disconnect(reason)
@@ -530,11 +551,14 @@ class Peer:
         self.notify()  # a `send` may wait for the room, or for the process
 
     def redirect(self, uid: int) -> None:
-        """Give the held messages for a process that is down back to the cluster, as far as they can go elsewhere."""
+        """Route buffered messages for entities and singletons again, because their process ``uid`` is down.
+
+        Other messages stay in the buffer.
+        """
         self.held.put_first(self._peers.cluster.take_back(self, self.held.take({uid})))
 
     def close(self, reason: str) -> None:
-        """Drop all held messages, because this node has left."""
+        """Turn all messages that wait for a connection into dead letters, because the local node shuts down."""
         for message in self.held.take():
             self._drop(message, reason)
 
@@ -560,7 +584,7 @@ class Peer:
 
 
 class ClusterHooks(Protocol):
-    """The cluster, as the connections of this node use it; see `ConnectionHooks`."""
+    """The callbacks by which the network layer notifies and queries membership, sharding and the other services."""
 
     @property
     def cluster_id(self) -> int:
@@ -568,20 +592,23 @@ class ClusterHooks(Protocol):
         ...
 
     def member_address(self, uid: int) -> tuple[str, int] | None:
-        """The host and port of a member."""
+        """The host and port of a member; None if the uid is no member."""
 
     def refusal_of_clients(self) -> HandshakeError | None:
-        """The error for clients, if this node accepts none."""
+        """Return the handshake error for clients if this node lacks the role that accepts clients; otherwise None."""
 
     def is_exposed(self, address: ActorAddress) -> bool:
-        """Whether clients may reach an actor, on any node."""
+        """Whether the actor at an address, on any node, is registered as a service, so that clients may send to it."""
         ...
 
     def write_ref(self, ref: ActorRef[Any]) -> tuple[int, bytes] | None:
-        """Encode the ref of an entity, a broadcast or a singleton; None for other refs."""
+        """Encode the ref of an entity, broadcast or singleton as MessagePack extension type and payload; None for others."""
 
     def read_ref(self, code: int, payload: memoryview) -> ActorRef[Any]:
-        """Decode a ref that `write_ref` has encoded. Raises `DecodeError` if it is none, or its sharded type is unknown."""
+        """Decode the ref of an entity, a broadcast or a singleton from its MessagePack extension type and payload.
+
+        Raises `DecodeError` for another ``code``, or for an unknown sharded type.
+        """
         ...
 
     def peer_connected(self, peer: Peer) -> None:
@@ -600,14 +627,14 @@ class ClusterHooks(Protocol):
         """Handle the refusal of a dial by another node that has quarantined this one."""
 
     async def exchange_views(self, link: Link) -> None:
-        """Run a connection that is only for the views of the cluster; see `Offer.views_only`."""
+        """Exchange membership views over ``link``, and close it. Nodes do so when one has quarantined the other."""
 
     def was_removed(self, uid: int) -> bool:
         """Whether the cluster has removed a process."""
         ...
 
     def take_back(self, peer: Peer, unsent: list[BufferedMessage]) -> list[BufferedMessage]:
-        """Take the unsent messages for a process that is gone, if they can go elsewhere. Return the others."""
+        """Route again the unsent messages for entities and singletons of a lost node, and return the other messages."""
         ...
 
 
@@ -654,7 +681,7 @@ class Peers:
         self._nowhere = Peer(self, "", 0)  # for refs whose messages become dead letters
 
     def at(self, host: str, port: int) -> Peer:
-        """The node with an address."""
+        """Return the `Peer` for the node at an address, and create it if there is none."""
         peer = self._by_address.get((host, port))
         if peer is None:
             peer = self._forgotten.get((host, port)) or Peer(self, host, port)
@@ -662,7 +689,7 @@ class Peers:
         return peer
 
     def known(self, host: str, port: int) -> Peer | None:
-        """The node with an address; None if the address was not used yet, or not for a long time."""
+        """Return the `Peer` for an address without creating one; None if the address has not been used recently."""
         return self._by_address.get((host, port))
 
     def use(self, peer: Peer) -> None:
@@ -674,7 +701,10 @@ class Peers:
                 self._start_dialer(peer)
 
     def forget(self, peer: Peer) -> None:
-        """Forget a peer that was unused for long; see `Dialer.run`. The next message to one of its refs calls `use`."""
+        """Unregister a peer to which no connection has existed or was needed for a while, to free its memory.
+
+        Refs to its actors stay valid: their next message registers it again.
+        """
         peer.watches.forget_incoming()
         address = peer.host, peer.port
         del self._by_address[address]
@@ -698,7 +728,7 @@ class Peers:
 
     @property
     def has_relayed_asks(self) -> bool:
-        """Whether another node or a client waits for a reply of a node that passes through this one."""
+        """Whether this node has forwarded an ask of a client or another node, and still has to pass the reply back."""
         asks = [slot for peer in self._by_address.values() for slot in peer.asks.values()]
         return any(isinstance(slot, RemoteReplyRef) and not slot.closed for slot in asks)
 
@@ -709,13 +739,13 @@ class Peers:
             peer.notify()
 
     def disconnect(self, reason: str) -> None:
-        """Close the connections to all nodes after the queued messages. Messages that cannot be sent wait for the next."""
+        """Close the connections to all nodes after writing their queues. Unsent messages wait for a new connection."""
         for peer in self._by_address.values():
             if peer.connection is not None:
                 peer.connection.close(reason)
 
     def close(self) -> None:
-        """Turn all held messages into dead letters, because this node has left."""
+        """Turn all messages that wait for a connection into dead letters, because this node shuts down."""
         for peer in self._by_address.values():
             peer.close(f"{self.runtime.node_id} has left")
 
@@ -758,11 +788,11 @@ class Peers:
                     self.ref(address, dial=True).tell(message)
 
     def ref_without_actor(self, path: str) -> ActorRef[Any]:
-        """A ref with a path on this node at which there is no actor any more."""
+        """Return a ref with this local path whose messages become dead letters. It stands for an ended actor or ask."""
         return RemoteRef(self, self.runtime.address_of(path, 0), self._nowhere)
 
     def write_ref(self, ref: ActorRef[Any]) -> tuple[int, bytes]:
-        """Encode a ref for any other node or client."""
+        """Encode a ref in a form that is valid on any connection. Returns its MessagePack extension type and payload."""
         written = self.cluster.write_ref(ref)
         if written is not None:
             return written
@@ -772,7 +802,7 @@ class Peers:
         return refs.pack_address(ref.address)
 
     def dead_letter(self, peer: Peer, held: BufferedMessage, reason: str) -> None:
-        """Report a message that was held and is dropped."""
+        """Publish a dead letter for each recipient of a message that has waited in vain for a connection to ``peer``."""
         frame: Any = messages.unpack(messages.ASK_FRAMES.get(held.kind, messages.Deliver), held.body)
         message = read_undelivered(self.runtime, self.codec, frame)
         for path, incarnation in messages.recipients_of(frame):
@@ -787,7 +817,7 @@ class Peers:
         return None if why is None else HandshakeError("gone", f"uid {offer.uid} was declared gone here: {why}")
 
     def admit(self, offer: Offer) -> HandshakeError | None:
-        """Decide whether the dial of another node becomes the connection to it. Returns the refusal, if there is one."""
+        """Decide whether to keep a connection that another node has opened. Returns the refusal, or None to keep it."""
         if not (offer.host and offer.port):
             return HandshakeError("protocol", "the peer did not report the address at which others can dial it")
         if self.lives_at(offer.host, offer.port):
@@ -795,7 +825,10 @@ class Peers:
         return self.refusal_of(offer) or self.at(offer.host, offer.port).admit_accepted(offer)
 
     def quarantine(self, peer: Peer, reason: str) -> None:
-        """Declare the current process of a node gone, if there was one."""
+        """Refuse all further communication with the process that was last connected as ``peer``, and drop its messages.
+
+        If the node restarts, it has a new uid and may connect again.
+        """
         where = (peer.host, peer.port)
         if not peer.member:  # the cluster logs the end of members
             self._throttled_log.warning(("gone", peer.uid, *where), "%s at %s:%d is gone: %s", peer.node_id, *where, reason)
@@ -816,7 +849,7 @@ class Peers:
             self._declare_gone(member, reason)
 
     async def _remove_after_goodbye(self, member: Member, reason: str, connection: PeerConnection) -> None:
-        """Remove a member when its connection has ended, or when the time is over in which its actors have to stop."""
+        """Quarantine a member that has left, once it has closed its connection or its shutdown timeouts have passed."""
         settings, peer = self.runtime.all_settings, connection.peer
         with anyio.move_on_after(settings.shutdown.actors + settings.actors.grace + settings.actors.hook_timeout):
             while peer.connection is connection:
@@ -847,7 +880,7 @@ class Peers:
         return instance if isinstance(instance, WatchableRef) and not isinstance(instance, RemoteRef) else None
 
     def find_actor(self, path: str, incarnation: int) -> LocalRef[Any] | AdapterRef[Any] | None:
-        """The actor of this node with a path, or one of its adapters. Incarnation 0 stands for any."""
+        """Return the local actor or message adapter at a path; None if there is none. Incarnation 0 stands for any."""
         found = self._actors.get(path)
         if found is None or found.cell.ended:
             ref = self.runtime.lookup(path)

@@ -38,7 +38,7 @@ class RefResolver:
         self._clients = clients
 
     def write_ref_to(self, connection: PeerConnection, ref: ActorRef[Any]) -> tuple[int, bytes]:
-        """Encode a ref for the other end of a connection.
+        """Encode a ref in a message that is sent on ``connection``. Returns its MessagePack extension type and payload.
 
         Raises:
             EncodeError: it is a broadcast ref, and the other end is a client.
@@ -63,7 +63,10 @@ class RefResolver:
         return written
 
     def read_ref_of(self, connection: PeerConnection, code: int, payload: memoryview) -> ActorRef[Any]:
-        """Decode a ref of the other end of a connection. The connection decodes the reply refs of its asks itself."""
+        """Decode a ref in a message that was received on ``connection``. ``code`` is its MessagePack extension type.
+
+        The reply refs of received asks do not get here: `PeerConnection.read_ref` decodes them.
+        """
         if code == refs.ADDRESS:
             return self.resolve_sent(refs.unpack_address(payload), connection)
         if code != refs.ENTITY and connection.peer is None:
@@ -109,7 +112,10 @@ class RefResolver:
         return self.resolve_address(address, dial=True)
 
     def resolve_sent(self, address: ActorAddress, connection: PeerConnection) -> ActorRef[Any]:
-        """The ref for an address in a received message. No node dials an unknown address because of a client.
+        """Return the ref for an actor address in a message that was received on ``connection``.
+
+        A client may only name its own actors, reply refs, services, and refs that it was sent. Its refs never make this node
+        connect to an unknown address.
 
         Raises:
             DecodeError: the address comes from a client that may not reach the actor, not even through another actor.
@@ -139,11 +145,14 @@ class RefResolver:
         return self._peers.ref(address, dial=dial)
 
     def find_here(self, path: str, incarnation: int) -> ActorRef[Any] | None:
-        """The local actor, reply ref or actor of a connected client with a path."""
+        """Return the local actor, reply ref or client's actor at a path on this node; None if there is none."""
         return self._peers.find_actor(path, incarnation) or self._slot_at(path) or self._clients.at(path, incarnation)
 
     def find_for_client(self, frame: wire.ActorFrame) -> ActorRef[Any] | None:
-        """The receiver of a client's message: a reply ref, or an actor that offers a service, on any node."""
+        """The receiver of a client's message: a reply ref, or an actor that offers a service, on any node.
+
+        Returns None if the receiver does not exist, or if clients may not reach it.
+        """
         is_here = frame.uid in (0, self._runtime.uid)
         service = self._runtime.services.exposed(frame.path, frame.incarnation) if is_here else None
         target = service or self._slot_at(frame.path)
@@ -155,7 +164,7 @@ class RefResolver:
         return self._peers.ref(address, dial=True) if allowed else None
 
     def _slot_at(self, path: str) -> ReplySlot | None:
-        """The reply ref with a path: of an ask of a node, or of a client that is connected to this one."""
+        """Return the reply ref that a path ``/$asks/...`` or ``/$clients/...`` names; None if there is none."""
         asked = refs.ASK_PATH.fullmatch(path)
         if asked is not None:
             return self._runtime.find_ask(int(asked[1]))

@@ -90,7 +90,7 @@ class RemoteWatches:
 
     @property
     def watching(self) -> int:
-        """The number of watches of this node."""
+        """The number of watches that local actors have on actors of the other node."""
         return sum(len(watch.watchers) for watch in self._outgoing.values())
 
     @property
@@ -102,13 +102,16 @@ class RemoteWatches:
         return bool(self._outgoing)
 
     def uids(self) -> set[int]:
-        """The uids of the processes that have the actors which this node watches."""
+        """The node uids in the addresses of the watched remote actors. They may belong to several starts of that node."""
         return {target[2] for target in self._outgoing}
 
     # --- Watches of this node -----------------------------------------------------------------------------------------
 
     def watch(self, target: Target, ref: ActorRef[Any], watcher: Watcher) -> bool:
-        """Add a watcher. True if it is the first one of this actor."""
+        """Let a local ``watcher`` watch an actor of the other node. Returns whether it is the first watcher of that actor.
+
+        ``target`` is the actor's path, incarnation and node uid. The watcher gets ``ref`` back when the actor ends.
+        """
         watch = self._outgoing.get(target)
         if watch is not None:
             watch.watchers[watcher] = ref
@@ -133,7 +136,10 @@ class RemoteWatches:
             self._send(FrameKind.UNWATCH, messages.WatchFrame(path, incarnation))
 
     def on_terminated(self, key: Key, failure: Exception | None) -> None:
-        """Handle a TERMINATED frame. It follows all messages that the actor has sent on this connection."""
+        """Notify the local watchers that a remote actor has ended, and confirm this to its node.
+
+        ``key`` is its path and incarnation. The notice follows all messages that the actor has sent on this connection.
+        """
         self._send(
             FrameKind.UNWATCH, messages.WatchFrame(*key)
         )  # first, because a watcher may watch the next actor immediately
@@ -171,7 +177,7 @@ class RemoteWatches:
     # --- Watches of the other node ------------------------------------------------------------------------------------
 
     def on_watch(self, body: memoryview) -> None:
-        """Handle a WATCH frame."""
+        """Start to watch a local actor for the other node. If the actor does not run, report its end immediately."""
         frame = messages.unpack(messages.WatchFrame, body)
         key = (frame.path, frame.incarnation)
         previous = self._previous.pop(key, None)
@@ -191,19 +197,22 @@ class RemoteWatches:
                 ref.add_watcher(watch)
 
     def on_unwatch(self, body: memoryview) -> None:
-        """Handle an UNWATCH frame."""
+        """Remove the other node's watch of a local actor: it has cancelled the watch, or confirmed the actor's end."""
         frame = messages.unpack(messages.WatchFrame, body)
         watch = self._incoming.pop((frame.path, frame.incarnation), None)
         if watch is not None:
             watch.cancel()
 
     def report_end(self, watch: IncomingWatch) -> None:
-        """Send TERMINATED. The watch is kept until the other node confirms this, or repeats the watch."""
+        """Tell the other node that a local actor which it watches has ended.
+
+        The watch is kept until that node confirms, so that the notice can be sent again after a reconnect.
+        """
         if self._link is not None and self._incoming.get(watch.key) is watch:
             self._send(FrameKind.TERMINATED, messages.TerminatedFrame(*watch.key, watch.failure))
 
     def forget_incoming(self) -> None:
-        """End all watches of the other node, because it is gone or was forgotten."""
+        """Remove all watches that the other node has on local actors, because it has ended or was disconnected for long."""
         for watch in (*self._incoming.values(), *self._previous.values()):
             watch.cancel()
         self._incoming, self._previous = {}, {}
@@ -211,7 +220,10 @@ class RemoteWatches:
     # --- Connections --------------------------------------------------------------------------------------------------
 
     def attach(self, link: Link) -> None:
-        """Repeat all watches on a new connection. Those of the other node wait in `_previous` until it repeats them."""
+        """Use a new connection, and send all watches of remote actors again.
+
+        The other node does the same. Until it has repeated a watch, the end of that local actor is recorded but not sent.
+        """
         self._link = link
         for watch in self._previous.values():
             watch.cancel()

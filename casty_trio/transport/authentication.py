@@ -43,15 +43,21 @@ class Authenticator:
     remedy: str = "both ends need the same credentials"
 
     def prove(self, transcript: bytes, side: Side) -> bytes:
-        """Return the proof of a side over a transcript, at most 1024 bytes. Must not block."""
+        """Return at most 1024 bytes which prove that this end has the credentials. Must not block.
+
+        ``transcript`` is the hash of the handshake so far. ``side`` is the role of this end: dialer or acceptor.
+        """
         return b""
 
     def verify(self, transcript: bytes, proof: bytes, side: Side) -> bool:
-        """Whether a proof is right. Compare in constant time."""
+        """Whether ``proof`` shows that the peer has the credentials. Compare in constant time.
+
+        ``transcript`` is the hash of the handshake so far. ``side`` is the role of the peer: dialer or acceptor.
+        """
         return True
 
     def remedy_without_proof(self, peer_role: str) -> str:
-        """Return the `remedy` for a node or client that has sent no proof."""
+        """Return advice for the error message if a peer has sent no credentials. ``peer_role`` is "node" or "client"."""
         return f"the {peer_role} has no secret. Give both ends the same secret= (--secret-file on the command line)"
 
 
@@ -99,7 +105,10 @@ class SharedSecret(Authenticator):
         return any(hmac.compare_digest(ours, theirs) for ours in expected for theirs in _split_proof(proof))
 
     def derive_tokens(self) -> list[str]:
-        """A token for each secret, for the admin app. It reveals no secret, and its label differs from that of a proof."""
+        """Return an access token for the admin web app, one for each secret.
+
+        A token is an HMAC. It does not reveal the secret, and is useless in a handshake.
+        """
         macs = [keyed.copy() for keyed in self._keyed]
         for mac in macs:
             mac.update(b"casty_trio token of the admin app")
@@ -107,7 +116,7 @@ class SharedSecret(Authenticator):
 
 
 class StoredSecret(SharedSecret):
-    """The secrets in the `MemberTable` of a store. Until `update` has set them, no proof is right.
+    """Authenticates peers with the secrets that the cluster keeps in its store. `update` passes them in after a read.
 
     Parameters:
         is_required: whether peers need a secret. Otherwise, this end only proves it, for the peers that require it.
@@ -123,7 +132,7 @@ class StoredSecret(SharedSecret):
         self._keyed = []
 
     def update(self, secrets: Sequence[str]) -> None:
-        """Use other secrets in the next handshakes. A table that was emptied has none, and changes nothing."""
+        """Use these secrets, which were read from the store, in further handshakes. An empty list keeps the old ones."""
         self._keyed = [hmac.new(each.encode(), digestmod=sha256) for each in secrets[:MAX_SECRETS]] or self._keyed
 
     def verify(self, transcript: bytes, proof: bytes, side: Side) -> bool:
@@ -137,7 +146,7 @@ class StoredSecret(SharedSecret):
 
 
 def secret_text(random_bytes: bytes) -> str:
-    """Return `MIN_BYTES` random bytes as a secret for files, variables and stores."""
+    """Encode random bytes as URL-safe base64: the form of a secret in files, environment variables and stores."""
     return urlsafe_b64encode(random_bytes).decode().rstrip("=")
 
 

@@ -102,7 +102,10 @@ class Connector:
             self._secrets_read = None
 
     def derive_tokens(self) -> list[str]:
-        """Tokens that all nodes and clients with the same secret or store share; none before the store was read."""
+        """Return the access tokens for the admin web app, which are derived from the cluster's secrets.
+
+        The list is empty if there is no secret, or if it has not been read from the store yet.
+        """
         secret = self._authenticator if isinstance(self._authenticator, SharedSecret) else self._stored
         return [] if secret is None else secret.derive_tokens()
 
@@ -126,8 +129,8 @@ class Connector:
             identity: the identity of this end.
             host: the host that the node advertises.
             port: the port that the node advertises.
-            admit: decides about the peer, see `Session`.
-            numbers: resolve crossing dials, see `Offer`.
+            admit: called for the authenticated peer; returns the error to refuse it with, or None.
+            numbers: decide which connection is kept if two nodes dial each other at the same time.
 
         Raises:
             OSError: nothing listens there, or the host is unknown.
@@ -174,7 +177,8 @@ def describe_dial_error(error: Exception) -> str:
 def dial_error_cause(error: Exception) -> BaseException:
     """Return the error of the operating system behind a failed dial. anyio hides it behind one of its own.
 
-    If the host has several addresses, each has its own error. Then a refusal counts only if no address may still reply.
+    If the host has several addresses, each has its own error. Errors such as timeouts then take precedence over "connection
+    refused", which callers take as a sign that the process has ended.
     """
     ranks = {errno.ECONNREFUSED: 1, errno.EADDRNOTAVAIL: 2}  # the latter: a host has ::1, but this machine has no IPv6
     return min(leaf_errors(error.__cause__ or error), key=lambda cause: ranks.get(getattr(cause, "errno", None) or 0, 0))

@@ -10,7 +10,9 @@ from casty_trio.transport.handshake_and_session import (
 
 
 class CrossingDials:
-    """The dials between this node and one other. Both nodes decide alone, and keep the same connection.
+    """Decides which connection to keep if this node and another one dial each other at the same time.
+
+    Both nodes decide alone, and keep the same connection.
 
     A dialer sends HELLO, gets WELCOME, sends CONFIRM and gets READY. It decides at WELCOME, and the other end at CONFIRM.
 
@@ -33,11 +35,17 @@ class CrossingDials:
         self._accepting = 0  # accepted dials that are no connection yet
 
     def dial(self, number: int) -> Dial:
-        """The `Dial` for this node's next HELLO: its number, and the latest accepted dial of the other node."""
+        """Return the handshake fields for this node's connection attempt ``number``.
+
+        They also name the last attempt of the other node that this one has accepted, so that it can detect simultaneous
+        dials.
+        """
         return Dial(number, *self._last_accepted)
 
     def confirm(self, uid: int, *, connected: bool) -> HandshakeError | None:
-        """Decide at WELCOME whether this node's dial is kept. Returns the refusal or None. Call `dial_ended` afterwards.
+        """Decide whether to keep a connection that this node has opened, when the other node has replied to its HELLO.
+
+        Returns None to keep it, or the refusal if the other node's connection came first. Call `dial_ended` afterwards.
 
         Parameters:
             uid: the process that has replied.
@@ -53,8 +61,9 @@ class CrossingDials:
         self._confirmed = 0
 
     def accept(self, offer: Offer, own_uid: int, own_dial: int) -> HandshakeError | None:
-        """Decide about a dial of the other node at CONFIRM. Returns the refusal, if there is one. Otherwise, `accept_ended`
-        has to be called later.
+        """Decide whether to keep a connection that the other node has opened, in the last step of its handshake.
+
+        Returns the refusal if another connection between the two wins. After None, `accept_ended` has to be called.
 
         Parameters:
             offer: the HELLO of the dial.
@@ -76,5 +85,5 @@ class CrossingDials:
         self._accepting -= 1
 
     def is_latest(self, uid: int, dial: int) -> bool:
-        """Whether no later dial than this one was accepted."""
+        """Whether attempt number ``dial`` of the process ``uid`` is the last incoming connection that was accepted."""
         return (uid, dial) == self._last_accepted

@@ -197,7 +197,7 @@ class FrameReader:
         return frames
 
     def _allows(self, length: int, kind: int) -> bool:
-        """Check a header before the body is stored, and set `fault` if it is not allowed."""
+        """Whether a frame with this length and kind is valid here. If not, `fault` is set to the protocol error."""
         base = kind & ~MORE
         if length == 0:
             self._fail("a frame declares length 0")

@@ -118,7 +118,9 @@ def uid_of(secret: bytes) -> int:
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True):
-    """The body of HELLO, and a part of WELCOME.
+    """The identity, protocol version and size limits that each end sends at the start of the handshake.
+
+    ``dial``, ``seen_uid`` and ``seen`` decide which connection is kept if two nodes dial each other at the same time.
 
     ``dial``, ``seen_uid`` and ``seen`` are for `CrossingDials`.
 
@@ -150,7 +152,11 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Dial(msgspec.Struct, frozen=True):
-    """The numbers that resolve crossing dials, and the purpose of a dial; see `Offer`."""
+    """The handshake fields that decide which connection is kept if two nodes dial each other at the same time.
+
+    ``number`` counts this node's attempts. ``seen_uid`` and ``seen`` name the last accepted attempt of the other node. With
+    ``views_only``, the connection only serves to exchange membership views.
+    """
 
     number: int = 0
     seen_uid: int = 0
@@ -159,21 +165,27 @@ class Dial(msgspec.Struct, frozen=True):
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True):
-    """The reply of the acceptor. The offer stays encoded, because the proof covers its bytes."""
+    """The second message of the handshake: the accepting end's identity (`Offer`), and its proof of the shared secret.
+
+    The offer stays encoded, because the proof is computed over its exact bytes.
+    """
 
     offer: msgspec.Raw
     proof: _Proof
 
 
 class Confirm(msgspec.Struct, frozen=True, array_like=True):
-    """The dialer's proof, and the secret of its uid, which only clients have."""
+    """The third message of the handshake: the dialing end's proof of the shared secret.
+
+    A client adds the random bytes from which its uid is derived, to prove that the uid is its own.
+    """
 
     proof: _Proof
     uid_secret: _Proof = b""
 
 
 class HandshakeRefusal(msgspec.Struct, frozen=True, array_like=True):
-    """The body of REFUSE."""
+    """Tells the peer why its handshake is refused: a short ``code``, such as ``busy``, and a ``reason`` for people."""
 
     code: str
     reason: str
@@ -188,12 +200,14 @@ _unpack_offer: Final[StrictDecoder[Offer]] = strict_decoder(Offer, "an offer")
 
 
 def _transcript_of(hello: bytes, welcome: bytes) -> bytes:
-    """The hash that both proofs cover, over the bytes of both offers."""
+    """Hash the first handshake messages of both ends. Each end signs this hash to prove that it has the secret."""
     return sha256(b"casty_trio handshake\0" + len(hello).to_bytes(4, "big") + hello + welcome).digest()
 
 
 def _decode_offer(body: bytes) -> Offer:
-    """Decode an offer. The version is checked first, because another version may have other fields.
+    """Decode the identity and limits that the peer sends in the handshake.
+
+    The protocol version is checked first, because another version may have other fields.
 
     Raises:
         HandshakeError: with code ``"version"``.
@@ -360,7 +374,10 @@ class Session:
         return frame
 
     def refuse(self, code: str, reason: str) -> None:
-        """Refuse the peer during the handshake; `data_to_send` has the frame for it. Has no effect after the handshake."""
+        """Refuse the peer during the handshake; `data_to_send` has the frame for it. Has no effect after the handshake.
+
+        ``code`` is the kind of refusal, such as ``busy``. ``reason`` is the error message.
+        """
         if self.state in HANDSHAKING:
             self._put(FrameKind.REFUSE, encode(HandshakeRefusal(escaped(code), escaped(reason))))
             self._end(HandshakeError(code, reason))
@@ -492,7 +509,10 @@ class Session:
         return offer
 
     def _admit_peer(self, proof: bytes, uid_secret: bytes = b"") -> None:
-        """Check the proofs of the peer, and ask the owner of the session whether it may connect."""
+        """Authenticate the peer, and ask the ``admit`` callback whether it may connect. Raises `HandshakeError` if not.
+
+        ``proof`` shows that the peer has the cluster's secret. ``uid_secret`` shows that a client's uid is its own.
+        """
         offer, authenticator = self._candidate, self._authenticator
         assert offer is not None  # the transcript contains it
         if not authenticator.verify(self._transcript, proof, self._peer_side):

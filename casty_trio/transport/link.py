@@ -164,7 +164,7 @@ async def _send(stream: ByteStream, data: bytes) -> None:
 
 
 async def _receive(stream: ByteStream, size: int) -> bytes:
-    """Receive bytes; none at the end of the stream, also if it was lost.
+    """Receive up to ``size`` bytes of a handshake. Returns empty bytes if the stream has ended or is broken.
 
     Raises:
         HandshakeError: TLS ended the stream. With TLS 1.3, a dialer is ready before the acceptor has checked its
@@ -271,13 +271,13 @@ class Link:
         return self._queue.take_unsent()
 
     def write_last_notice(self, kind: int, body: bytes) -> None:
-        """Queue a small frame just before `close`, even if the queue is full. It does not count as `unconfirmed`."""
+        """Queue a small frame just before `close`, even if the queue is full. It is never reported as possibly lost."""
         self.write_always(kind, body)
         self._goodbye_size += HEADER_SIZE + len(body)
 
     @property
     def timed_out(self) -> bool:
-        """Whether the link has ended because the peer did not read everything in time."""
+        """Whether the link was aborted, by `abandon` or because the peer did not finish reading in time after `close`."""
         return self._scope.cancelled_caught
 
     def request_confirmation(self) -> None:
@@ -375,7 +375,7 @@ class Link:
         self._queue.refuse_writes(session.reason)
 
     def _handle(self, frames: list[Frame], on_frame: Callable[[int, memoryview], None]) -> bool:
-        """Pass received frames to their handler, and queue the session's replies. Returns False after a protocol error."""
+        """Pass received frames to ``on_frame``, and reply to PINGs. Returns False if ``on_frame`` raised `ProtocolError`."""
         session, fine = self.session, True
         try:
             for kind, body in frames:
@@ -394,7 +394,7 @@ class Link:
             self._confirmed = max(self._confirmed, min(int.from_bytes(pong, "big"), self._queue.message_bytes_out))
 
     def _send_replies(self, replies: bytes) -> None:
-        """Queue the replies of the session: PONGs, or the reason for the end after a protocol error."""
+        """Queue the encoded frames that the protocol itself sends: PONGs, or the GOODBYE after a protocol error."""
         if not replies:
             return
         if self.session.state is SessionState.ERROR:
@@ -460,7 +460,7 @@ class Link:
         self._next_check = inf
 
     def abandon(self, reason: str) -> None:
-        """End the link immediately, without a GOODBYE. `take_unsent` can be called before `run` returns."""
+        """End the link immediately, without writing the queue or notifying the peer. `take_unsent` works from now on."""
         self._mark_lost(reason)
         self._end_within(0)
 

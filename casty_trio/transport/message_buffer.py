@@ -104,7 +104,7 @@ class MessageBuffer:
         return held is not None
 
     def take_oldest(self) -> BufferedMessage:
-        """Remove and return the oldest message, but no ask while there are others. The buffer must not be empty."""
+        """Remove and return the oldest tell or, if there are only asks, the oldest ask. The buffer must not be empty."""
         held = self._waiting.pop(next((key for key in self._waiting if key < 0), next(iter(self._waiting))))
         self.size -= held.size
         return held

@@ -154,13 +154,16 @@ class EntityFrame(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def is_accepted(self) -> bool:
-        """Whether the message comes from `send`, with credit, so that a full mailbox takes it."""
+        """Whether the sender has reserved room for this message in `send`, so that even a full mailbox must take it."""
         return not self.ask and self.budget == ACCEPTED
 
 
 @message("casty_trio.RoomQuery")
 class RoomQuery(msgspec.Struct, frozen=True):
-    """Asks the mailbox of an entity for credit. The reply is a number of messages. Encoded like a message of a program."""
+    """Asks how many more messages a sender may send to an entity. `send` uses the reply for back-pressure.
+
+    The mailbox replies, not the entity's handler. The query is encoded like a user message.
+    """
 
 
 QUERY_PREFIX: Final = "casty_trio.query."
@@ -168,7 +171,10 @@ QUERY_PREFIX: Final = "casty_trio.query."
 
 
 class ShardQuery(msgspec.Struct, frozen=True):
-    """The base of asks to which the owner of a shard replies in place of an entity; see `sharding.entity_queries`."""
+    """The base of queries that are addressed to an entity, but handled by the node that hosts its shard.
+
+    The entity's handler does not get them; see `sharding.entity_queries`.
+    """
 
 
 class ActorFrame(msgspec.Struct, array_like=True, frozen=True):
@@ -234,7 +240,7 @@ class DataRequest(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ReplyFrame(msgspec.Struct, array_like=True, frozen=True):
-    """The reply to an ask of the receiving side."""
+    """The reply to an ask, on its way back to the node or client that has asked."""
 
     ask: int
     name: str
@@ -242,7 +248,7 @@ class ReplyFrame(msgspec.Struct, array_like=True, frozen=True):
 
 
 class NackFrame(msgspec.Struct, array_like=True, frozen=True):
-    """Ends an ask of the receiver with an error. ``code`` is a key of ``_NACKS``."""
+    """An error in place of the reply to an ask. ``code`` names the exception class, and ``reason`` is its message."""
 
     ask: int
     code: str
@@ -250,7 +256,7 @@ class NackFrame(msgspec.Struct, array_like=True, frozen=True):
 
 
 class DelayFrame(msgspec.Struct, array_like=True, frozen=True):
-    """Reports why an ask of the receiver has no reply yet, shortly before its deadline. The ask stays open."""
+    """Tells an asker why there is no reply yet, shortly before its timeout, for the message of `AskTimeoutError`."""
 
     ask: int
     delay: Delay
@@ -279,7 +285,9 @@ Missed: TypeAlias = Annotated[int, Meta(ge=0, le=2**62)] | None
 
 
 class Follow(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """Subscribes to a topic until `Unfollow` or the end of the connection. A contact sends it for its clients, too.
+    """Subscribes to a topic until `Unfollow` or the end of the connection.
+
+    A client sends it to its contact node. That node sends it to the other members, to get the messages that they publish.
 
     Attributes:
         number: identifies the subscription in all later frames.
@@ -300,10 +308,10 @@ class Unfollow(msgspec.Struct, array_like=True, frozen=True, tag=2):
 
 
 class Following(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """Confirms a subscription, or reports messages that were missed since its last frame.
+    """Confirms a subscription to a topic, or reports how many of its messages the subscriber has missed.
 
     Attributes:
-        in_gap: whether the contact lacks the messages of a member until further notice.
+        in_gap: whether messages are still being lost, because the client's contact does not receive those of some member.
     """
 
     number: int
@@ -312,7 +320,7 @@ class Following(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
 
 class FollowRefused(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    """Refuses or ends the subscription of a client. The NACK has the number of the subscription."""
+    """Refuses or ends a client's subscription to a topic. ``nack`` has the error and the subscription's number."""
 
     nack: NackFrame
 
@@ -325,7 +333,7 @@ class PublishedFrame(msgspec.Struct, array_like=True, frozen=True):
     """A message of a followed topic. It also confirms the subscription, and reports the messages missed before it.
 
     Attributes:
-        publication: as the ``number`` of `Deliver`.
+        publication: the number that the receiver returns in `Delivered`; 0 if the publisher waits for no confirmation.
     """
 
     number: int
@@ -491,19 +499,19 @@ def recipients_of(frame: Any) -> tuple[tuple[str, int], ...]:
 
 
 def nack_error(nack: NackFrame) -> AskError:
-    """The error with which a NACK ends an ask."""
+    """Convert a received error reply (NACK) into the exception that the asker gets."""
     kind: Any = _NACKS.get(nack.code, AskError)
     error: AskError = kind(escaped(nack.reason, _REASON))  # or a `ShardCountError`, which says more
     return error
 
 
 def nack(ask: int, error: Exception) -> bytes:
-    """Encode the NACK that ends an ask with an error."""
+    """Encode the error reply (NACK) for the ask with the number ``ask``."""
     return pack(nack_of(ask, error))
 
 
 def nack_of(ask: int, error: Exception) -> NackFrame:
-    """Convert an error into the NACK that ends an ask with it."""
+    """Convert an exception into the error reply (NACK) for the ask with the number ``ask``."""
     text = str(error) if isinstance(error, CastyError) else describe_error(error)  # others may raise in `str()`
     reason = text.encode(errors="replace")[:_REASON].decode(errors="ignore")
     return NackFrame(ask, _CODES.get(type(error), "refused"), reason)
@@ -522,7 +530,7 @@ def pack_failure(ask: int, target: tuple[str, int], error: Exception, uid: int =
 
 
 def pack_reply(ask: int, name: str, body: bytes) -> bytes:
-    """Encode a `ReplyFrame`."""
+    """Encode the reply to the ask with the number ``ask``. ``name`` is the reply's type name, and ``body`` its bytes."""
     return pack(ReplyFrame(ask, name, raw(body)))
 
 
@@ -539,20 +547,25 @@ def pack_entity(
     repeated: bool = False,
     nested: bool = False,
 ) -> bytes:
-    """Encode an `EntityFrame`."""
+    """Encode the frame with a message for an entity. The parameters are the fields of `EntityFrame`.
+
+    ``ask`` is the ask's number (0 for a tell), and ``budget`` its remaining seconds. ``name`` is the message's type name.
+    ``ask_id`` identifies a forwarded ask, ``repeated`` marks a retry, and ``nested`` an ask that an actor has made.
+    """
     frame = EntityFrame(ask, budget, shard_type, num_shards, entity_id, name, raw(body), False, nested, ask_id, repeated)
     return pack(frame)
 
 
 def with_fields(kind: int, body: bytes, **fields: object) -> bytes:
-    """Change fields in an encoded message, such as ``budget`` or ``num_shards``."""
+    """Return a copy of an encoded frame of this `FrameKind`, with new values for some fields, such as ``num_shards``."""
     return pack(replace(unpack(ASK_FRAMES[kind], body), **fields))
 
 
 def pack_actor(ask: int, budget: float | None, target: tuple[str, int], name: str, body: bytes, uid: int = 0) -> bytes:
-    """Encode an `ActorFrame`; ``target`` is path and incarnation.
+    """Encode the frame with a message for an actor; ``target`` is its path and incarnation.
 
-    Set ``uid`` if the incarnation alone does not identify the actor, or if another node may receive the message.
+    ``ask`` is the ask's number (0 for a tell), and ``budget`` its remaining seconds. ``name`` is the message's type name.
+    ``uid`` is that of the actor's node. Set it if the incarnation is 0, or if another node may have to forward the message.
     """
     return pack(ActorFrame(ask, budget, *target, name, raw(body), uid))
 
@@ -571,7 +584,7 @@ class ServiceRow(msgspec.Struct, frozen=True, array_like=True, order=True):
     incarnation: Annotated[int, Meta(ge=1, le=2**63 - 1)]
 
     def entry(self, system: str) -> ServiceEntry:
-        """Convert the row into the value that programs see."""
+        """Convert this wire form into the public `ServiceEntry`. ``system`` is the cluster's name, for the address."""
         return ServiceEntry(self.key, ActorAddress(system, self.path, self.host, self.port, self.uid, self.incarnation))
 
 
@@ -605,7 +618,10 @@ def row_of(entry: ServiceEntry) -> ServiceRow:
 def frames_of(
     base: int, version: int, added: Iterable[ServiceEntry], removed: Iterable[ServiceEntry] = (), *, part: int = PART
 ) -> list[bytes]:
-    """Encode a change as one or more `ServicesFrame`s of about ``part`` bytes each."""
+    """Encode a change of the cluster's services for clients, as frames of about ``part`` bytes each.
+
+    The change leads from version ``base`` of the list to ``version``. With ``base`` 0, ``added`` is the whole list.
+    """
     parts: list[tuple[list[ServiceRow], list[ServiceRow]]] = [([], [])]
     size = 0
     for column, entries in enumerate((added, removed)):

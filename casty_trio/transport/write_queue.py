@@ -137,7 +137,7 @@ class WriteQueue:
 
     @property
     def message_bytes_in(self) -> int:
-        """Bytes of all messages so far, written or queued."""
+        """The total bytes of all messages that were ever put into this queue, whether they are written yet or not."""
         self._seal()
         return self.message_bytes_out + self._sealed_bytes - self._in_flight
 
@@ -166,8 +166,11 @@ class WriteQueue:
         parts.append(body)
 
     def write_reserved(self, kind: int, body: bytes) -> None:
-        """As `write`, for a message that others depend on, such as the end of an ask. It has room of its own when messages
-        and replies have none."""
+        """Queue an important message, such as the failure of an ask. It may exceed the queue's usual limit.
+
+        Its own limit is above those of messages and replies, so it fits when these have filled the queue. See `write` for
+        errors.
+        """
         self._write_slowly(kind, body, RESERVED)
 
     def write_always(self, kind: int, body: bytes) -> None:
@@ -250,7 +253,10 @@ class WriteQueue:
     # --- for the writer --------------------------------------------------------------------------------------------
 
     def take(self) -> bytes:
-        """Remove the bytes for the next write, maybe none. The stream has taken those of the last write."""
+        """Remove and return the next bytes for the socket, control frames first; empty if nothing is queued.
+
+        Call it only after the previous bytes were written: it frees their room for waiting senders.
+        """
         self._sealed_bytes -= self._in_flight
         self._has_turn = False
         if self._waiters:
@@ -271,7 +277,10 @@ class WriteQueue:
         return data
 
     def put_control(self, frame: bytes, limit: float = 0) -> bool:
-        """Queue encoded control frames, and return whether they had room. ``limit`` is a larger room in bytes."""
+        """Queue encoded control frames ahead of all messages. Returns False, and drops them, if too many wait already.
+
+        ``limit`` raises the number of bytes of control frames that may wait, for this call.
+        """
         if self._control_size + len(frame) > max(limit, CONTROL_FRAMES * self._session.limits.max_frame):
             self.refused += 1
             return False
@@ -286,13 +295,13 @@ class WriteQueue:
         await self._writer.park()
 
     def end(self, goodbye: bytes) -> None:
-        """Queue the last frame behind all messages."""
+        """Refuse further messages, and queue the encoded GOODBYE frame behind those that wait."""
         self.refuse_writes(self._session.reason)
         self.is_ending = True
         self._append((goodbye,))
 
     def end_with_error(self, goodbye: bytes) -> None:
-        """Queue the last frame after a protocol error. The queued messages are not written."""
+        """Refuse further messages after a protocol error, and send the GOODBYE frame without the queued messages."""
         self.refuse_writes(self._session.reason)
         self.is_ending = self._is_faulty = True
         self.put_control(goodbye, inf)
@@ -317,7 +326,7 @@ class WriteQueue:
         self._room = -1 if self._closed_reason or self._waiters else min(self._chunk_limit, self._limit - self._sealed_bytes)
 
     def _write_slowly(self, kind: int, body: bytes, share: float) -> None:
-        """Queue a message that is split, or for which there may be no room.
+        """The slow path of `write`: split a message into frames and queue them, or raise `LinkFullError`.
 
         Parameters:
             kind: the kind of the frame.
@@ -345,9 +354,9 @@ class WriteQueue:
         return queued == 0 or queued + size <= limit  # an empty queue takes a message whose headers exceed the limit
 
     def _append(self, chunks: tuple[bytes, ...]) -> None:
-        """Queue one message, even if there is no room. A chunk is one frame, so control frames can be written between.
+        """Queue the encoded frames of one message without checking for room. An empty tuple does nothing.
 
-        A caller that only waits for room has no chunks.
+        The frames stay separate, so that control frames can be written between them.
         """
         if chunks:
             self._seal()
@@ -368,5 +377,5 @@ class WriteQueue:
 
 
 def _is_split(data: bytes) -> bool:
-    """Whether these bytes of the message lane are a frame of a split message, and not its last one."""
+    """Whether a queued chunk is a piece of a large message of which more frames follow."""
     return bool(data[LENGTH_SIZE] & MORE)
