@@ -17,7 +17,9 @@ V = TypeVar("V")
 
 
 class ActorEntries(Generic[K, T, V]):
-    """Entries of actors under keys, such as services, topics or classes of events. They are removed when their actor ends.
+    """A table of subscriptions or registrations. Each entry belongs to an actor, and is removed when that actor ends.
+
+    ``K`` groups the entries, for example by topic. ``T`` identifies an entry in its group, and ``V`` is its data.
 
     Parameters:
         runtime: the actors of this system.
@@ -43,7 +45,7 @@ class ActorEntries(Generic[K, T, V]):
         return self._by_key
 
     def under(self, key: K) -> Mapping[T, V]:
-        """The entries under a key, each with its value."""
+        """Return the entries of one key, such as the subscribers of a topic, each with its value."""
         return self._by_key.get(key, {})
 
     def add(self, key: K, entry: T, value: V, ref: ActorRef[Any]) -> bool:

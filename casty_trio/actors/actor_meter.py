@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 @final
 class ActorMeter:
-    """Adds the calls of one actor to the meter of its type.
+    """Measures how long the messages of one actor wait and are handled, and adds that to the metrics of its type.
 
     Attributes:
         type: the meter of its type.
@@ -61,7 +61,10 @@ class ActorMeter:
         self._later_stamps: deque[tuple[int, float]] | None = None
 
     def count_running(self, change: int, *, is_hosted: bool) -> None:
-        """Update the number of running actors: ``change`` is 1 when the actor is spawned, and -1 when it has ended."""
+        """Update the number of running actors: ``change`` is 1 when the actor is spawned, and -1 when it has ended.
+
+        ``is_hosted`` is whether the actor is an entity or a singleton.
+        """
         self.type.count_running(change, is_hosted=is_hosted)
         if change < 0:
             self.type.backlog.pop(self, None)
@@ -74,7 +77,7 @@ class ActorMeter:
         return len(self._mailbox.items)
 
     def stamp(self) -> None:
-        """Record that the next items of the mailbox arrive now."""
+        """Record the current time as the arrival time of all items that enter the mailbox until the next call."""
         mailbox = self._mailbox
         if not mailbox.items:
             self._first_stamp, self._later_stamps = self._clock(), None
@@ -93,9 +96,9 @@ class ActorMeter:
         return self._first_stamp
 
     def backdate(self, count: int) -> None:
-        """Set the arrival time of the first ``count`` mailbox items, which were just read from the store.
+        """Give an earlier arrival time to the first ``count`` mailbox items, which were just read from the store.
 
-        They get the arrival time of the request to read them, because they are at least that old.
+        They get the arrival time of the `MessagesWaiting` notice that caused the read, because they are at least that old.
         """
         if count and self._mailbox.meter is not None and self._behavior.handler is not None:  # a start has no request
             stamps = self._later_stamps = self._later_stamps or deque()
@@ -110,7 +113,10 @@ class ActorMeter:
             self.type.backlog.pop(self, None)
 
     def end_untimed(self) -> None:
-        """Finish a batch of tells that shared one arrival time, so that later tells get an arrival time of their own."""
+        """Record a new arrival time for future messages, after the actor has handled a batch without timing each one.
+
+        If the mailbox is empty, only remove the actor from its type's list of actors with waiting messages.
+        """
         if self._mailbox.items:
             self.stamp()
         else:
@@ -149,7 +155,10 @@ class ActorMeter:
         self.outcome = "ok"
 
     def end_with(self, outcome: str, message: object) -> None:
-        """Count the call for a message with the given outcome, also if it was not timed. Between messages, pass None."""
+        """Count the handling of ``message`` under an outcome such as ``"failed"``, and end its timing if it was timed.
+
+        ``message`` is None if the actor was not handling a message.
+        """
         if self.method is not None:
             self.outcome = outcome
             self.end()

@@ -43,7 +43,7 @@ class ActorTask:
         native: the task of the event loop.
         context: the context variables of the task.
         asks: the asks for which the task and the tasks in it wait, by their ids, because refs compare by address.
-        is_in_call: whether a function of `call` runs now.
+        is_in_call: whether the actor's handler runs in the task of an asker now.
     """
 
     __slots__ = ("_label", "_step", "asks", "cell", "context", "group", "is_in_call", "loop", "native")
@@ -66,12 +66,15 @@ class ActorTask:
         return f"{self.cell.path} ({self._label})" if self._label else self.cell.path
 
     def start_step(self) -> None:
-        """Count the tasks that are started from now on as parts of this task, because a handler may wait for them."""
+        """Mark the start of an async handler, a setup or the stop. Tasks that it starts belong to this actor.
+
+        In those tasks, `running_task` returns this object until `end_step`. So deadlock detection sees their asks, too.
+        """
         self._step += 1
         _owner.set((self, self._step))
 
     def end_step(self) -> None:
-        """Stop counting the tasks that were started so far as parts of this task: their handler has returned."""
+        """Mark the end of a handler. Tasks that it has started and left running no longer belong to this actor."""
         self._step += 1
 
     def end(self) -> None:
@@ -98,7 +101,7 @@ class ActorTask:
 
 
 def running_task() -> ActorTask | None:
-    """The task of an actor for which the caller works; None if it works for no actor."""
+    """Return the `ActorTask` of the actor whose handler or background task is calling; None outside of any actor."""
     owner = _owner.get()
     return owner[0] if owner is not None and owner[0].includes_caller(owner[1]) else None
 
@@ -112,13 +115,19 @@ def late_reply_reason(slot: ReplySlot) -> str:
 
 
 def task_in(context: Context) -> ActorTask | None:
-    """The task of an actor from which the task with this context descends. Any thread may call this."""
+    """Return the `ActorTask` that is recorded in a task's context variables; None if no actor has started that task.
+
+    Any thread may call this.
+    """
     owner = context.get(_owner)
     return None if owner is None else owner[0]
 
 
 def borrowed_context(frame: FrameType | None) -> Context | None:
-    """The context variables of an actor whose handler runs in an asker's stack (`ActorTask.call`); otherwise None."""
+    """Search a stack for a handler that runs in its asker's task, and return the context variables of its actor.
+
+    ``frame`` is the innermost frame. Returns None if the stack has no such handler.
+    """
     while frame is not None and frame.f_code is not ActorTask.call.__code__:
         frame = frame.f_back
     return None if frame is None else cast("ActorTask", frame.f_locals["self"]).context

@@ -52,14 +52,17 @@ def budget_of(slot: ReplySlot, now: float) -> float | None:
 
 
 def fail_unsent(runtime: BaseRuntime, fail: Callable[[AskError], None], error: Exception) -> None:
-    """Schedule ``fail`` with a `ReplyNotSentError`. Until other tasks run, the actor may still send another reply."""
+    """Fail an ask whose reply could not be sent because of ``error``: call ``fail`` with a `ReplyNotSentError`.
+
+    The call happens only after the current task has yielded, so the actor may still send another reply.
+    """
     failed = ReplyNotSentError(f"the reply was not sent: {error}")
     failed.__cause__ = error
     runtime.watch_deadline(ScheduledCall(runtime.clock(), partial(fail, failed)))
 
 
 class AskSlot(ReplySlot):
-    """One ask of a task in this process.
+    """The reply ref of an ask that a task of this process has made. A reply or an error wakes that task.
 
     Attributes:
         copy_reply: copies the reply as if it came from another node; None without ``check_serialization=True``.
@@ -111,7 +114,7 @@ class AskSlot(ReplySlot):
 
     @property
     def number(self) -> int:
-        """The ask's number in its system; given when first needed."""
+        """The random number that identifies this ask in the address of its reply ref. It is drawn on first use."""
         if not self._number:
             self._number = self._runtime.number_ask(self)
         return self._number
@@ -192,7 +195,10 @@ class AskSlot(ReplySlot):
         return asker is not None
 
     def park(self, message: object, *, is_handled: bool) -> Awaitable[object]:
-        """Wait for the reply or the error. The caller awaits the result immediately, and calls `give_up` if that raises.
+        """Suspend the asking task until the reply or an error arrives. Await it immediately; call `give_up` if it raises.
+
+        ``message`` is kept for retries and for the timeout error. ``is_handled`` is whether its handler has already
+        finished.
 
         The deadline of the caller's scopes is looked up only if a handler of this system may still read it. On Trio, that
         takes a fifth of the time of an ask over the network.
@@ -208,7 +214,7 @@ class AskSlot(ReplySlot):
         return self._parking.park(self._abort)
 
     def give_up(self) -> None:
-        """Count the ask as cancelled, and notify its `Carrier`, such as the connection on which it was sent.
+        """Count the ask as cancelled by its caller, and let the connection or actor that tracks it forget it.
 
         The task of the caller does this when it runs again, and not in `_abort`: Trio aborts the waits of a scope in no
         fixed order, and the order of the notices must be reproducible.
@@ -264,9 +270,10 @@ class AskSlot(ReplySlot):
 
 
 class AskTurn:
-    """Lets other tasks run at least once per millisecond while asks get their replies without a task switch.
+    """A time slice of one millisecond in which asks may complete without yielding to the event loop.
 
-    All askers of a system share the millisecond: many of them would otherwise keep the other tasks waiting together.
+    An ask of an idle actor runs the handler directly, so a loop of such asks would starve other tasks. All askers of a
+    system share one slice.
 
     Attributes:
         ends: the end of the current turn, in scheduler time. An ask that starts later has to await `start_next`.

@@ -33,7 +33,7 @@ def encode_baggage(on_dropped: Callable[[str], None]) -> str:
 
 
 def with_baggage(context: Context, encoded: str) -> Context:
-    """Add the entries of `encode_baggage` to a context."""
+    """Return a copy of an OpenTelemetry context with the baggage entries of ``encoded``, a query string."""
     if encoded:
         # Each entry copies all others, so the limit also applies to the string of a peer.
         for name, value in parse_qsl(encoded, keep_blank_values=True)[:MAX_ENTRIES]:

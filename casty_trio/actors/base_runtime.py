@@ -182,7 +182,7 @@ class BaseRuntime(ABC):
         return number
 
     def find_ask(self, number: int) -> ReplySlot | None:
-        """The open ask with this number."""
+        """Return the ask whose reply ref has this number in its address; None if it is unknown or over."""
         slot = self._numbered_asks.get(number)
         return None if slot is None or slot.closed else slot
 
@@ -192,7 +192,7 @@ class BaseRuntime(ABC):
             self.deadlines.add(entry)
 
     def call_later(self, delay: float, call: Callable[[], object]) -> ScheduledCall:
-        """Call a function after some seconds; never if that is infinity, or if the result is closed before."""
+        """Call a function after ``delay`` seconds; never if that is infinity. ``close()`` on the result cancels the call."""
         timer = ScheduledCall(self.clock() + delay, call)
         self.watch_deadline(timer)
         return timer
@@ -216,11 +216,18 @@ class BaseRuntime(ABC):
     def dead_letter(
         self, message: object, recipient: ActorRef[Any], reason: str, *, sent: bool = False, late: bool = False
     ) -> None:
-        """Report a message that no actor will handle; see `DeadLetterReporter.add`."""
+        """Count, log and publish a message that no actor will handle.
+
+        ``sent`` means that it was sent to a local actor and reached no handler, so `MessageCounts` includes it. ``late``
+        marks a late or second reply, which is logged only at debug level.
+        """
         self._dead_letters.add(message, recipient, reason, sent=sent, late=late)
 
     def report_cancelled_work(self, path: str, work: str, setting: str) -> None:
-        """Log and count that an entity or a singleton stops before its work has ended. ``setting`` is its time limit."""
+        """Log and count that the entity or singleton at ``path`` stops with unfinished work.
+
+        ``work`` describes it, as in ``"background tasks: 2"``. ``setting`` names the setting that would give it more time.
+        """
         self.meters.cancelled_work += 1
         text = "%s had to stop, and its work was cancelled (%s); to give it more time in a planned stop, raise %s"
         self._throttled_log.warning(path, text, path, work, setting)
@@ -244,7 +251,7 @@ class BaseRuntime(ABC):
 
     @abstractmethod
     def publish(self, event_type: Callable[..., Event], *fields: object) -> None:
-        """Publish an event; it is created only if it has subscribers."""
+        """Publish ``event_type(*fields)`` on the event stream. The event is created only if it has subscribers."""
 
     @abstractmethod
     def check_services(self, ref: ActorRef[Any], behavior: Behavior[Any], keys: Iterable[ServiceKey[Any]]) -> None:
@@ -252,7 +259,7 @@ class BaseRuntime(ABC):
 
     @abstractmethod
     def offer_services(self, ref: ActorRef[Any], keys: Iterable[ServiceKey[Any]]) -> None:
-        """Register a local actor under the keys of its behaviour."""
+        """Register a local actor with the receptionist, under each of these service keys."""
 
     @abstractmethod
     def start_durable(self, ref: ActorRef[Any], behavior: Durable[Any]) -> Awaitable[Behavior[Any]]:
@@ -260,4 +267,7 @@ class BaseRuntime(ABC):
 
     @abstractmethod
     def read_stored_messages(self, ref: ActorRef[Any]) -> Awaitable[None] | None:
-        """Read the messages that wait for an actor in the store. The actor awaits the result before it handles others."""
+        """Return an awaitable that fetches the messages that wait for an actor in the store.
+
+        The actor awaits it before its next message. Returns None if there is nothing to read, for example without a store.
+        """

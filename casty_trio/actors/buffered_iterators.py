@@ -68,7 +68,10 @@ class BufferedEvents(BufferIterator[Any]):
             self.lag(1)
 
     def lag(self, count: int | None) -> None:
-        """Record ``count`` lost events as a `Lagged` item. Two such items in a row are merged."""
+        """Record ``count`` lost events as a `Lagged` item. Two such items in a row are merged.
+
+        ``count`` is None if the number is unknown.
+        """
         if self._waiting and type(self._waiting[-1]) is Lagged:
             count = add_counts(self._waiting.pop().count, count)
         self._waiting.append(Lagged(count))

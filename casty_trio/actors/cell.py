@@ -107,7 +107,7 @@ class ActorCell(Generic[R]):
         new_ref: creates the ref.
         new_context: creates the ``ctx`` of the handlers and hooks.
         run_task: runs the function of ``Behaviors.task``.
-        known: the wrappers that the actor inherits from its parent.
+        known: the ``Behaviors.spy`` observers that the actor inherits from its parent.
 
     Attributes:
         children: the actor's own children and background tasks; None before the first.
@@ -206,7 +206,7 @@ class ActorCell(Generic[R]):
 
     @property
     def has_handler(self) -> bool:
-        """Whether the last start or restart has produced a handler."""
+        """Whether the actor has finished its setup since its last start or restart, so that it can handle messages."""
         return self.behavior.handler is not None
 
     @property
@@ -287,7 +287,10 @@ class ActorCell(Generic[R]):
                 task.end()
 
     async def _serve(self, pending: Pending) -> None:
-        """Handle messages until the actor has to stop. Raises failures, and the signals other than a stop."""
+        """Handle messages until the actor has to stop. Failures and orders to restart are raised.
+
+        ``pending`` is the rest of the actor's start, which is awaited first; None if the start is complete.
+        """
         while pending is None:  # a plain function cannot be cancelled, so no scope is needed yet
             pending = await self._wait() or self._handle_batch()
         if pending is STOPPED:
@@ -307,7 +310,8 @@ class ActorCell(Generic[R]):
     async def _wait(self) -> Pending:
         """Wait for a message or a signal, and start a batch. If one is already there, only let other tasks run.
 
-        Returns None, or the result of a handler that `handle_directly` has called meanwhile.
+        Usually returns None. If an asker has run the handler in its own task meanwhile, this raises the handler's
+        exception, or returns its unfinished result, such as a coroutine.
         """
         if self.mailbox.items or self.supervision.signals:
             await self.runtime.loop.checkpoint()
@@ -326,7 +330,11 @@ class ActorCell(Generic[R]):
             self._handed = None
 
     def _handle_batch(self) -> Pending:
-        """Handle queued messages until the batch is over, or a result has to be awaited. Signals come before messages."""
+        """Handle queued messages in a row, without yielding to other tasks. Signals come before messages.
+
+        Returns None when the mailbox is empty or the batch has reached its limit. Returns earlier with `STOPPED`, or with
+        something to await, such as the coroutine of an async handler.
+        """
         mailbox, dispatcher, batch, gate = self.mailbox, self.dispatcher, self._batch, self.runtime.gate
         has_bookkeeping = self.policy.is_hosted or mailbox.load is not None
         is_first, last_class = True, None
@@ -368,7 +376,10 @@ class ActorCell(Generic[R]):
 
     @allow_ctrl_c
     def _handle(self, item: object, ask: ReplySlot | None = None) -> Pending:
-        """Pass an item of the mailbox to the handler, or the message of an ask that `handle_directly` handles."""
+        """Unwrap one mailbox item and call the handler. Returns something to await, `STOPPED`, or None if it is done.
+
+        With ``ask``, ``item`` is the message of an ask that has skipped the mailbox because the actor was idle.
+        """
         message: Any = self.dispatcher.open(item) if ask is None else self.dispatcher.open_ask(item, ask)
         kind: object = type(message)  # pyright: ignore[reportUnknownVariableType] # a message may be anything
         if kind is NoMessage:
@@ -390,7 +401,11 @@ class ActorCell(Generic[R]):
         return pending
 
     def _apply_untimed(self, message: object, result: Any) -> Pending:
-        """Apply a handler's result for a tell that the batch has not timed. The timing starts now if it is a coroutine."""
+        """Apply a handler's result as `_apply` does, and count the message in the metrics.
+
+        It is for the fast path of `_handle_batch`, which calls handlers without reading the clock. If the result is a
+        coroutine, its timing starts now.
+        """
         if self.mailbox.meter is None:
             return self._apply(result)
         if type(result) is Receive:
@@ -417,7 +432,10 @@ class ActorCell(Generic[R]):
         return pending
 
     async def _finish(self, pending: Coroutine[Any, Any, Any] | DispatchPause | TaskBehavior[Any]) -> Pending:
-        """Await a pause, a step of the start, a handler, or the function of a task behaviour, and apply its result."""
+        """Await the actor's unfinished work: an async handler or setup, a wait between messages, or ``Behaviors.task``.
+
+        Returns the next thing to await, `STOPPED`, or None if the actor is ready for its next message.
+        """
         task, slow_actors = self.task, self.runtime.slow_actors
         assert task is not None  # it runs
         if self.busy_since is None:
@@ -483,7 +501,10 @@ class ActorCell(Generic[R]):
     # --- Start and restart --------------------------------------------------------------------------------------------
 
     def _start(self) -> Pending:
-        """Start, restart or resume the behaviour: after the spawn, and after each failure from which the actor recovers."""
+        """Start, restart or resume the behaviour: after the spawn, and after each failure from which the actor recovers.
+
+        Returns the rest of the start for the loop to await, `STOPPED`, or None if the actor is ready for messages.
+        """
         state, behavior, restart = self.life.state, self.behavior, self.supervision.restart
         self.busy_since = None
         self._batch.end()
@@ -500,10 +521,10 @@ class ActorCell(Generic[R]):
         return self._prepare_start(restart)
 
     async def _prepare_start(self, restart: RestartOrder | None) -> Behavior[Any]:
-        """End the old instance, if there is one, and run the hooks. Returns the initial behaviour, or `STOPPED`.
+        """Run the start hooks. For a restart, first stop the children and timers, and wait for the back-off.
 
-        A wrapper gets `pre_start` until that has returned once, and `post_restart` after that. If one of these hooks raises,
-        the actor fails as if a handler had raised.
+        ``restart`` is None at the first start. Returns the initial behaviour, or `STOPPED` if a stop was requested
+        meanwhile. If `pre_start` or `post_restart` raises, the actor fails as if a handler had raised.
         """
         await self.policy.wait_resumed()
         if restart is not None and self.life.state is RESTARTING:
@@ -531,7 +552,10 @@ class ActorCell(Generic[R]):
             self.children = None
 
     def _finish_start(self, result: object) -> Pending:
-        """Apply the initial behaviour, or the result of an awaited setup. With the first handler, the start is complete."""
+        """Install ``result``, which is the initial behaviour or the behaviour that an async setup has returned.
+
+        Returns None if the actor now has a handler and has started. Otherwise returns `STOPPED`, or more to await.
+        """
         pending = self.behavior.apply(result)
         if pending is None:
             self.complete_start()
@@ -635,7 +659,10 @@ class ActorCell(Generic[R]):
         return self.children if is_sooner and self.children is not None and self.children.closing else None
 
     def forbid_clean_up(self) -> None:
-        """Cancel each further ``await`` of cancelled code in the actor, its descendants and their background tasks."""
+        """Take away the time that cancelled code gets on asyncio to clean up, so each further ``await`` is cancelled.
+
+        This applies to the actor, its descendants and their background tasks.
+        """
         for cell in [self, *(() if self.children is None else self.children.descendants())]:
             for task in [cell.task, *(() if cell.children is None else cell.children.background_tasks())]:
                 if task is not None:

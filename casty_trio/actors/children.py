@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 
 class Child(Protocol):
-    """An `ActorCell` as a node in the tree of actors."""
+    """The members of an `ActorCell` that its parent needs to start, supervise and stop it."""
 
     name: str
     runtime: BaseRuntime
@@ -66,7 +66,10 @@ C = TypeVar("C", bound=Child)
 
 
 def _guarded(cell: Child, run: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., Awaitable[None]]:
-    """Wrap the function of an actor's task so that it waits at the node's `FairnessGate`, if there is a gate."""
+    """Wrap an actor's task function so that it pauses whenever actors have used up their share of the event loop.
+
+    Returns ``run`` itself if the system has no such limit (`FairnessGate`).
+    """
     gate = cell.runtime.gate
     return run if gate is None else partial(gate.guard, run)
 
@@ -173,7 +176,7 @@ class Children(Generic[C]):
             cell.meter.count_running(-1, is_hosted=cell.policy.is_hosted)
 
     def open_work(self, waited: float = 0.0) -> list[BackgroundTask]:
-        """The background tasks for which a planned stop still waits after ``waited`` seconds."""
+        """Return the background tasks that still delay a passivation or move that has waited for ``waited`` seconds."""
         return [task for task in self._tasks if task.patience > waited]
 
     def contain(self, task: ActorTask | None) -> bool:
@@ -184,13 +187,19 @@ class Children(Generic[C]):
         return group is self
 
     def does_open_work(self, task: ActorTask | None) -> bool:
-        """Whether a task belongs to an actor below the parent, or to a background task for which a planned stop waits."""
+        """Whether a passivation or move of the parent would wait for this task.
+
+        It waits for the tasks of descendants, and for background tasks, except those of ``start_soon`` in the setup.
+        """
         own = None if task is None else next((each for each in self._tasks if each.task is task), None)
         return self.contain(task) if own is None else own.patience > 0
 
     @delay_ctrl_c
     def start_task(self, run: Callable[[], Awaitable[object]], name: str, patience: float) -> BackgroundTask:
-        """Run a background task of the parent until the children stop. Its failure is handled as a failure of the parent."""
+        """Run a background task of the parent until the children stop. Its failure is handled as a failure of the parent.
+
+        ``patience`` is the number of seconds for which a passivation or move of the parent waits for the task.
+        """
         if self._closing.is_set():
             raise SystemClosedError(f"{self.path} is stopping: nothing can be started in it")
         task = BackgroundTask(patience)
@@ -231,7 +240,10 @@ class Children(Generic[C]):
             children._nursery.start_soon(_raise, failure, name="an escalated failure")
 
     def affected_siblings(self, failed: object, strategy: SupervisionStrategy) -> list[Child]:
-        """The other children that the decision of a strategy includes. ``failed`` is the ref of the failed child."""
+        """Return the siblings that a strategy, such as all-for-one, restarts or stops together with a failed child.
+
+        ``failed`` is the ref of that child.
+        """
         if type(strategy).affected is SupervisionStrategy.affected:  # only the failed actor: do not look at all siblings
             return []
         group = [
@@ -244,7 +256,7 @@ class Children(Generic[C]):
     def start_beside(self, other: Children[C]) -> None:
         """Start the task that holds the nursery of these children.
 
-        It runs beside the parent, in the nursery of ``other``.
+        It runs in the nursery of ``other``, the group to which the parent itself belongs.
         """
         other._start(other._supervise_within, self, name=f"{self.path} (supervisor)")
 
@@ -263,7 +275,10 @@ class Children(Generic[C]):
                     await self._done.wait()
 
     def tell_stop(self, stop_at: float) -> None:
-        """Request all children to stop, and accept no new ones. No recursion: trees may be deeper than the stack."""
+        """Request all children to stop, cancel the background tasks, and accept no new ones. This does not wait.
+
+        Running handlers are cancelled at ``stop_at``, in scheduler time. No recursion: trees may be deeper than the stack.
+        """
         remaining: list[Children[C]] = [self]
         while remaining:
             children = remaining.pop()

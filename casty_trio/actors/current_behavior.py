@@ -61,7 +61,7 @@ class CurrentBehavior:
     Parameters:
         runtime: the runtime of the system.
         ref: the ref of the actor.
-        policy: the policy of the actor.
+        policy: the rules for this kind of actor, such as an entity.
         context: the ``ctx`` of the handlers and hooks.
         behavior: the behaviour as it was spawned.
         known: the wrappers that the actor inherits from its parent.
@@ -143,7 +143,10 @@ class CurrentBehavior:
         self._become(receive)
 
     def _expand(self, result: Any) -> object:
-        """Take one step from a result towards a handler: run a setup, adopt wrappers, or load a stored state."""
+        """Resolve one layer of a behaviour that is no message handler yet. Returns the inner behaviour, or an awaitable.
+
+        It calls a setup function, removes wrappers such as ``supervise``, or loads a durable state.
+        """
         if isinstance(result, Setup):
             return cast("Any", result).factory(self.context)
         if is_wrapped(result):
@@ -155,7 +158,10 @@ class CurrentBehavior:
         raise _not_a_behavior(self._ref.path, result)
 
     def _adopt_wrappers(self, behavior: Behavior[Any]) -> Behavior[Any] | Awaitable[Behavior[Any]]:
-        """Add the wrappers of a behaviour to the blueprint. If the actor starts, the `pre_start` hooks among them run."""
+        """Record the strategies, hooks, observers and services that wrap a behaviour, and return the inner behaviour.
+
+        If a starting actor gets new hooks, the result is an awaitable that first runs their `pre_start`.
+        """
         known, is_starting = self.blueprint, self.handler is None
         behavior, self.blueprint = collect_later_wrappers(behavior, known, is_starting)
         services = self.blueprint.services
@@ -200,7 +206,7 @@ class CurrentBehavior:
                     observer.tell(event)
 
     async def run_start_hooks(self) -> None:
-        """Run the hooks of a start or restart: `post_restart` of the wrappers that have started, else `pre_start`."""
+        """Run one hook of each ``with_lifecycle`` wrapper: `pre_start` until it has succeeded once, then `post_restart`."""
         self.blueprint = restarted_blueprint(self.blueprint)
         await self._run_new_hooks(0)
 
@@ -214,7 +220,10 @@ class CurrentBehavior:
                 self.hooks_started += 1
 
     async def run_pre_restart(self, guard: Guard, failure: Exception) -> None:
-        """Run the `pre_restart` hooks of the started wrappers. ``guard`` catches each failure, so that all hooks run."""
+        """Run the `pre_restart` hook of each ``with_lifecycle`` wrapper whose `pre_start` has succeeded.
+
+        Each hook runs inside ``guard()``, which catches its failure, so that all hooks run.
+        """
         for each in reversed(self.blueprint.hooks[: self.hooks_started]):
             with guard():
                 await _run_hook(each.pre_restart, self.context, failure)

@@ -51,9 +51,9 @@ class CurrentMessage:
             self.message = None
 
     def fail_ask(self, error: Exception, what: str) -> None:
-        """Fail the ask of the current message, or retry it if the failure comes from a change of the entity's owner.
+        """Fail the ask of the current message, if there is one, with the message ``"<path> <what>: <error>"``.
 
-        ``what`` follows the actor's path in the error message, as ``"failed"`` does.
+        If a change of the entity's owner has caused the error, the ask is retried instead where that is safe.
         """
         if self.slot is None:
             return

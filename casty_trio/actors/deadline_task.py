@@ -29,7 +29,7 @@ class Deadlines(Generic[X]):
         return iter(self._heap)
 
     def add(self, entry: X, early: float = 0.0) -> None:
-        """Watch an entry's deadline. It expires ``early`` seconds before that."""
+        """Schedule ``entry.expire()`` for ``early`` seconds before the entry's deadline."""
         deadline = entry.deadline - early
         if self._heap.add(deadline, entry) and self._scope is not None:
             # A timer of asyncio keeps the context in which it is set, and so it would keep the calling actor alive.

@@ -34,7 +34,7 @@ def refuse_self_wait(cell: ActorCell[Any]) -> None:
 
 
 def actor_running_in(runtime: object, task: ActorTask | None) -> ActorCell[Any] | None:
-    """The actor of a system whose handlers run in a task; None if there is none, and for a background task."""
+    """Return the actor whose handlers ``task`` runs; None for a background task, or an actor of another ``runtime``."""
     cell = None if task is None else cast("ActorCell[Any]", task.cell)  # only cells have tasks
     return cell if cell is not None and cell.task is task and cell.runtime is runtime else None
 
@@ -64,7 +64,7 @@ def refuse_circular_ask(asked: ActorCell[Any]) -> None:
 
 
 def is_held(slot: ReplySlot) -> bool:
-    """Whether the message of an ask is neither at an actor nor sent, for example because a shard moves."""
+    """Whether the message of an ask still waits in a routing buffer of this node, for example because its shard moves."""
     return slot.carrier is None and getattr(slot, "held_by", None) is None
 
 

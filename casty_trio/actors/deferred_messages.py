@@ -73,7 +73,9 @@ class ShardRules(msgspec.Struct):
 
 
 class DeferredMessages:
-    """The deferred items of one actor, in the order of their arrival.
+    """Holds back the messages of an entity whose shard is about to move, so that it starts no new work.
+
+    The items keep their order. They go to the new owner, or back into the mailbox if the move is called off.
 
     Parameters:
         mailbox: the mailbox of the entity.
@@ -109,17 +111,23 @@ class DeferredMessages:
 
     @property
     def needs_review(self) -> bool:
-        """Whether `review` has to be called again: items are deferred, or the actor was working at the last check."""
+        """Whether the move must keep polling this entity: it has deferred items, or was working at the last check."""
         return bool(self._items) or self._work_started_at < math.inf
 
     @property
     def has_admitted(self) -> bool:
-        """Whether the mailbox contains items that cannot be deferred: those of `admit_queued`, or results of tasks."""
+        """Whether the mailbox contains items that the entity has to handle before it moves.
+
+        These are the results of its background tasks, and items that were exempted from deferral.
+        """
         return self._last_admitted is not None or any(type(item) is PipedResult for item in self._mailbox.items)
 
     @property
     def allows_new_work(self) -> bool:
-        """Whether the actor may start background work: its shard waits for others, and its own work has been short."""
+        """Whether the entity may start background work although its shard is about to move.
+
+        It may while the move still waits for long work, unless its own work has taken `LONG_WORK` seconds or more.
+        """
         return self._rules.mode is Mode.SERVING and not (self._has_worked_long or self._has_long_work)
 
     @property
@@ -127,7 +135,7 @@ class DeferredMessages:
         return current_time() - self._work_started_at >= LONG_WORK
 
     def admit_queued(self) -> None:
-        """Let the actor handle the items that are in its mailbox now."""
+        """Exempt the items that are in the mailbox now from deferral, so that the entity handles them before it moves."""
         if self._mailbox.items:
             self._last_admitted = WakeUp()
             self._mailbox.put(self._last_admitted)
@@ -151,7 +159,10 @@ class DeferredMessages:
             self._has_worked_long = self._has_worked_long or duration >= LONG_WORK
 
     def defers(self, item: object) -> bool:
-        """Defer an item that the actor has taken from its mailbox. Returns False if the actor has to handle it now."""
+        """Decide whether an item that the actor has taken from its mailbox has to wait, and if so, keep it for later.
+
+        Returns False if the actor has to handle it now.
+        """
         if self._last_admitted is not None:
             if item is self._last_admitted:
                 self._last_admitted = None
@@ -186,7 +197,10 @@ class DeferredMessages:
             self._items, self._asks = [], []
 
     def take_oldest(self, may_drop: Callable[[object], bool]) -> list[object]:
-        """Remove the oldest item that may be dropped, to make room. The list is empty if there is none."""
+        """Remove the oldest deferred item that ``may_drop`` accepts, to make room in a full mailbox.
+
+        Returns a list with that item, or an empty list.
+        """
         for index, item in enumerate(self._items):
             if may_drop(item):
                 if type(item) is AskedMessage:
@@ -195,7 +209,10 @@ class DeferredMessages:
         return []
 
     def _admit_tells_and(self, last: object) -> None:
-        """Let the actor handle all deferred tells and then ``last``, so that each sender's messages keep their order."""
+        """Put all deferred items except asks, and then ``last``, at the front of the mailbox, exempt from deferral.
+
+        ``last`` is a message that has to be handled now. It must not overtake earlier tells of its sender.
+        """
         tells = [item for item in self._items if type(item) is not AskedMessage]
         self._items = [item for item in self._items if type(item) is AskedMessage]
         self._last_admitted = WakeUp()

@@ -64,7 +64,10 @@ if TYPE_CHECKING:
 
 @final
 class DispatchPause(msgspec.Struct):
-    """A wait between two messages. It is no handler: it has no time limit, and does not use up the batch."""
+    """A wait of an actor between two messages: for a read of the store, or until its node's membership is confirmed.
+
+    Unlike a handler, it has no time limit, and does not count as a message of the batch.
+    """
 
     waiting: Awaitable[None]
 
@@ -74,7 +77,10 @@ Pending: TypeAlias = Coroutine[Any, Any, Any] | DispatchPause | TaskBehavior[Any
 
 
 class NoMessage(msgspec.Struct):
-    """The result of `Dispatcher.open` for an item that contains nothing for the program."""
+    """The result of `Dispatcher.open` for a mailbox item that needs no handler, such as a cancelled timer.
+
+    ``pending`` is the actor's next action: a wait, `STOPPED`, or None to take the next item.
+    """
 
     pending: Pending
 
@@ -129,7 +135,10 @@ class Dispatcher:
     # --- To the handler -----------------------------------------------------------------------------------------------
 
     def open(self, item: Any) -> object:
-        """Unwrap a mailbox item, and make it the current message. Returns the message, a `WatchNotice` or a `NoMessage`."""
+        """Unwrap a mailbox item, record its message as the one being handled, and return that message.
+
+        Returns a `WatchNotice` for the end of a watched actor, and a `NoMessage` if no handler has to run.
+        """
         self.end_message()
         if self._mailbox.meter is not None:
             self._meter.on_taken()
@@ -153,7 +162,10 @@ class Dispatcher:
         return item
 
     def open_ask(self, message: Any, slot: ReplySlot) -> object:
-        """Unwrap the message of an ask, and make it the current message. Returns it, or `SKIPPED` if the ask is refused."""
+        """Unwrap the message of an ask, and make it the current message. Returns it, or `SKIPPED` if the ask is refused.
+
+        An actor that is not durable refuses retries and asks with an idempotency key, because it cannot detect duplicates.
+        """
         current = self._current
         current.slot, slot.held_by = slot, current
         if slot.watched:
@@ -230,11 +242,14 @@ class Dispatcher:
         return SKIPPED if reading is None else NoMessage(DispatchPause(reading))
 
     def drop_requests(self) -> None:
-        """Remove the requests to read stored messages from the mailbox, because the next read fulfils them all."""
+        """Remove all `MessagesWaiting` notices from the mailbox, because the next read of the store serves them all."""
         self.handled += len(self._mailbox.remove(lambda item: type(item) is MessagesWaiting))
 
     def pause_if_suspended(self) -> DispatchPause | None:
-        """A pause that lasts until the actor's policy lets it run again; None if the actor is not suspended."""
+        """Return a wait for the actor to await if it must not run now; otherwise None.
+
+        Entities and singletons must not run while their node may have been removed from the cluster.
+        """
         return DispatchPause(self._policy.wait_resumed()) if self._policy.is_suspended() else None
 
     # --- After the handler --------------------------------------------------------------------------------------------
@@ -264,7 +279,10 @@ class Dispatcher:
             slot.fail(unhandled_error(self._ref.path))
 
     def report_cancelled(self, why: str) -> None:
-        """Turn the message whose handler was cancelled into a dead letter, unless it is an ask, which fails instead."""
+        """Report the message whose handler was cancelled as a dead letter, with ``why`` in the reason.
+
+        Asks are left out, because the caller fails them. So are signals, and the messages of durable actors.
+        """
         message, self._current.message = self._current.message, None
         if self._meter.method is not None:
             self._meter.end_with("failed", message)
@@ -275,7 +293,10 @@ class Dispatcher:
     # --- Messages that no handler will get ----------------------------------------------------------------------------
 
     def fail_asks_of(self, is_child: Callable[[ActorTask | None], bool]) -> None:
-        """Fail the waiting asks of the children: they would wait for this actor, while it waits for their end."""
+        """Fail the queued asks that this actor's children have sent, because it is about to wait for their end.
+
+        Otherwise, both would wait for each other. ``is_child`` returns whether an asking task belongs to a child.
+        """
         for item in self._mailbox.items:
             if type(item) is AskedMessage and is_child(getattr(item.slot, "asker", None)):
                 item.slot.fail(ActorStoppedError(f"{self._ref.path}: {ENDS_CHILDREN}"))
@@ -307,7 +328,11 @@ class Dispatcher:
             yield self._mailbox.take()
 
     def leave(self, item: object, failure: Exception | None = None, *, has_started: bool = True) -> None:
-        """Pass an unhandled message to the next instance of an entity or a singleton, or turn it into a dead letter."""
+        """Pass an unhandled message to the next instance of an entity or a singleton, or turn it into a dead letter.
+
+        ``failure`` is the exception that ends the actor, if any. ``has_started`` is False if its setup has not finished.
+        Both decide which error an ask gets.
+        """
         if self._policy.takes_over(item, failure):
             return
         self._mailbox.release(item)

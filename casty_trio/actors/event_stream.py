@@ -128,7 +128,10 @@ class SystemEventStream(EventStream):
             self._runtime.check_thread()
 
     def _add(self, event_types: EventTypes, key: object, listener: Listener) -> None:
-        """Register a listener for classes of events, and first send it the events that describe the current state."""
+        """Register a listener for classes of events, and first send it the events that describe the current state.
+
+        ``key`` identifies the subscriber for `_drop`.
+        """
         self._check_open()
         for each in event_types:
             self._listeners.setdefault(each, {})[key] = listener
@@ -138,7 +141,7 @@ class SystemEventStream(EventStream):
                 listener(event)
 
     def _drop(self, key: object, event_types: EventTypes = ()) -> None:
-        """End the subscriptions of a subscriber to these classes of events, or all its subscriptions."""
+        """End the subscriptions of the subscriber ``key`` to these classes of events; without classes, to all."""
         for cls in event_types or self._listeners:
             if self._listeners.get(cls, {}).pop(key, None) is not None:
                 self._by_event_type.clear()

@@ -12,9 +12,9 @@ from casty_trio.model.ref import ActorRef
 
 
 class ExpectedInstance(WatchableRef[Any]):
-    """Represents the actors behind a ref if there are several of them, or if they are not known yet.
+    """A placeholder to watch in place of an actor that is not located yet, or of all actors of a broadcast.
 
-    A watch waits until `found` is called, and is notified when the last of the actors has ended.
+    `found` supplies the real actors later. The watchers are notified when the last of them has ended.
 
     Parameters:
         runtime: the runtime of the system.
@@ -35,7 +35,7 @@ class ExpectedInstance(WatchableRef[Any]):
         return self._address
 
     def found(self, instances: Iterable[ActorRef[Any]]) -> None:
-        """Set the running actors. If there are none, the watchers are notified immediately."""
+        """Supply the real actors for which this placeholder stands. With none, its watchers are notified immediately."""
         self._running = dict.fromkeys(instances)
         if self._watchers:
             self._watch()

@@ -55,11 +55,11 @@ class FairnessGate:
             self._until_half_turn.unpark()
 
     def guard(self, run: Callable[..., Coroutine[Any, Any, None]], *args: object) -> Coroutine[Any, Any, None]:
-        """Create the coroutine of an actor's task, wrapped so that it continues only while the gate is open."""
+        """Create the coroutine ``run(*args)``, wrapped so that it pauses whenever actors have used up their time slice."""
         return GuardedCoroutine(run(*args), self)
 
     def enqueue(self) -> object:
-        """Add the current task to the queue. Returns the value that its coroutine has to yield to the scheduler.
+        """Queue the current task until actors may run again. Returns the value that it has to yield to the scheduler.
 
         The wait cannot be cancelled, because the task may have got a result, such as a lock, that it has not seen yet.
         """
@@ -68,7 +68,7 @@ class FairnessGate:
         return yielded
 
     async def run(self) -> None:
-        """Give the actors new time whenever the other tasks have had their turn, until cancelled."""
+        """Renew the time slice of the actors each time the node's other tasks have been able to run, until cancelled."""
         try:
             self.time_left = TURN
             while True:
@@ -86,7 +86,10 @@ class FairnessGate:
             self._release(len(self._waiting))
 
     async def _serve_queue(self) -> None:
-        """Resume the tasks that wait at the gate, twice as many in each scheduler round, until the gate closes again."""
+        """Resume the paused actor tasks, oldest first, until none is left or the new time slice is used up.
+
+        It resumes 1, 2, 4, ... tasks, with a checkpoint after each group.
+        """
         count = 1  # if all were resumed together, most of them would only have to queue again
         while self._waiting and self.time_left > 0:
             self._release(count)
@@ -111,7 +114,7 @@ class FairnessGate:
 
 
 class GuardedCoroutine(WrappedCoroutine):
-    """The coroutine of a task that continues only while a gate is open."""
+    """Wraps the coroutine of an actor's task: measures its running time, and pauses it while actors have no time left."""
 
     __slots__ = ("_gate", "_held")
 
@@ -135,7 +138,10 @@ class GuardedCoroutine(WrappedCoroutine):
             del step, value  # they may contain an exception whose traceback refers to this frame: leave no cycle
 
     def throw(self, error: object, /, *_: object) -> object:
-        """Continue with an exception, as asyncio does for a cancellation. It replaces the result that is held."""
+        """Raise an exception in the coroutine as soon as actors may run, as asyncio does for a cancellation.
+
+        If the task was paused with a value that it has not received yet, that value is dropped.
+        """
         self._held = self._coroutine.throw, error
         del error  # as in `send`
         return self.send(None)

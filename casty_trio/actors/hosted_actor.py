@@ -50,7 +50,7 @@ class MembershipStatusView(Protocol):
 
 
 class HostedActor(ActorPolicy):
-    """An entity or a singleton: the policy of its cell, and the handle with which its owner stops it.
+    """Adds the rules of entities and singletons to an actor: when it may run, and how it stops for a passivation or move.
 
     The actor neither starts nor handles a message while the membership of its host is unconfirmed. Its messages stay queued.
     The cell checks this before each message, because the last handler may have blocked the node.
@@ -88,11 +88,11 @@ class HostedActor(ActorPolicy):
 
     @property
     def waits_for_work(self) -> bool:
-        """Whether the actor has handled its queued messages, and continues only until its open work is done."""
+        """Whether a passivation or move is under way, and waits only for the actor's open work."""
         return self.planned_stop is not None and self.planned_stop.next_check is not None
 
     def stop_after_queue(self, message: object, timeout: float) -> None:
-        """Stop the actor after its queued messages and its open work (a planned stop).
+        """Request a *planned stop*, for a passivation or move: it waits for the queued messages and the open work.
 
         Parameters:
             message: the stop message, which the actor gets in the end, instead of stopping; None without one.
@@ -102,14 +102,20 @@ class HostedActor(ActorPolicy):
         self.cell.mailbox.put(self.planned_stop)
 
     def cancel_stop(self) -> bool:
-        """Cancel a planned stop. Returns False if the actor has come to its stop message, or stops for another reason."""
+        """Withdraw the stop that `stop_after_queue` has requested, so that the actor keeps running.
+
+        Returns False if there is none, or if it is too late: the actor has got its stop message, or is stopping.
+        """
         if self.planned_stop is None or self.cell.has_to_stop:
             return False
         self.planned_stop = None
         return True
 
     def hurry_stop(self) -> None:
-        """Let a planned stop happen after the current message, without waiting for queued messages or open work."""
+        """Let a pending passivation or move stop the actor after its current message, despite open work.
+
+        The queued messages go to its next instance.
+        """
         request = self.planned_stop
         if request is not None and not self.cell.has_to_stop:
             self.leave_queued_messages()
@@ -117,7 +123,7 @@ class HostedActor(ActorPolicy):
             self.review_stop()
 
     def review_stop(self) -> None:
-        """If a planned stop waits for open work, queue its request again, so that the actor checks whether it can stop."""
+        """Make the actor check again whether its open work has ended, if a passivation or move waits for that."""
         request = self.planned_stop
         if request is not None and request.next_check is not None:
             request.next_check.closed = True
@@ -125,7 +131,10 @@ class HostedActor(ActorPolicy):
             self.cell.mailbox.put(request)
 
     def stop_before_successor(self) -> None:
-        """Stop within `DOWNED_GRACE`, any clean-up included: another node starts the actor without waiting for this one."""
+        """Stop the actor within `DOWNED_GRACE` seconds, because this node was declared down or has lost the lease.
+
+        Another node starts the actor without waiting for this one, so even clean-up code is cancelled after that time.
+        """
         self.cell.stop(min(DOWNED_GRACE, self.cell.runtime.settings.grace))
         self.cell.runtime.call_later(DOWNED_GRACE, self.cell.forbid_clean_up)
 
@@ -149,9 +158,9 @@ class HostedActor(ActorPolicy):
         self.cell.mailbox.put_back(own)
 
     def waits_longer(self, request: StopAfterQueue, waited: float) -> bool:
-        """Whether a planned stop still has to wait for open work after ``waited`` seconds.
+        """Return whether the stop ``request`` must keep waiting for open work, and if so, schedule the next check.
 
-        If so, schedule the next check.
+        ``waited`` is the number of seconds for which it has waited so far.
         """
         if not self.has_open_work(waited):
             return False
@@ -160,7 +169,7 @@ class HostedActor(ActorPolicy):
         return True
 
     def has_open_work(self, waited: float) -> bool:
-        """Whether there is work for which a planned stop still waits after ``waited`` seconds."""
+        """Whether open work still delays a passivation or move that has waited for ``waited`` seconds."""
         return self.work.exists(waited)
 
     def on_ignored_stop(self) -> None:
@@ -173,7 +182,11 @@ class HostedActor(ActorPolicy):
         return "SingletonSettings.stop_timeout"
 
     def _may_stop(self, request: StopAfterQueue) -> bool:
-        """Whether a stop request from the mailbox takes effect now. If it has to wait, it is queued again, now or later."""
+        """Decide whether the actor stops now that it has taken a stop request from its mailbox.
+
+        Returns False for a withdrawn request. It also does while messages or open work remain, and then the request comes
+        back into the mailbox.
+        """
         if request is not self.planned_stop:
             return False
         if request.forced:

@@ -77,7 +77,10 @@ def with_key(msg_factory: Callable[[ActorRef[Any]], object], idempotency_key: st
 
 
 def keyed_ask_id(actor: tuple[str, str], key: AskKey) -> AskId:
-    """Derive the id of an ask from its idempotency key, and from ``actor``: the kind and id of the stored state."""
+    """Derive the id of an ask from its idempotency key, so that all asks of one actor with that key have the same id.
+
+    ``actor`` is the kind and id under which the asked actor's state is stored.
+    """
     text = "\0".join((*actor, key.text))  # kinds and ids contain no NUL
     first, second, third = struct.unpack_from(">3Q", sha256(text.encode(errors="surrogatepass")).digest())
     return first, second, third
@@ -97,11 +100,13 @@ def fingerprint(value: object) -> bytes:
 
 
 def request_fingerprint(value: object) -> bytes:
-    """Hash the arguments of a call whose idempotency key the program has chosen. Compare with `is_same_request`.
+    """Hash the arguments of a call, to detect that a program reuses an idempotency key for another request.
 
-    A repeated request is parsed again, so a default factory gives it another id or time. If there are such fields, a
-    second digest follows that leaves them out. Nested calls and steps use `fingerprint` alone: their caller continues with
-    its own values, which must be those that the first call has stored.
+    A default factory may give each repetition a new id or time. If there are such fields, a second digest without them is
+    appended. So compare the results with `is_same_request`.
+
+    Nested calls and steps use `fingerprint` alone: their caller continues with its own values, which must be those that
+    the first call has stored.
 
     Raises:
         EncodeError: see `fingerprint`.
@@ -136,7 +141,10 @@ def _digest(value: object, levels: int, only_given: bool) -> bytes:
 
 
 def _digest_fields(value: object, fields: Mapping[Any, Any], levels: int, only_given: bool) -> bytes:
-    """Hash the fields of an object that differ from their defaults. ``only_given`` also skips generated ids and times."""
+    """Hash the fields of an object that differ from their defaults. ``only_given`` also skips generated ids and times.
+
+    ``levels`` is the depth of nesting that is still allowed.
+    """
     digests = {name: _digest(field, levels, only_given) for name, field in fields.items()}
     for name, default in defaults_of(class_of(value)).items():
         if name not in digests:
@@ -176,10 +184,10 @@ def _fields_of(value: Any) -> Mapping[Any, Any] | None:
 
 
 def _was_given(value: object, name: str, default: FieldDefault) -> bool:
-    """Whether the program may have given the value of a field that has a default factory.
+    """Guess whether the program has passed the field ``name`` of ``value``, or its default factory has filled it in.
 
-    A pydantic model records which fields it was given. Other classes do not. Their field counts as filled in if its factory
-    generates ids or times: two requests with one key that differ in nothing else are the same request.
+    Returns True for "passed". A pydantic model records that. For other classes, only an immutable field whose factory
+    always returns the same value counts as passed, so generated ids and times do not.
     """
     given: Set[str] | None = getattr(value, "__pydantic_fields_set__", None)
     if given is not None:
@@ -220,6 +228,6 @@ def _text_of(value: object) -> str:
 
 
 def _zone_key(value: object) -> str:
-    """The name of a time's `ZoneInfo` in brackets; empty for other values. It counts because the receiver gets it, too."""
+    """The time zone of a time or datetime for its hash, such as ``[Europe/Berlin]``; empty without a `ZoneInfo`."""
     zone = value.tzinfo if isinstance(value, datetime | time) else None
     return f"[{zone.key}]" if isinstance(zone, ZoneInfo) else ""

@@ -50,7 +50,10 @@ MAX_REPORT_INTERVAL: Final = 3.0
 
 
 def next_report(started: float, ended: float) -> float:
-    """The earliest time for the next report of changed services, given the start and the end of the last report."""
+    """The earliest time at which subscribers may get changed listings again.
+
+    ``started`` and ``ended`` are the times of the last sending. The longer it took, the longer is the pause after it.
+    """
     return ended + min(max(REPORT_INTERVAL, 9 * (ended - started)), MAX_REPORT_INTERVAL)
 
 
@@ -61,14 +64,14 @@ class RemoteListings:
         """Check that an actor with this behaviour can be registered under these keys, before it starts."""
 
     def register(self, name: str, ref: LocalRef[Any]) -> None:
-        """Publish a service of this node to the other nodes.
+        """Announce to the other nodes that the local actor ``ref`` offers the service ``name``.
 
         Raises:
             UsageError: the registry is full.
         """
 
     def deregister(self, name: str, ref: LocalRef[Any]) -> None:
-        """Remove a service of this node from the other nodes."""
+        """Announce to the other nodes that the local actor ``ref`` no longer offers the service ``name``."""
 
     def refs(self, name: str) -> Iterable[ActorRef[Any]]:
         """The actors of other nodes that offer a service."""
@@ -217,7 +220,7 @@ class LocalReceptionist:
             listings.close()
 
     def changed(self, names: Collection[str]) -> None:
-        """Compute the listings of these services again when they are needed, and report the change soon."""
+        """Drop the cached listings of these services, and schedule the sending of new ones to their subscribers."""
         for name in names:
             self._listings.pop(name, None)
         if not self.changed_names:

@@ -46,7 +46,7 @@ MAX_ADAPTERS: Final = 1_000
 
 
 class LocalRef(MailboxRef[M]):
-    """A ref to an actor of this system. Implements `MailboxOwner`."""
+    """A ref to an actor of this system. It puts messages directly into the actor's mailbox."""
 
     __slots__ = ("__weakref__", "_mailbox", "_next_high_water", "cell", "incarnation", "mask", "thread")
 
@@ -110,7 +110,10 @@ class LocalRef(MailboxRef[M]):
             await self._mailbox.wait_for_room(message, self)
 
     def hurry(self, slot: ReplySlot) -> None:
-        """Called when the move of a shard waits for an ask to this actor. The ref of an ordinary actor does nothing."""
+        """Move a queued ask ahead of other asks, because the move of a shard waits for its reply.
+
+        Only the refs of entities implement this. Here it does nothing.
+        """
 
     def takes_messages(self) -> bool:
         """Whether the mailbox takes a new message, instead of dropping it."""
@@ -145,20 +148,23 @@ class LocalRef(MailboxRef[M]):
         await (checkpoint() if self.cell.ended else self.cell.extras.watches.wait_ended())
 
     def expected_child(self, name: str) -> WatchableRef[Any] | None:
-        """The ref of a child that is about to start and already has messages; None if there is none."""
+        """Return a ref to watch a child that has messages waiting, but has not started yet; None if there is none.
+
+        Only the ref of a sharded type has such children: its entities.
+        """
         return None
 
     def put(self, item: object) -> None:
         self._mailbox.put(item)
 
     def accept(self, item: object) -> None:
-        """Deliver a message that was accepted before and has waited elsewhere: a full mailbox does not refuse it."""
+        """Queue a message even if the mailbox is full, for example one that has already waited in another buffer."""
         self._mailbox.accept(item)
         if not self._mailbox.sent & self.mask:
             self.check_queue()
 
     def put_next(self, items: Sequence[object]) -> None:
-        """Put messages of the store before all others in the mailbox."""
+        """Put items at the front of the mailbox, even if it is full. Durable actors do that with their stored messages."""
         self._mailbox.sent += sum(type(item) not in UNCOUNTED for item in items)
         self._mailbox.put_front(items)
 
@@ -191,13 +197,16 @@ class LocalRef(MailboxRef[M]):
         self.cell.runtime.dead_letter(message, self, reason, sent=True)
 
     def drop(self, item: object, reason: str, error: type[AskError]) -> None:
-        """Turn a counted message into a dead letter, and fail its ask with ``error``."""
+        """Turn a message that the mailbox refuses or removes into a dead letter, and fail its ask with ``error``."""
         self.discard(item, reason, error)
         if error is MailboxFullError:
             self.check_queue()  # `tell` checks only at some values of ``sent``, which dropped messages do not change
 
     def is_abandoned(self, item: object) -> bool:
-        """Whether an item is an ask that has ended while it waited. The ask of the running handler does not count."""
+        """Whether a queued or stashed item is an ask whose caller no longer waits, so that it can be dropped.
+
+        False for the ask that is being handled: its handler may have stashed the message and then replied.
+        """
         return (
             type(item) is AskedMessage and item.slot.closed and item.slot is not self.cell.current.slot
         )  # see `ActorStash.detach`
@@ -246,7 +255,7 @@ class LocalRef(MailboxRef[M]):
 
 
 class AdapterRef(WatchableRef[M]):
-    """A ref for another type of messages. The actor adapts each message when it handles it.
+    """The result of ``ctx.adapter``: a ref whose messages a function converts just before the actor handles them.
 
     Watches and subscriptions of the ref end when the actor restarts, because it makes new adapters then.
     """
@@ -304,7 +313,10 @@ class AdapterRef(WatchableRef[M]):
 
     @property
     def watched(self) -> WatchableRef[Any]:
-        """The ref that a watch of this adapter observes: the actor's ref for an `own_adapter`, and otherwise the adapter."""
+        """The ref whose end a watcher of this adapter waits for: usually the adapter, which ends when its actor restarts.
+
+        The pass-through adapter of `own_adapter` survives restarts, so it returns the actor's ref.
+        """
         own: LocalRef[Any] = self.cell.ref
         return own if self._incarnation == own.incarnation else self
 
@@ -318,9 +330,10 @@ class AdapterRef(WatchableRef[M]):
 
 
 def find_adapter(lookup: Callable[[str], ActorRef[Any] | None], path: str, number: int) -> AdapterRef[Any] | None:
-    """Find the adapter to which another process sends, by its path and number; None if it no longer exists.
+    """Find the local adapter to which a message from another process is addressed; None if it no longer exists.
 
-    Number 0 stands for the `own_adapter` of the actor that runs at the path now.
+    ``lookup`` finds an actor by its path. ``number`` is the incarnation in the adapter's address. With 0, the result
+    passes messages unchanged to the actor that runs at the path now.
     """
     actor = lookup(path.removesuffix(ADAPTER)) if path.endswith(ADAPTER) else None
     if not isinstance(actor, LocalRef):
@@ -329,7 +342,10 @@ def find_adapter(lookup: Callable[[str], ActorRef[Any] | None], path: str, numbe
 
 
 def own_adapter(instance: LocalRef[Any]) -> AdapterRef[Any]:
-    """An adapter that leaves messages unchanged. All adapters of this kind for one actor are equal."""
+    """Return a ref that passes messages unchanged to this instance of an actor, and never to an entity's next instance.
+
+    All such refs of one instance are equal.
+    """
     return AdapterRef(instance, unchanged, instance.incarnation)
 
 

@@ -42,7 +42,7 @@ class ArrivalMeter(Protocol):
 
 
 class MailboxOwner(Protocol):
-    """Reports the messages that an actor will not get. Implemented by `LocalRef`."""
+    """The actor's ref as its mailbox sees it: it turns dropped messages into dead letters. Implemented by `LocalRef`."""
 
     @property
     def path(self) -> str: ...
@@ -87,14 +87,17 @@ class WaitingLine(OrderedDict[Waiter, None]):
             raise waiter.error
 
     def serve(self) -> Waiter:
-        """Wake the task that has waited longest. The caller has to take or to set its message."""
+        """Remove, wake and return the waiter that has waited longest.
+
+        The caller then reads `Waiter.message` of a sender, or sets that of a receiver.
+        """
         waiter, _ = self.popitem(last=False)
         waiter.is_served = True
         waiter.parking.unpark()
         return waiter
 
     def fail(self, error: type[Exception], side: object = None) -> None:
-        """Let the tasks that wait on one side raise an error; by default, all tasks."""
+        """Wake the waiting tasks with ``error``. With ``side``, only those that wait on that send or receive handle."""
         for waiter in [each for each in self if side is None or each.side is side]:
             del self[waiter]
             waiter.error = error
@@ -159,7 +162,7 @@ class MailboxChannel(Generic[M]):
     # --- Sending ------------------------------------------------------------------------------------------------------
 
     def offer(self, item: M) -> None:
-        """Count a new message. Queue it if there is room, or else apply the overflow rule.
+        """Add a new message to `sent`, and queue it. If the mailbox is full, drop it or the oldest, as `overflow` says.
 
         Raises:
             MailboxFullError: the rule is ``"reject"``.
@@ -179,12 +182,12 @@ class MailboxChannel(Generic[M]):
             self._overflow(item, self.put)
 
     def accept(self, item: M) -> None:
-        """Count a new message and queue it, also beyond the bound."""
+        """Add a new message to `sent`, and queue it even if the mailbox is full."""
         self.sent += 1
         self.put(item)
 
     def put(self, item: M) -> None:
-        """Queue an internal item or a counted message, also beyond the bound."""
+        """Queue an item even if the mailbox is full, without adding it to `sent`. A closed mailbox drops it."""
         if not self.is_closed:
             self.reserve(item)
             if self.meter is not None:
@@ -197,7 +200,10 @@ class MailboxChannel(Generic[M]):
             self.owner.drop(item, "the actor has stopped", ActorStoppedError)
 
     def make_room(self) -> bool:
-        """Drop ended asks if the mailbox is full. Returns whether a message can enter without overtaking a sender."""
+        """Return whether a new message can be added without waiting: there is room, and no other sender waits for it.
+
+        A full mailbox first drops the asks whose callers have given up.
+        """
         if self.load is None or self.is_closed:
             return True
         if self.load.is_full and current_time() >= self._clean_at:
@@ -206,7 +212,10 @@ class MailboxChannel(Generic[M]):
         return not self.load.is_full and not self.senders
 
     async def wait_for_room(self, item: M, side: object) -> None:
-        """Wait behind the other senders until the message has got a place in the full mailbox."""
+        """Wait behind the other senders until the full mailbox has room, and ``item`` is queued.
+
+        ``side`` is the ref or send handle that the caller uses. Closing that handle ends the wait with an error.
+        """
         if self.senders is None:
             self.senders = WaitingLine()
         waiter = Waiter(side, item)
@@ -273,7 +282,10 @@ class MailboxChannel(Generic[M]):
             self.is_awaited = False
 
     def put_back(self, items: Sequence[M]) -> None:
-        """Return taken items to the front of the queue. They must still count towards the bound, so no `release` before."""
+        """Return items that the actor has taken out to the front of the queue, in their order.
+
+        They are not counted against the capacity again. For items that were passed to `release`, use `put_front`.
+        """
         if items and self.meter is not None:
             # For the metrics, they get the arrival time of the first queued item.
             (self.meter.arrival if self._items else self.meter.stamp)()
@@ -282,7 +294,7 @@ class MailboxChannel(Generic[M]):
             self.wake()
 
     def put_front(self, items: Sequence[M]) -> None:
-        """Put items before all others, also beyond the bound."""
+        """Insert items at the front of the queue, and count them against the capacity, even if the mailbox is full."""
         for item in items:
             self.reserve(item)
         self.put_back(items)

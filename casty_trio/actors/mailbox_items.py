@@ -48,7 +48,8 @@ class MessagesWaiting(msgspec.Struct, frozen=True):
     """Asks an actor, which may be on another node, to read its messages from the store.
 
     Attributes:
-        may_start: whether an entity without an actor starts now. Otherwise, its node finds the messages by a search.
+        may_start: whether this notice starts an entity that is not running. If not, its node finds the messages later,
+            when it searches the store.
     """
 
     may_start: bool = True
@@ -59,7 +60,10 @@ MESSAGES_WAITING = MessagesWaiting()
 
 @message("casty_trio.InDoubtMessage")
 class InDoubtMessage(msgspec.Struct, frozen=True):
-    """A message whose commit has failed on a node that has lost the store. The next owner finds the outcome in the row.
+    """A tell that is passed to an entity's next owner, because its node lost the store while it committed the change.
+
+    The next owner reads the number of the last stored commit. If that is ``commit_before``, it handles the message again.
+    If it is ``commit``, the message has taken effect.
 
     Attributes:
         message: the encoded message.

@@ -111,7 +111,7 @@ class MailboxSendChannel(SendChannel[M_contra]):
 
 
 class SharedMailbox(Generic[M]):
-    """A `MailboxChannel` without an actor, and its open sides. Implements `ChannelSource`."""
+    """The state that all send and receive handles of one `open_mailbox` share: the queue, and the waiting tasks."""
 
     def __init__(self, capacity: float) -> None:
         self._load = MessageLoad(capacity, math.inf)
@@ -163,7 +163,10 @@ class SharedMailbox(Generic[M]):
             self.channel.put_front([message])
 
     def close_sender(self, side: object) -> None:
-        """Count a send side as closed, and end the waits on it."""
+        """Record that the send handle ``side`` is closed. Tasks that wait to send on it get a `ClosedResourceError`.
+
+        After the last send handle, waiting receivers get `EndOfChannel`.
+        """
         self.open_senders -= 1
         self._senders.fail(ClosedResourceError, side)
         if not self.open_senders:

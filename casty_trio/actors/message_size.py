@@ -9,7 +9,7 @@ from casty_trio.serialization.size_estimate import MAX_MEASURED, estimate_size
 
 
 class MessageLoad:
-    """The number and the memory of the messages that wait in one place, and their limits.
+    """Tracks the number and the estimated memory of the messages in a mailbox or buffer, to tell when it is full.
 
     A message that waits alone is measured only when a second one arrives, so an actor that keeps up pays nothing for it.
     An object that waits several times is measured once.
@@ -36,7 +36,7 @@ class MessageLoad:
         return self.count >= self.capacity or self.bytes >= self.max_bytes
 
     def add(self, item: object) -> None:
-        """Count a message, or an ask with its message, also beyond the limits."""
+        """Add a message to the count and the memory. This does not check the limits."""
         self.count += 1
         if self.count == 1:
             self._first = item

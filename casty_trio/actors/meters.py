@@ -59,7 +59,7 @@ ERROR_OUTCOMES: Final[dict[type, str]] = {
 
 
 def outcome_of(error: Exception) -> str:
-    """The outcome of an ask that has ended with an error."""
+    """The metrics label for an ask that has failed with this error, such as ``"timeout"``; ``"lost"`` by default."""
     return next(filter(None, map(ERROR_OUTCOMES.get, type(error).__mro__)), "lost")
 
 
@@ -76,7 +76,7 @@ def name_pattern(name: str) -> str:
 
 
 class Durations:
-    """Counts durations in the `BUCKETS`."""
+    """A histogram of durations in seconds: a count for each of the `BUCKETS`, and the sum."""
 
     __slots__ = ("counts", "sum")
 
@@ -159,7 +159,7 @@ class MethodsByClass(dict[type, MethodMeter]):
 
 
 class Backlog(Protocol):
-    """The waiting items of one actor; implemented by `ActorMeter`."""
+    """The length of one actor's mailbox, and the arrival time of its oldest item; implemented by `ActorMeter`."""
 
     @property
     def queued(self) -> int: ...
@@ -195,7 +195,10 @@ class TypeMeter:
         self._meters = meters
 
     def count_running(self, change: int, *, is_hosted: bool) -> None:
-        """Add ``change`` to the number of running actors. A sharded type or singleton counts only its hosted actors."""
+        """Add ``change``, 1 or -1, to the numbers of running actors of the system and of this type.
+
+        ``is_hosted`` marks an entity or a singleton. Their types count only these, and not their parents or children.
+        """
         self._meters.actors += change
         if is_hosted or self.kind == "actor":
             self.running += change
@@ -203,7 +206,7 @@ class TypeMeter:
     def method(self, name: str) -> MethodMeter:
         """Return the meter of a method, and create it if needed.
 
-        There is no limit, so the name must come from the program.
+        The number of these meters has no limit, so never pass a name that a peer has sent.
         """
         if name not in self.methods:
             self.methods[name] = MethodMeter()
@@ -249,7 +252,7 @@ class Meters:
         self.skipped_runs[type_name if has_room else OTHER, reason] += number
 
     def type_for(self, name: str, kind: ActorKind) -> TypeMeter:
-        """The meter for a new top-level actor."""
+        """Return the meter for a new top-level actor, and create it if needed. Beyond `MAX_TYPES`, return `other`."""
         name = name_pattern(name) if kind == "actor" else name
         if name not in self.types:
             if self._count_of_kind[kind] >= MAX_TYPES:
@@ -260,7 +263,10 @@ class Meters:
         return self.types[name]
 
     def type_at(self, path: str) -> TypeMeter:
-        """The meter for the path of an actor that need not exist. It adds no type, because anybody may send a path."""
+        """Return the meter of the type to which an actor's path belongs, or the catch-all meter `other`.
+
+        It creates no meter, because the path may come from a peer.
+        """
         name = path[1:].partition("/")[0]
         if name.startswith("$") and not name[1:].isdigit():  # an ask, or an actor of a client
             return self.other

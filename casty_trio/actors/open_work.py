@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class OpenWork:
-    """The unfinished work for which a planned stop waits: open asks, background tasks, busy children and commits."""
+    """The unfinished work that delays an actor's passivation or move: asks, background tasks, busy children, commits."""
 
     __slots__ = ("_asks", "_cell")
 
@@ -33,7 +33,10 @@ class OpenWork:
         self._asks: DeadlineHeap[ReplySlot] | None = None  # by the time of their arrival
 
     def exists(self, waited: float = 0.0) -> bool:
-        """Whether there is open work for which a planned stop still waits after ``waited`` seconds."""
+        """Whether open work still delays a passivation or move that has waited for ``waited`` seconds.
+
+        Busy children and the tasks of ``ctx.start_soon`` count only for a limited time.
+        """
         if self.has_asks or self._cell.extras.is_storing or self._background_tasks(waited):
             return True
         return waited < self._cell.runtime.all_settings.entities.stop_timeout and self.has_busy_children
@@ -112,7 +115,7 @@ class OpenWork:
 
     @property
     def includes_caller(self) -> bool:
-        """Whether the caller is one of the actor's descendants, or a background task for which a planned stop waits."""
+        """Whether the calling code is itself a part of this open work: a descendant of the actor, or a background task."""
         children = self._cell.children
         return children is not None and children.does_open_work(running_task())
 

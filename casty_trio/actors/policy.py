@@ -25,7 +25,9 @@ if TYPE_CHECKING:
 
 
 class ActorPolicy:
-    """The rules for one kind of actor. A policy that has a state belongs to one actor.
+    """The hooks by which entities, singletons and other special actors change how their cell runs them.
+
+    This base class describes an ordinary actor. An instance that has a state belongs to one actor.
 
     Attributes:
         stops_escalation: whether an escalated failure that reaches this actor never goes further, but only stops the actor.
@@ -62,18 +64,24 @@ class ActorPolicy:
     # --- Messages -----------------------------------------------------------------------------------------------------
 
     def is_suspended(self) -> bool:
-        """Whether the actor has to await `wait_resumed` before it starts, and before its next message or signal."""
+        """Whether the actor must not run now, because its node may have been removed from the cluster.
+
+        The actor then awaits `wait_resumed` before it starts, and before its next message or signal.
+        """
         return False
 
     async def wait_resumed(self) -> None:
         """Wait until the actor may run, or has to stop."""
 
     def defers(self, item: object) -> bool:
-        """Whether the policy keeps an item that the actor has taken from its mailbox, to put it back later."""
+        """Hold back an item that the actor has taken from its mailbox, if it has to wait for the move of a shard.
+
+        Returns False if the actor has to handle it now.
+        """
         return False
 
     def return_deferred(self) -> None:
-        """Put all deferred items back into the mailbox, because the actor is about to dispose of its messages."""
+        """Put the items that were held back for a shard's move into the mailbox again, before the actor empties it."""
 
     def screen(self, item: object) -> object | None:
         """Filter an internal mailbox item just before it is handled. Returns the item to handle, or None to skip it."""

@@ -71,7 +71,7 @@ class RecentProblems:
             self._failures.popitem(last=False)
 
     def _place_of(self, failure: Exception) -> str:
-        """The innermost line of the program in the traceback; empty if there is none."""
+        """The file, line and function of the user's code that is innermost in the traceback; empty if there is none."""
         for frame, line in reversed(list(walk_tb(failure.__traceback__))):
             if module_of(frame).partition(".")[0] not in LIBRARIES:
                 return shortened(f"{PurePath(frame.f_code.co_filename).name}:{line} in {frame.f_code.co_qualname}")

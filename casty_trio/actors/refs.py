@@ -114,15 +114,15 @@ class ReplySlot(ActorRef[Any]):
         return self.ask_id or (self.address.uid, self.address.uid, self.address.incarnation)
 
     def allow_repetition(self) -> None:
-        """Let `repeat_or_fail` retry an ask of a durable entity although it has not left its node.
+        """Make an ask of a durable entity on the asker's own node retryable, by giving it an id.
 
-        Such an ask has no id, which saves a row in each commit. So an entity would not recognize it, and the caller has to
-        be sure that the message has had no effect. Afterwards the ask has an id.
+        Local asks have no id at first, which saves a row in each commit. So the entity cannot recognize the first attempt:
+        call this only if that attempt has had no effect, or the ask has an idempotency key.
         """
 
     @property
     def waits_until(self) -> float:
-        """When the caller stops waiting: at the deadline, or earlier where its own cancel scopes are known here."""
+        """The scheduler time at which the asker stops waiting: the ask's timeout, or a local asker's earlier deadline."""
         return self.deadline
 
     @property
@@ -154,7 +154,10 @@ class SentAsk(Protocol):
     """An ask of an entity that can be sent again; implemented by `SentEntityAsk` in `sharding/routing.py`."""
 
     def repeat(self, error: AskError) -> bool:
-        """Send the ask again soon, or fail it if no time is left. Returns False if the caller has to fail it."""
+        """Take over an ask whose attempt has failed with ``error``: send it again soon, or fail it if no time is left.
+
+        Returns False if the ask cannot be retried. Then the caller has to fail it.
+        """
         ...
 
 
@@ -186,12 +189,15 @@ class Callee(Protocol):
     """An idle actor whose handler can run in the task of an asker; implemented by `ActorCell`."""
 
     def handle_directly(self, slot: ReplySlot) -> bool:
-        """Handle `ReplySlot.called_with` in the current task. Returns whether the handler is done with the message."""
+        """Run the actor's handler for the message of this ask in the asker's task, without the mailbox.
+
+        Returns False if work on the message remains, for example because the handler is async or has stashed it.
+        """
         ...
 
 
 class Carrier(Protocol):
-    """A part that keeps state for asks until they are over: a peer, or an actor that has handled watched asks."""
+    """An object that tracks open asks, and is notified when one is over: a connection, or the actor that owes the reply."""
 
     def ask_ended(self, slot: ReplySlot) -> None:
         """Remove the state of an ask that is over."""
@@ -220,9 +226,10 @@ class AskableRef(ActorRef[M]):
 
     @abstractmethod
     def deliver(self, message: M, slot: ReplySlot | None) -> None:
-        """Deliver a message. If its sender waits for a reply, ``slot`` is the ask, which fails if nobody gets the message.
+        """Deliver a message. ``slot`` is its ask, which fails if nobody gets the message; None for a tell.
 
-        See also `ReplySlot.may_call`.
+        If the actor is idle and ``slot.may_call`` is set, this may only set ``slot.callee``. The caller then runs the
+        handler.
         """
 
     def as_sent_ask(self, message: M, slot: ReplySlot) -> SentAsk | None:
@@ -283,7 +290,7 @@ class MailboxRef(WatchableRef[M]):
     def discard(
         self, item: object, reason: str, error: type[AskError] = ActorStoppedError, cause: Exception | None = None
     ) -> None:
-        """Turn a counted message to this actor into a `DeadLetter`, and fail its ask if it has one.
+        """Turn a message that this actor will not handle into a `DeadLetter`, and fail or retry its ask if it has one.
 
         Parameters:
             item: the message, as it is in the mailbox.
@@ -302,7 +309,10 @@ class MailboxRef(WatchableRef[M]):
 
     @abstractmethod
     def check_queue(self) -> None:
-        """Report `MailboxHighWater` if the queue is long, and twice as long as its minimum since the last event."""
+        """Check the length of the mailbox, and publish `MailboxHighWater` if it has reached `ActorSettings.high_water`.
+
+        The event is repeated only when the length has doubled, counted from its lowest value since the last event.
+        """
 
 
 # --- Refs that outlive their actors ------------------------------------------------------------------------------------
@@ -321,35 +331,38 @@ class LastingRef(ActorRef[M]):
         """The actor that runs behind the ref now. A watch of the ref ends with this actor."""
 
     def subscriber(self) -> ActorRef[Any]:
-        """The ref that gets the messages of a subscription made with this ref."""
+        """Return a ref to the instance that runs now, so that the messages of a subscription never reach a later one."""
         return bound_to(self.instance())
 
     def registered(self) -> ActorRef[Any]:
         """The running actor to register when this ref offers a service or subscribes to a topic.
 
         Raises:
-            UsageError: only the actor itself can do that.
+            UsageError: the ref is that of a singleton, and the caller is not that singleton.
         """
         return self.instance()
 
 
 def instance_of(ref: ActorRef[Any]) -> ActorRef[Any]:
-    """Resolve a ref to the actor or adapter that a watch observes: for a `LastingRef`, the instance that runs now."""
+    """Return the actor or adapter to watch for a ref. For an entity or a singleton, it is the instance that runs now."""
     return ref.instance() if isinstance(ref, LastingRef) else owner_of(ref)
 
 
 def subscriber_of(ref: ActorRef[Any]) -> ActorRef[Any]:
-    """Resolve a subscriber's ref: for a `LastingRef`, only the instance that runs now gets the messages."""
+    """Return the ref to which a subscription sends: the current instance of an entity or singleton; else ``ref``."""
     return ref.subscriber() if isinstance(ref, LastingRef) else ref
 
 
 def registered_actor(ref: ActorRef[Any]) -> ActorRef[Any]:
-    """Resolve the ref of a service or a topic's subscriber: for a `LastingRef`, to the instance that runs now."""
+    """Return the actor to register for a service or topic: the current instance of an entity or singleton; else ``ref``."""
     return ref.registered() if isinstance(ref, LastingRef) else ref
 
 
 def bound_to(instance: ActorRef[Any]) -> ActorRef[Any]:
-    """A ref to this instance only: later messages become dead letters and never reach the next instance."""
+    """Return a ref that reaches only this instance of an actor. After its end, messages become dead letters.
+
+    They are not passed on to the next instance of an entity or a singleton.
+    """
     return instance.for_instance() if isinstance(instance, WatchableRef) else instance
 
 

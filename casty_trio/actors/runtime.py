@@ -71,7 +71,9 @@ class MessageCounts(NamedTuple):
 
 
 class ActorRuntime(BaseRuntime):
-    """The actors of one system, its asks and its block. For the parameters, see `BaseRuntime`.
+    """The implementation behind an `ActorSystem`: spawns and stops top-level actors, makes asks, and runs the shutdown.
+
+    For the parameters, see `BaseRuntime`.
 
     Attributes:
         services: the actors of this system that offer services, and the subscriptions to them.
@@ -196,7 +198,7 @@ class ActorRuntime(BaseRuntime):
         return nullcontext() if self.persistence is None else self.persistence.open()
 
     def start_service(self, run: Callable[[], Awaitable[object]], name: str) -> None:
-        """Run a task that belongs to no single service. It ends after the shutdown, also if the block is cancelled."""
+        """Start a background task of the system. It runs until after the shutdown, even if the system is cancelled."""
         self._nursery.start_soon(run, name)
 
     def stop_actors(self, grace: float | None = None) -> None:
@@ -240,7 +242,7 @@ class ActorRuntime(BaseRuntime):
         return self.persistence.take_messages(_local(ref))
 
     def abandon_changes(self, hosted: HostedActor) -> None:
-        """Give up the unstored changes of an actor that moves to a node that reaches the store."""
+        """Give up the uncommitted changes of an entity or singleton that moves because this node has lost the store."""
         if self.persistence is not None:
             self.persistence.abandon(hosted)
 
@@ -281,7 +283,10 @@ class ActorRuntime(BaseRuntime):
         await cell.ref.wait_stopped()
 
     def _cell_of(self, ref: ActorRef[Any]) -> ActorCell[Any] | None:
-        """The actor of this system behind a ref; None if a broadcast has no actor here."""
+        """Return the cell of the local actor behind a ref. Raises a `UsageError` if it is no actor of this system.
+
+        For a `BroadcastRef`, it is the actor on this node, or None if there is none.
+        """
         self.check_thread()
         if isinstance(ref, BroadcastRef):
             found = self.lookup(ref.path)
@@ -350,7 +355,7 @@ class ActorRuntime(BaseRuntime):
         return slot.result()
 
     def _check_plain_ref(self, ref: ActorRef[Any], watch: bool, idempotency_key: str | None) -> None:
-        """Check the arguments of an ask to a ref that has only `tell`, such as the reply ref of another ask."""
+        """Refuse ``watch`` and ``idempotency_key`` in an ask of a ref without an actor, such as a reply ref."""
         if not isinstance(ref, ActorRef):
             raise UsageError(f"{ref!r:.200} is not an actor of the system {self.name}")
         if watch:

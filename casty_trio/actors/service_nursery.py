@@ -20,7 +20,7 @@ from casty_trio.held_calls import method_calls
 
 
 class ServiceNursery:
-    """Runs tasks that only the end of its block cancels.
+    """A nursery whose tasks are shielded from outer cancellations. They are cancelled only when its own block ends.
 
     Parameters:
         system_name: the first part of the names of the tasks.
@@ -50,7 +50,7 @@ class ServiceNursery:
             raise first from None  # or each service would add a level
 
     def start_soon(self, run: Callable[[], Awaitable[object]], name: str) -> None:
-        """Start a task. After the block, do nothing: the services that close later may still report events to this one."""
+        """Start a task. After the nursery has closed, do nothing, because other services may still call this one."""
         assert self._nursery is not None, "a service starts no task before its block"
         if not self._is_closed:
             self._nursery.start_soon(self._run, run, name=f"{self._system_name} ({name})")

@@ -29,7 +29,10 @@ class UndecidedFailure(Exception):  # noqa: N818 - wraps a failure until a strat
 
 
 class StoredMessageFailure(UndecidedFailure):
-    """The failure of a handler on a message from the store. It uses up no restart, because the store limits the attempts."""
+    """Wraps the failure of a handler on a stored message. The restart does not count towards ``max_restarts``.
+
+    The attempts of a stored message have their own limit.
+    """
 
 
 class OverdueHandler(UndecidedFailure):

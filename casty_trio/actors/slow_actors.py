@@ -44,7 +44,7 @@ class WatchedActor(Protocol):
 
 
 class SlowActors:
-    """The running handlers and the long mailboxes of one system."""
+    """Logs the slow async handlers and growing mailboxes of one system, and cancels handlers at their time limit."""
 
     def __init__(
         self, slow_after: float, watch_deadline: Callable[[Expiring], None], log: Log, repeat_log: RepeatLog
@@ -91,7 +91,7 @@ class SlowActors:
         self._watch_deadline(self._next_check)
 
     def _check_handlers(self) -> None:
-        """Log the handlers that have reached one of the `WARNING_STEPS` since the last check."""
+        """Warn about each handler whose running time has just passed 1, 10, 100 or 1 000 times ``slow_after``."""
         before, now = self._checked_at, current_time()
         self._checked_at, next_due = now, math.inf
         for cell, started_at in list(self._started_at.items()):

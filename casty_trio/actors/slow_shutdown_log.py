@@ -33,7 +33,7 @@ async def log_busy_actors(log: Log, top_level: Children[ActorCell[Any]]) -> None
 
 
 def busy_tasks(top_level: Children[ActorCell[Any]]) -> Iterator[ActorTask]:
-    """The tasks of stopping actors that do not end: those of handlers and hooks, and background tasks."""
+    """Yield the tasks that delay a shutdown: those of stopping actors that still run a handler, hook or background task."""
     for cell in top_level.descendants():
         below = cell.children
         if below is not None and below.closing and (below.cells or below.background_tasks()):

@@ -145,7 +145,10 @@ class OpenSpan(NamedTuple):
         return self._continue(result)
 
     def enter_task(self) -> None:
-        """Make this span the current one of a task behaviour until `Tracer.leave_task`, which any of its tasks may call."""
+        """Make this span the current one in the function of ``Behaviors.task``, which has just received a message.
+
+        It stays current until `Tracer.leave_task`.
+        """
         contexts.attach(contexts.set_value(_RECEIVED, (self.span, contexts.get_current()), self.context))
 
 
@@ -188,19 +191,22 @@ class Tracer:
     # --- Any work -----------------------------------------------------------------------------------------------------
 
     def current(self, delay: float = 0.0) -> TraceContext | None:
-        """The current span in a form that can be stored, for work that is due after some seconds; None outside a trace."""
+        """Return the current span and baggage in a form that can be sent or stored; None outside a trace.
+
+        ``delay`` is the number of seconds until the work is due, as for a timer. Its waiting time counts from then.
+        """
         span = trace.get_current_span()
         return self._context_of(span, delay) if _is_traced(span) else None
 
     def continuing(self, stored: TraceContext | None) -> AbstractContextManager[None]:
-        """Run a block under a span that `current` has returned, however long ago; with None, outside of any trace."""
+        """Return a context manager in which the stored span is the current one. With None, its block is in no trace."""
         if stored is None:
             return current_context(Context())
         return current_context(trace.set_span_in_context(_span_of(stored), with_baggage(Context(), stored.baggage)))
 
     @contextmanager
     def span(self, name: str, cause: TraceContext | None = None, **attributes: str | int) -> Generator[None]:
-        """Run a block in a new span, if it belongs to a trace: to that of ``cause``, or else to the current one."""
+        """Run a block in a new child span of ``cause``, by default of the current span. Outside a trace, create no span."""
         parent = trace.get_current_span() if cause is None else _span_of(cause)
         if not _is_traced(parent):
             yield
@@ -217,19 +223,25 @@ class Tracer:
     # --- Senders ------------------------------------------------------------------------------------------------------
 
     def tell(self, ref: object, message: object) -> object:
-        """Record a tell. Returns the message in its envelope, or as it is outside a trace."""
+        """Record the ``send`` span of a tell. Returns the message with the trace context, or unchanged outside a trace."""
         message, span = self.start_send(ref, message, may_start_trace=False)
         if span is not None:
             span.end()
         return message
 
     def ask(self, ref: object, msg_factory: Callable[[Any], object]) -> TracedAsk | None:
-        """Create the `TracedAsk` for an ask; None if the ask is already traced, or the recipient does not support traces."""
+        """Wrap the message factory of an ask so that it records a ``send`` span.
+
+        Returns None if the factory is wrapped already, or the recipient does not support traces.
+        """
         is_needed = type(msg_factory) is not TracedAsk and callable(msg_factory) and getattr(ref, "_tracer", None)
         return TracedAsk(self, ref, msg_factory) if is_needed else None
 
     def start_send(self, ref: Any, message: object, *, may_start_trace: bool) -> tuple[object, OpenSpan | None]:
-        """Return the message in its envelope, and its ``send`` span. Only the call of a method may start a trace."""
+        """Start a ``send`` span. Returns the message, with the trace context if it is traced, and the span or None.
+
+        Outside a trace, a new one starts only with ``may_start_trace``, and only for the call of an entity's method.
+        """
         parent = trace.get_current_span()
         is_traced = _is_traced(parent)
         if not is_traced and (parent is _SILENT or not may_start_trace):
@@ -247,7 +259,11 @@ class Tracer:
         return message, OpenSpan(span, Context(), self._wall_time)
 
     def carry(self, message: object, delay: float = 0.0, *, is_periodic: bool = False) -> Any:
-        """Add the current context to a message without a ``send`` span: of a timer, a task, a stash or a publication."""
+        """Return the message wrapped with the current trace context, or unchanged outside a trace. It creates no span.
+
+        Timers, task results, stashes and publications use it. ``delay`` is the number of seconds until the message is due.
+        With ``is_periodic``, each delivery starts a new trace that links to this one.
+        """
         context, (content, _) = self.current(delay), _content_of(message)
         if context is None or (_is_internal(content) and not _is_call(content)):
             return message
@@ -296,7 +312,10 @@ class Tracer:
         return opened
 
     def leave_task(self) -> None:
-        """Restore the trace context from before `OpenSpan.enter_task`, unless the program has started another span since."""
+        """End the trace context of the last message in the function of ``Behaviors.task``, and restore the previous one.
+
+        It does nothing if the program has made another span the current one meanwhile.
+        """
         received = cast("tuple[Span, Context] | None", contexts.get_value(_RECEIVED))
         if received is not None and received[0] is trace.get_current_span():
             contexts.attach(received[1])
@@ -325,7 +344,11 @@ class Tracer:
         *,
         may_link: bool,
     ) -> OpenSpan:
-        """Start a child of a span, or a new trace with a link to the span if its chain of messages is too long."""
+        """Start a child span of ``parent``, or a new trace that links to ``parent``.
+
+        ``cause`` is the trace context of the message. A new trace starts only with ``may_link``, and only if the chain of
+        messages has reached `MAX_HOPS` or `MAX_CHAIN_DURATION`.
+        """
         base = _context_after(cause)  # the baggage continues in a new trace: a late timer still works for the same tenant
         if cause is None or not (may_link and self._is_far(cause)):
             return self._opened(self._start(name, kind, parent, attributes, base) if _is_sampled(parent) else parent, base)
@@ -346,7 +369,10 @@ class Tracer:
         base: Context | None = None,
         at: float | None = None,
     ) -> Span:
-        """Start a span. Samplers and processors see the baggage of ``base``, by default that of the current context."""
+        """Start a span. Samplers and processors see the baggage of ``base``, by default that of the current context.
+
+        ``at`` is its start in seconds since 1970; now by default.
+        """
         context, started_at = trace.set_span_in_context(parent, base), self._wall_time() if at is None else at
         return self._tracer.start_span(name, context, kind, attributes, start_time=_nanoseconds(started_at))
 
@@ -360,10 +386,7 @@ class Tracer:
         return self._describe(destination, current.message)
 
     def _describe(self, destination: Destination, message: Any) -> tuple[str, Attributes]:
-        """The name of a message's spans, such as ``Cart.add``, and their attributes.
-
-        It has no path, which may contain ids.
-        """
+        """Return the name for a message's spans, such as ``Cart.add``, and their attributes. Ids are only in the latter."""
         method: str = message.method if _is_call(message) else type(cast("object", message)).__name__
         method = escaped(method, 100)
         name = f"{destination.type}.{method}" if destination.type else method
@@ -434,7 +457,10 @@ def _content_of(message: Any) -> tuple[object, str]:
 
 
 def _enclose(ref: object, message: Any, context: TraceContext) -> Any:
-    """Wrap a message in a `TracedMessage`: inside its `KeyedMessage`, and inside a `ShardEnvelope` that routing removes."""
+    """Return the message with the trace context attached, as a `TracedMessage`.
+
+    An idempotency key stays outside of it. So does a `ShardEnvelope` that routing has to read.
+    """
     if isinstance(message, KeyedMessage):
         return KeyedMessage(message.key, TracedMessage(context, message.message))
     if isinstance(message, ShardEnvelope):

@@ -118,7 +118,7 @@ class ActorStash(context.Stash[M]):
         self._bytes = 0
 
     def drop_repeated(self, slot: ReplySlot) -> None:
-        """Drop the stashed message of an ask that was retried, because the message of the retry takes its place."""
+        """Remove an earlier attempt of the ask ``slot`` from the stash, so that its message is not handled twice."""
         for place, item in enumerate(self._items):
             if type(item) is AskedMessage and item.slot.ask_id == slot.ask_id:
                 del self._items[place]
@@ -126,7 +126,10 @@ class ActorStash(context.Stash[M]):
                 return
 
     def detach(self, slot: ReplySlot) -> None:
-        """Turn the stashed message of an ask into a plain tell: the ask has its reply, but the message is still due."""
+        """Turn the stashed message of an ask into a plain tell, because the handler has already replied.
+
+        Otherwise, the message would be skipped after unstashing, like that of an ask that has timed out.
+        """
         if self._asked != id(slot):
             return
         self._asked = 0

@@ -96,7 +96,7 @@ class Supervision:
         self.signals.append(signal)
 
     def take_signal(self) -> Instruction:
-        """Take the next signal: return `STOPPED`, or raise the order to restart or the failure."""
+        """Remove the oldest queued signal. Return `STOPPED` for a stop; raise it if it is a failure or a restart order."""
         assert self.signals  # the caller has checked it
         signal = self.signals.popleft()
         if isinstance(signal, Exception):
@@ -104,10 +104,10 @@ class Supervision:
         return signal
 
     def resume_or_end(self) -> Signal | None:
-        """Decide about the next signal while the function of a task behaviour runs.
+        """Check whether the oldest queued stop, restart order or failure ends a running ``Behaviors.task``.
 
         Returns:
-            The signal, if it ends the instance; it stays in the queue. None if the actor resumes; it is reported then.
+            The signal if so; it stays queued. None if the actor resumes; then the failure is removed and logged.
         """
         assert self.signals  # the caller has checked it
         signal = self.signals[0]
@@ -118,7 +118,7 @@ class Supervision:
         return None
 
     def drop_signals(self) -> list[Exception]:
-        """Drop the waiting signals, because the instance ends. Reports the failures among them, and returns them."""
+        """Drop the queued signals, because the actor stops or restarts. Logs and returns the failures among them."""
         signals, self.signals = self.signals, None
         failures = [each.failure for each in signals or () if isinstance(each, UndecidedFailure)]
         for failure in failures:
@@ -136,7 +136,7 @@ class Supervision:
     # --- Cancelling the handler ---------------------------------------------------------------------------------------
 
     def open_scope(self) -> StopScope:
-        """A new scope for the code that the actor awaits. Stops and signals move its deadline."""
+        """Create the cancel scope for the actor's handlers. A stop or restart cancels it after the grace period."""
         deadline = self.stop_at
         if any(map(self._ends_instance, self.signals or ())):
             deadline = min(deadline, current_time() + self._runtime.settings.grace)
@@ -158,7 +158,10 @@ class Supervision:
         self.add_signal(OverdueHandler(error))
 
     def raise_cancelling_signal(self, dispatcher: Dispatcher) -> None:
-        """Raise the signal for which the handler was cancelled, and fail the current message. Do nothing during a stop."""
+        """After a handler was cancelled, fail its message, and raise the cause so that the strategies decide about it.
+
+        The cause is a timeout, a restart order, or the failure of a child or task. During a stop, this does nothing.
+        """
         if self._life.is_stopping or not self.signals:
             return
         signal = next(filter(self._ends_instance, self.signals), self.signals[0])
@@ -201,7 +204,10 @@ class Supervision:
         return False
 
     def end_with(self, failure: Exception, consequence: str = "and stops") -> None:
-        """Make a failure the reason for the end of the actor."""
+        """Record ``failure`` as the reason why the actor ends, log it, and fail the ask of the current message.
+
+        ``consequence`` ends the log line: "<path> failed, and stops".
+        """
         self.failure = failure
         self._fail_message(failure, consequence)
 
@@ -232,7 +238,10 @@ class Supervision:
     def _apply(
         self, strategy: SupervisionStrategy, failure: Exception, windows: MutableMapping[SupervisionStrategy, RestartWindow]
     ) -> Directive | RestartOrder:
-        """Ask one strategy, and pass its decision to the siblings that it includes."""
+        """Return the decision of one strategy about a failure, and restart or stop the siblings that it affects.
+
+        ``windows`` has the restart counter of each strategy.
+        """
         runtime, path = self._runtime, self._ref.path
         siblings: list[Child] = []
         try:
@@ -253,7 +262,7 @@ class Supervision:
         return RestartOrder(failure, delay) if directive is Directive.restart else directive
 
     def _expected_directive(self, failure: Exception) -> Directive:
-        """The decision of the strategies about a failure. Counts no restart and notifies no sibling."""
+        """Predict the decision of the strategies about a failure, without counting a restart or notifying siblings."""
         if isinstance(failure, NotWatchableError):
             return Directive.resume
         with suppress(Exception):  # raised by a function of the program
@@ -278,7 +287,7 @@ class Supervision:
     # --- The end of an instance ---------------------------------------------------------------------------------------
 
     def _enter_restarting(self, order: RestartOrder) -> bool:
-        """Enter `RESTARTING`, unless the actor has to stop. Later failures of the old instance have no effect."""
+        """Enter `RESTARTING`, and drop the queued signals. Returns False and does nothing if the actor has to stop."""
         if self._life.has_to_stop:
             return False
         self._life.enter(RESTARTING)
@@ -300,7 +309,10 @@ class Supervision:
             self._backoff = None
 
     async def run_post_stop(self) -> None:
-        """Run the `post_stop` hooks, shielded and for at most `hook_timeout` seconds. Their first failure is the actor's."""
+        """Run the `post_stop` hooks, shielded and for at most `hook_timeout` seconds.
+
+        If a hook raises and the actor has not failed before, its watchers get that exception as the actor's failure.
+        """
 
         def failed(error: Exception) -> None:
             if self.failure is None:
@@ -319,7 +331,10 @@ class Supervision:
     # --- Reports ------------------------------------------------------------------------------------------------------
 
     def _fail_message(self, failure: Exception, consequence: str) -> None:
-        """Report a failure, fail the ask of the current message, and drop the message."""
+        """Report a failure, fail the ask of the current message, and drop the message.
+
+        ``consequence`` ends the log line, such as ``"and restarts"``.
+        """
         self._current.fail_ask(failure, "failed")
         message, self._current.message = self._current.message, None
         self._meter.end_with("failed", message)
@@ -332,7 +347,11 @@ class Supervision:
     def report(
         self, failure: Exception, text: str = "%s failed while it stopped", *, method: str = "", published: bool = True
     ) -> None:
-        """Log and publish a failure of the actor; ``text`` contains a placeholder for the path."""
+        """Count and log a failure of the actor. With ``published``, also publish an `ActorFailed`.
+
+        ``text`` is the log message, with ``%s`` for the actor's path. ``method`` is the entity method that has failed, if
+        any: repeated log lines are limited for each method separately.
+        """
         path, log = self._ref.path, self._runtime.log
         self._meter.count_failure()
         self._runtime.recent_problems.add_failure(path, failure)

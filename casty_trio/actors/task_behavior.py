@@ -46,12 +46,15 @@ NOTHING: Final = object()
 
 
 def run_task_behavior(cell: ActorCell[Any], behavior: TaskBehavior[Any]) -> Awaitable[Instruction | None]:
-    """Run the function of ``Behaviors.task`` in the task of its actor; see `TaskRun.run`."""
+    """Run the function of ``Behaviors.task`` in the task of its actor.
+
+    The result is `STOPPED` if the function has returned by itself, and None if a stop or restart has ended its mailbox.
+    """
     return TaskRun(cell, behavior).run()
 
 
 class TaskRun:
-    """One call of the function of a task behaviour. Implements `ChannelSource` for its channel.
+    """Runs the function of ``Behaviors.task`` once, and serves its ``receive`` calls from the actor's mailbox.
 
     Attributes:
         open_receivers: the number of the channel's clones that are not closed.
@@ -78,7 +81,10 @@ class TaskRun:
         self._span: OpenSpan | None = None
 
     async def run(self) -> Instruction | None:
-        """Call the function. Returns `STOPPED`, or None if the channel has ended and the cell has to take a signal."""
+        """Run the function of ``Behaviors.task`` to its end. Returns `STOPPED` if it has returned by itself.
+
+        Returns None if a stop or restart has ended its mailbox channel. The cell then carries out that stop or restart.
+        """
         cell, task = self._cell, self._cell.task
         assert task is not None  # it runs
         if not self._is_start:
@@ -179,7 +185,10 @@ class TaskRun:
 
     @contextmanager
     def _idle(self) -> Generator[None]:
-        """Mark the actor as idle during one ``receive``. On entry, complete its start or its previous message."""
+        """Mark the actor as idle while the function of ``Behaviors.task`` is in ``receive``.
+
+        The first ``receive`` completes the actor's start. Each later one ends the handling of the previous message.
+        """
         cell = self._cell
         if not self._has_returned:
             if cell.behavior.handler is None:
@@ -239,7 +248,7 @@ class TaskRun:
         dispatcher.end_message()
 
     def _take(self) -> object:
-        """The next message, or `NOTHING`.
+        """Take the next message from the mailbox without waiting. Returns `NOTHING` if none is available now.
 
         Raises:
             EndOfChannel: the instance has to end.
@@ -265,7 +274,11 @@ class TaskRun:
         raise EndOfChannel
 
     def _follow(self, step: object) -> None:
-        """Start a `DispatchPause`, or end the channel if ``step`` is a stop or a fatal signal. Do nothing for None."""
+        """Act on a signal or a mailbox item that has produced no message for ``receive``.
+
+        If ``step`` is a `DispatchPause`, deliver no message until that wait is over. If it is a stop, a restart order or a
+        failure, end the mailbox channel. If it is None, do nothing.
+        """
         cell = self._cell
         if isinstance(step, DispatchPause):  # in a task of its own, because the caller may not wait, or may be cancelled
             cell.ensure_children().start_task(partial(self._run_pause, step.waiting), "pause", 0.0)

@@ -40,11 +40,11 @@ STASHED: Final = -1
 
 
 class MailboxSearch(msgspec.Struct):
-    """The waiting asks of one actor, and the reason why they wait.
+    """The result of one scan of an actor's mailbox and stash. It is cached to explain many ask timeouts.
 
     Attributes:
         positions: the number of items before each ask, or `STASHED`; by the `id` of the reply ref.
-        activity: the end of `Delay.text`.
+        activity: a clause for the error, such as ", and the actor is starting".
     """
 
     positions: dict[int, int]

@@ -46,7 +46,9 @@ class TimedActor(Protocol):
 
 
 class DelayUntil(float):
-    """The delay of a timer for a point in time. Unlike a plain delay, it does not start again at the commit.
+    """A timer's delay in seconds that also remembers the point in time at which it ends.
+
+    The timers of a durable actor start after the commit. A plain delay counts from then, but this one keeps its end.
 
     Parameters:
         end: the point in time, in seconds since 1970. One in the past counts as ``now``.
@@ -80,7 +82,7 @@ class Timer(msgspec.Struct, eq=False):
             del self._cell, self.message
 
     def expire(self) -> None:
-        """Put the message into the mailbox, and schedule the next one."""
+        """Fire the timer: put it into the mailbox, unless it is still there. A periodic timer schedules its next time."""
         if self.closed or self._cell.ended:
             return  # the actor can have ended before the start of the timer, if a background task has kept the context
         if not self.queued:
@@ -96,7 +98,8 @@ class Timer(msgspec.Struct, eq=False):
 class ActorTimers(Timers[M]):
     """The timers of one actor, by name; ``ctx.timers``.
 
-    Calls of a durable handler are held until it has returned. Its new timers start to run after the commit; see `reserve`.
+    If a durable handler starts or cancels a timer, that takes effect only after the handler has returned. Its new timers
+    start to count after the commit.
     """
 
     __slots__ = ("_cell", "_is_stored", "_running")
@@ -135,21 +138,24 @@ class ActorTimers(Timers[M]):
             del self._running[timer.name]
 
     def restore(self, name: str, delay: float, reminder: M) -> None:
-        """Start an in-memory timer for a stored one, unless it runs.
+        """Start the in-memory timer for a timer that was loaded from the store, unless one with this name is running.
 
-        ``reminder`` makes the actor read the stored message.
+        After ``delay`` seconds the actor gets ``reminder``, which makes it read the timer's real message from the store.
         """
         if name not in self._running:
             self._start(name, delay, reminder, None)
 
     def reserve(self, name: str, message: M, interval: float | None) -> Timer:
-        """Add a timer that does not run before `start_reserved`."""
+        """Register the timer of a durable handler without starting it. `start_reserved` starts it after the commit.
+
+        It replaces a timer of the same name. ``interval`` is None for a timer that fires once.
+        """
         self.cancel(name)
         timer = self._running[name] = Timer(self._cell, name, math.inf, message, interval)
         return timer
 
     def start_reserved(self, timer: Timer, delay: float) -> None:
-        """Start a timer, unless it was cancelled or replaced since `reserve`."""
+        """Start a timer that has waited for its handler's commit, unless it was cancelled or replaced meanwhile."""
         if isinstance(delay, DelayUntil):
             delay = max(0.0, delay.end - self._cell.runtime.env.wall_time())
         if not timer.closed:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def draw(top_level: Children[ActorCell[Any]]) -> Iterator[str]:
-    """Yield a line for each descendant, with branches."""
+    """Yield one line of the tree diagram for each actor, with its name, its activity and the length of its mailbox."""
     remaining = _branches(top_level, "")
     while remaining:
         cell, indent, is_last = remaining.pop()

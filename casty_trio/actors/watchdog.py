@@ -41,14 +41,17 @@ A = TypeVar("A")
 
 
 class BlockingRecorder(Protocol[A]):
-    """Records the attempts of durable actors that block the loop; implemented by `Attempts`. ``A`` is one attempt."""
+    """Records which message a durable actor was handling when it blocked the event loop, to detect poison messages.
+
+    ``A`` is one attempt to handle a message. `Attempts` implements this protocol.
+    """
 
     def attempt_of(self, context: Context) -> A | None: ...
     def record_blocking(self, attempt: A) -> None: ...
 
 
 class Watchdog:
-    """Watches the event loop in which it is created, unless the settings of the system disable it."""
+    """A thread that pings the event loop, and logs which actor blocks it. `ActorSettings.blocked_after` is its limit."""
 
     def __init__(self, runtime: BaseRuntime, recorder: BlockingRecorder[Any] | None) -> None:
         limit = runtime.settings.blocked_after
@@ -73,7 +76,7 @@ class Watchdog:
 
     @property
     def lateness(self) -> float:
-        """The longest delay of the loop in the last minute, in seconds; 0 without a thread."""
+        """The longest delay of the event loop in the last minute, in seconds; 0 if the watchdog is disabled."""
         return 0.0 if self._stop is None else self._lateness.longest
 
     def stop(self) -> None:
@@ -82,7 +85,10 @@ class Watchdog:
             self._stop()
 
     def _check(self, frame: Callable[[], FrameType | None]) -> bool:
-        """Ping the loop, or inspect its stack if the last ping is still open. Returns whether the watchdog continues."""
+        """Ping the event loop. If it has not replied to the last ping, find out which code blocks it instead.
+
+        ``frame`` returns the innermost frame of the loop's thread. Returns False if the loop has ended.
+        """
         if not self._has_pong:
             self._find_actor(frame())
             self._find_message(frame())
@@ -110,7 +116,11 @@ class Watchdog:
                 self._log(now - self._pinged_at, where)
 
     def _find_message(self, frame: FrameType | None) -> None:
-        """Record the message of a durable actor whose handler has blocked the loop in `CHECKS_PER_LIMIT` checks in a row."""
+        """Record a durable actor's message as possible poison if its handler keeps blocking the event loop.
+
+        ``frame`` is the innermost frame of the loop's thread. `CHECKS_PER_LIMIT` checks in a row must find the same
+        attempt.
+        """
         if self._recorder is None:
             return
         context = find_running_context(self._runtime.loop, frame)

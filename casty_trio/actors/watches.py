@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @dataclass(eq=False, repr=False, slots=True)
 class Watches:
-    """The watchers of an actor, and the actors that it watches. It is itself the `Watcher` of those.
+    """The death watches of one actor, in both directions: its watchers, and the actors that it watches.
 
     Attributes:
         watchers: the actors, asks and nodes that are notified when the actor ends.
@@ -58,7 +58,7 @@ class Watches:
             instance.remove_watcher(self)
 
     def unwatch_all(self, among: object = None) -> None:
-        """End all watches, or only those of the actors among some `Children`."""
+        """Stop watching all actors. If ``among`` is a `Children`, stop watching only the actors in it."""
         for instance in list(self.watching):
             if among is None or cast("WatchableRef[Any]", instance).is_among(among):
                 self.unwatch(instance)
@@ -84,7 +84,7 @@ class Watches:
         self.watchers[slot] = None
 
     def ask_ended(self, slot: ReplySlot) -> None:
-        """Forget an ask that is over, or whose message is in the stash."""
+        """Undo `add_ask`: the ask no longer fails when this actor ends."""
         self.watchers.pop(slot, None)
         slot.carrier = None  # the heap of deadlines may keep the ask for a while: it must not keep the actor
 
@@ -95,7 +95,10 @@ class Watches:
         await self._ended.wait()
 
     def end_adapters(self, failure: Exception | None, *, since: int = 0, before: float = math.inf) -> None:
-        """Notify the watchers of the adapters with numbers from ``since`` to below ``before``; by default, of all."""
+        """Notify the watchers of this actor's ``ctx.adapter`` refs that these have ended, by a restart or a stop.
+
+        Adapters are numbered in the order of their creation. Only those with ``since <= number < before`` end.
+        """
         for watcher, adapter in [each for each in self.adapter_watchers if since <= each[1].address.incarnation < before]:
             self.adapter_watchers.pop((watcher, adapter), None)
             watcher.on_actor_ended(adapter, failure)

@@ -71,6 +71,8 @@ def from_text(text: str) -> Lookup:
 def create_from_text(text: str, kinds: Mapping[str, Callable[..., T]], what: str) -> T:
     """Create a discovery or lease from ``KIND:NAME?OPTION=VALUE``. Errors omit the values, which may contain a password.
 
+    ``kinds`` maps each ``KIND`` to its class. ``what`` names the thing in error messages, such as ``"discovery"``.
+
     Raises:
         SettingsError: the text is malformed, or an option is unknown or wrong.
     """

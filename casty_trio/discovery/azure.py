@@ -94,7 +94,7 @@ class AzureTableDiscovery(NodeDirectory):
         return tuple((row["host"], row["port"]) for row in rows if row["RowKey"] not in old)
 
     async def announce(self, host: str, port: int, *, leads: bool) -> None:
-        """Register a node, or renew its row if it is time.
+        """Write this node's row, or renew it after ``renew_every`` seconds. The leader (``leads``) deletes expired rows.
 
         Raises:
             DiscoveryError: the table cannot be written.
@@ -149,7 +149,7 @@ class AzureTableDiscovery(NodeDirectory):
             client.upsert_entity(row)
 
     def _read_rows(self, client: Any) -> tuple[list[Any], set[str]]:
-        """The rows of the service, and the keys of the old ones."""
+        """Return all rows of this cluster's nodes, and the keys of those that have missed `OLD_AFTER` renewals."""
         rows = list(client.query_entities("PartitionKey eq @service", parameters={"service": self.service}))
         times = {row["RowKey"]: row.metadata["timestamp"].timestamp() for row in rows}
         oldest = max(times.values(), default=0.0) - OLD_AFTER * self.renew_every

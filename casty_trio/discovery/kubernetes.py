@@ -248,7 +248,10 @@ class Kubernetes:
         return self._nodes_in(listing.groups or ())
 
     def _nodes_in(self, groups: Sequence[_Slice | _Subset]) -> tuple[tuple[str, int], ...]:
-        """The nodes in some groups of pods. A pod may be in several groups, each with some of its ports."""
+        """Return host and port of each node in the EndpointSlices, or in the subsets of an Endpoints object.
+
+        A pod may be in several of them, each with some of its ports. Raises a `DiscoveryError` if no single port fits.
+        """
         pods = [(host, group) for group in groups for host in group.hosts(ready_only=self.ready_only)]
         if self.port is not None:
             return tuple(sorted({(host, self.port) for host, _ in pods}))

@@ -180,7 +180,7 @@ class FirstOf(NodeDirectory):
         await self._call_directories(lambda directory: directory.withdraw(host, port))
 
     async def _call_directories(self, call: Callable[[NodeDirectory], Awaitable[None]]) -> None:
-        """Call all directories, and then raise the first failure."""
+        """Await ``call`` for each discovery in which nodes register themselves. Raise the first failure only at the end."""
         failures = list[Exception]()
         for lookup in self.lookups:
             if isinstance(lookup, NodeDirectory):
@@ -194,6 +194,8 @@ class FirstOf(NodeDirectory):
 
 def parse_address(text: str, port: int, where: str) -> tuple[str, int]:
     """Parse ``host:port`` or ``host``. An IPv6 address with a port needs brackets.
+
+    ``port`` is the default port. ``where`` names the source of the string, for the error message.
 
     Raises:
         DiscoveryError: the text is malformed.

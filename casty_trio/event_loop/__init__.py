@@ -66,7 +66,10 @@ def open_nursery() -> AbstractAsyncContextManager[Nursery]:
 
 
 def in_own_task(inside: AbstractAsyncContextManager[object], name: str) -> AbstractAsyncContextManager[object]:
-    """Wrap a context manager so that, on asyncio, a new task enters and exits it (`HostTask`). On Trio, return it."""
+    """Wrap a context manager so that, on asyncio, a new task called ``name`` enters and exits it.
+
+    So a ``Task.cancel`` of the caller cannot interrupt its shielded clean-up. On Trio, ``inside`` is returned unchanged.
+    """
     return inside if in_trio_task() else HostTask(inside, name)
 
 

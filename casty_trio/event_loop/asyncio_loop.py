@@ -24,10 +24,10 @@ Ts = TypeVarTuple("Ts")
 
 
 class ParkedFuture(asyncio.Future[None]):
-    """A future that reports its cancellation immediately, as ``wait_task_rescheduled`` of Trio does.
+    """A future for one waiting task, which calls ``on_cancel`` at the moment of its cancellation, as Trio's waits do.
 
-    It schedules its one task itself, before it is done. A usual future is done first, and so it loses the task if the
-    scheduling raises near the recursion limit.
+    It schedules its task first, and is marked as done afterwards. A usual future does the reverse, and so never wakes the
+    task if the scheduling raises a `RecursionError`.
     """
 
     on_cancel: Callable[[], object] | None = None
@@ -91,7 +91,7 @@ class AsyncioParking(Parking):
 
 @contextmanager
 def postpone_cancel_if(has_succeeded: Callable[[], bool]) -> Generator[None]:
-    """Let a wait return if another task has completed its operation, although ``Task.cancel`` has arrived since.
+    """Suppress an asyncio cancellation of the block if ``has_succeeded()``, so that a completed operation is not lost.
 
     The task is then cancelled at its next ``await``, as on Trio, unless it has left the block of the ``asyncio.timeout``
     that cancelled it. Start the operation with a checkpoint, or a loop around it might never be cancelled.
@@ -111,7 +111,10 @@ def _cancel_again(task: asyncio.Task[Any], requests: int, message: object = None
 
 
 class DelayedWakeUp(asyncio.Future[None]):
-    """The future of a task that was woken, but may not continue yet. For cancellations, it counts as done."""
+    """A future that keeps a task waiting although it was ready to run; see `EventLoop.suspend`.
+
+    It claims to be done, so that no cancellation ends this wait early.
+    """
 
     def done(self) -> bool:
         return True
@@ -127,7 +130,7 @@ class ThrowObserver(Protocol):
 
 
 class NurseryTask(WrappedCoroutine):
-    """The coroutine of a task in an `AsyncioNursery`. It records what Trio knows about each task, and asyncio does not.
+    """Wraps the coroutine of a task in an `AsyncioNursery`, to track its parent and context variables as Trio does.
 
     Attributes:
         context: the context variables with which each step runs. ``Task.get_context`` needs Python 3.12.
@@ -183,12 +186,12 @@ awaited_tasks: dict[object, tuple[asyncio.Task[Any], Callable[[], None]]] = {}
 
 
 def nursery_task_of(task: object) -> NurseryTask | None:
-    """The coroutine of a task; None unless the task runs in an `AsyncioNursery`."""
+    """Return the wrapper that has an asyncio task's parent and context; None unless it runs in an `AsyncioNursery`."""
     return _nursery_tasks.get(task)
 
 
 def task_context() -> Context:
-    """A context in which anyio can start a task. In callbacks of asyncio, it does not recognize the library by itself."""
+    """Copy the context variables, and mark asyncio as the running library: anyio cannot detect that in a callback."""
     context = copy_context()
     context.run(current_async_library_cvar.set, "asyncio")
     return context
@@ -199,7 +202,10 @@ RELAY_DEPTH = 32
 
 
 async def _relay_cancellation(run: Callable[[], Awaitable[object]]) -> None:
-    """Run a function in a shielded scope, which another task cancels when the scopes around it are cancelled."""
+    """Run a function in a shielded scope, which another task cancels when the scopes around it are cancelled.
+
+    This splits a deep chain of cancel scopes, which anyio would follow until it exceeds the recursion limit.
+    """
     shielded = anyio.CancelScope(shield=True)
     failures: list[BaseException] = []
 

@@ -32,7 +32,7 @@ five seconds longer than the time limit of the method, so it gets the error."""
 
 
 class CleanUp:
-    """The context manager of `allow_clean_up`. This base class does nothing, and is used on Trio.
+    """A block in which cancelled asyncio code may still await its clean-up. This base class, for Trio, does nothing.
 
     Attributes:
         is_running: whether the block is cancelled, and its shield is raised.
@@ -52,7 +52,7 @@ class CleanUp:
         pass
 
     def end(self) -> None:
-        """Lower the shield, because the code has swallowed its cancellation. The next ``await`` is cancelled again."""
+        """Stop shielding the block's clean-up from the cancellation, so that its next ``await`` is cancelled again."""
 
 
 class AsyncioCleanUp(CleanUp):
@@ -84,7 +84,7 @@ class AsyncioCleanUp(CleanUp):
         self._scope.__exit__(None, None, None)
 
     def start(self) -> None:
-        """Raise the shield, because a scope around the block has cancelled the task."""
+        """Shield the block for `CLEAN_UP_TIME` seconds, because an outer scope has just cancelled the task."""
         if self._task.may_clean_up:
             self.is_running = self._scope.shield = True
             if self._scope.deadline == math.inf:
@@ -94,7 +94,7 @@ class AsyncioCleanUp(CleanUp):
         self.is_running = self._scope.shield = False
 
     def on_throw(self) -> None:
-        """Raise the shield if a scope around the block is cancelled. Called before an exception is thrown into the task."""
+        """Shield the block if an outer scope is cancelled. Called just before an exception is thrown into the task."""
         if self.is_running or anyio.current_effective_deadline() > -math.inf:
             return
         self._scope.shield = True
@@ -108,7 +108,7 @@ _NO_CLEAN_UP: Final = CleanUp()
 
 
 def allow_clean_up() -> CleanUp:
-    """A block for code of the program, which may await for `CLEAN_UP_TIME` seconds after a cancellation on asyncio.
+    """Return a context manager in which cancelled user code may keep awaiting for `CLEAN_UP_TIME` seconds on asyncio.
 
     Use it in a task of `open_nursery`, inside the scope that cancels the code. In other tasks, it has no effect.
     """
@@ -138,7 +138,7 @@ def _innermost_block(task: NurseryTask | None) -> AsyncioCleanUp | None:
 class StopScope:
     """A cancel scope that can be created and cancelled outside of a task, which those of anyio cannot.
 
-    It starts the clean-up of an `allow_clean_up` block inside it.
+    On asyncio, code in an `allow_clean_up` block inside it is cancelled once, and then has time to clean up.
 
     Parameters:
         deadline: when the block is cancelled, in scheduler time.

@@ -79,7 +79,11 @@ class HostTask(AbstractAsyncContextManager[None]):
             raise
 
     async def _leave(self, error: BaseException | None) -> bool:
-        """Wait for the end of the host, and raise its failure. Returns whether ``error`` was caused by the host."""
+        """Let the host task, which has entered the context manager, exit it. Then wait for its end, and raise its failure.
+
+        ``error`` is the exception of the caller's ``async with`` body. Returns True to suppress it, if it is only the
+        cancellation that the host task has requested.
+        """
         self._leaving.set_result(None)
         cancellation = await self._wait_for_host()
         is_own = self._has_cancelled_body and asyncio.current_task() is self._body
@@ -96,7 +100,10 @@ class HostTask(AbstractAsyncContextManager[None]):
             del failure, raised, cancellation, error  # a traceback refers to this frame: leave no cycle
 
     async def _wait_for_host(self) -> asyncio.CancelledError | None:
-        """Wait for the end of the host. A cancellation meanwhile is passed on to the host, and returned."""
+        """Wait until the task that runs the context manager has ended.
+
+        If the caller is cancelled meanwhile, cancel that task, keep waiting, and return the `CancelledError`; else None.
+        """
         cancellation: asyncio.CancelledError | None = None
         while not self._host.done():
             try:

@@ -103,7 +103,7 @@ class EventLoop(ABC):
 
     @abstractmethod
     def suspend(self) -> tuple[object, Callable[[], object]]:
-        """Delay the current task, which was about to continue. It still counts as woken, so no cancellation overtakes.
+        """Pause the current task just before it continues, for the `FairnessGate`. No cancellation ends the pause.
 
         Returns:
             The value that the task's coroutine has to yield to the scheduler, and a function that continues the task.
@@ -129,14 +129,14 @@ class EventLoop(ABC):
 
     @abstractmethod
     def uncancel(self) -> None:
-        """Forget the calls of ``Task.cancel`` for a task of a `Nursery`, if they were meant for this task alone.
+        """Reset asyncio's count of ``Task.cancel`` calls for the current task, so that its actor can restart or resume.
 
         It has no effect if a cancel scope has cancelled the task, or if ``asyncio.run`` cancels all tasks.
         """
 
     @abstractmethod
     def may_run_within(self, outer: NativeTask) -> bool:
-        """Whether the running task may be in a nursery that another task has opened, directly or not.
+        """Whether the current task may be ``outer``, or one of its descendants in the tree of nurseries.
 
         asyncio does not know who waits for a task of ``create_task`` or ``gather``. The result for such a task is True.
         """
@@ -149,7 +149,10 @@ class EventLoop(ABC):
 
     @abstractmethod
     def waiting_frames(self, task: NativeTask) -> Iterator[tuple[FrameType, int]]:
-        """The frames and line numbers at which a task waits, the outermost first. On Trio, those of a child follow."""
+        """Yield the frames and line numbers at which a task waits, the outermost first.
+
+        On Trio, if the task has opened a nursery, the frames of one of its child tasks follow.
+        """
 
     @abstractmethod
     def task_of_stack(self, frame: FrameType) -> NativeTask | None:
@@ -161,7 +164,7 @@ class EventLoop(ABC):
 
 
 class WrappedCoroutine(Coroutine[Any, Any, Any]):
-    """The base of coroutines that control each step of another one.
+    """The base class of wrappers that intercept each ``send`` and ``throw`` of a coroutine.
 
     It is a class, because a generator around the coroutine would take more memory, and would hide its frames.
     """

@@ -27,7 +27,9 @@ CANCEL_INTERVAL: Final = 0.01
 
 
 class IsolatedTask(ABC):
-    """One run of a function in a task of its own. Create it with `new_isolated_task`.
+    """Runs user code in a separate task, so that a cancel scope that it leaves open cannot harm the caller.
+
+    Create it with `new_isolated_task`, and use it once.
 
     Attributes:
         is_cancelled: whether `cancel` was called before the function ended, even if the function has swallowed that.
@@ -42,7 +44,10 @@ class IsolatedTask(ABC):
 
     @abstractmethod
     async def run(self, function: Callable[[], Coroutine[Any, Any, None]], name: str) -> None:
-        """Run a function that raises nothing, and wait for its end. A cancellation is passed on to it, and then raised."""
+        """Run ``function`` in a new task called ``name``, and wait for its end. It must catch its own exceptions.
+
+        If the caller is cancelled, so is the function. The cancellation is raised after the function has ended.
+        """
 
     def cancel(self) -> None:
         """Cancel the function, unless it has ended."""
@@ -86,9 +91,10 @@ class TrioIsolatedTask(IsolatedTask):
 
 
 class AsyncioIsolatedTask(IsolatedTask):
-    """An `IsolatedTask` on asyncio, which is cancelled only once.
+    """An `IsolatedTask` on asyncio. A cancellation raises one `CancelledError`, so the code can await its clean-up.
 
-    ``Task.cancel`` would ignore the program's shields. So a cancelled scope surrounds a shield that opens briefly.
+    ``Task.cancel`` would ignore the program's shields. So the code runs in a shielded scope inside a cancelled one, and
+    the shield is switched off just long enough for one cancellation to pass.
     """
 
     async def run(self, function: Callable[[], Coroutine[Any, Any, None]], name: str) -> None:

@@ -41,7 +41,7 @@ FORK_TIMEOUT: Final = 5.0
 
 
 class LoopEndedError(Exception):
-    """The loop has ended before the call did, or the call continues only in the parent of this process."""
+    """A call into a `LoopThread` gets no result: the loop has ended, or this process is a fork and lacks its thread."""
 
 
 def is_in_event_loop() -> bool:
@@ -59,7 +59,7 @@ def has_real_threads() -> bool:
 
 
 def without_forks() -> AbstractContextManager[object]:
-    """Return a lock for short blocks, which a forked process never inherits in the locked state."""
+    """Return a lock that makes ``os.fork`` in other threads wait while it is held. Hold it only briefly."""
     return _Forks.lock
 
 
@@ -76,12 +76,15 @@ async def await_on_asyncio(function: Callable[[], Awaitable[T]]) -> T:
 
 @cache
 def _shared_loop(process_id: int) -> LoopThread:
-    """The one asyncio loop of a process for `await_on_asyncio`. Libraries keep connections and locks between calls."""
+    """Return the asyncio thread that all calls of `await_on_asyncio` share, because libraries keep connections in it.
+
+    ``process_id`` is only the key of the cache, so that a forked process starts its own thread.
+    """
     return LoopThread(lambda: asyncio.Event().wait(), nullcontext, LAST_CALLS_TIMEOUT, "casty_trio asyncio")
 
 
 class LoopThread:
-    """Runs an async function in a new thread, and beside it the calls of other threads. It stops when the process exits.
+    """An asyncio loop in a new thread, on which other threads can run async functions. It stops when the process exits.
 
     Parameters:
         main: the loop ends with this function, which `stop` cancels. It must not raise anything else.
@@ -153,7 +156,10 @@ class LoopThread:
             self._thread.join(self._stop_timeout)
 
     def pause(self, resumed: threading.Event) -> None:
-        """Block the loop until an event is set. This returns when the loop is blocked, or after `FORK_TIMEOUT`."""
+        """Block the loop's thread until ``resumed`` is set, so that it holds no lock while the process forks.
+
+        This returns as soon as the loop is blocked, or after `FORK_TIMEOUT` seconds.
+        """
         paused = SimpleQueue[Outcome[None] | None]()
 
         async def block() -> None:
@@ -212,7 +218,7 @@ class LoopThread:
 
 
 class _Forks:
-    """The loops of this process, and the hooks that carry them through a fork."""
+    """The fork hooks: they pause each `LoopThread` before a fork, resume it in the parent, and disable it in the child."""
 
     lock = threading.RLock()  # held during a fork, so that no loop starts meanwhile
     running: Final[set[LoopThread]] = set()

@@ -42,7 +42,10 @@ def _is_library(frame: FrameType) -> bool:
 
 
 def _contexts_in(value: Any, depth: int = 4) -> list[Context]:
-    """The contexts in a local variable. An executor has a work item with ``partial(context.run, function)``."""
+    """Find the `Context` objects in ``value``, a local variable of a worker thread, up to ``depth`` references deep.
+
+    For example, an executor has a work item with ``partial(context.run, function)``.
+    """
     if isinstance(value, Context):
         return [value]
     if type(value).__name__ == "_WorkItem":

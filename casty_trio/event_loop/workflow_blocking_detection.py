@@ -63,7 +63,10 @@ def _is_exempt(frame: FrameType | None) -> bool:
 
 
 class EndlessCodeDetector:
-    """Interrupts a ``run`` that blocks the thread of the node. It counts checks, because the process may be paused."""
+    """Interrupts the ``run`` of a workflow that blocks the event loop, for example in an endless loop.
+
+    It adds up the intervals of its checks instead of reading a clock, so a pause of the whole process does not count.
+    """
 
     def __init__(self, interval: float) -> None:
         self._interval = interval

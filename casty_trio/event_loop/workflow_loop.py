@@ -68,7 +68,7 @@ USE_A_STEP: Final = "do that in a function with @step, or in self.ctx.step(...)"
 
 
 class LoopMistake(BaseException):
-    """Code on the loop has done something that a replay could not repeat.
+    """The ``run`` of a workflow has done something that a replay could not repeat, such as I/O or starting a thread.
 
     It is no `Exception`: that would start the program's compensation, although the corrected code will continue.
     """
@@ -98,9 +98,12 @@ class OperationWait:
     """The wait of one workflow task for an operation, such as a step. A cancellation goes to the operation first.
 
     Parameters:
-        on_cancel: called when the task is cancelled, with whether that interrupts its clean-up. The task still waits.
-        is_open_ended: whether the operation may never end. Then only the clean-up of a cancellation protects it.
-        is_group: whether it waits for other tasks. Then ``on_cancel`` also gets the repetitions of anyio.
+        on_cancel: called when the task is cancelled. Its argument is True if the cancellation also interrupts clean-ups.
+            The task keeps waiting until `set` or `cancel` is called.
+        is_open_ended: whether the operation may never end. Then the wait can be cancelled even while the task
+            handles an exception, unless that exception is a cancellation.
+        is_group: whether it waits for other tasks. Then ``on_cancel`` is called each time that a cancelled
+            scope of anyio repeats its request, and not only once.
     """
 
     __slots__ = ("_future", "_task", "is_group", "is_open_ended", "on_cancel", "request")
@@ -217,7 +220,10 @@ class WorkflowTask(asyncio.Task[T]):
                 return
 
     def offer(self, request: CancelRequest) -> bool:
-        """Raise a cancellation in the task, or pass it to the awaited operation. Returns False if that has to wait."""
+        """Try to deliver a cancel request: raise it in the task, or pass it to the operation that the task awaits.
+
+        Returns False if the task has ended, is running right now, or is protected by a clean-up or a shield.
+        """
         if self.done() or self is self._owner.running_task or self._is_protected_from(request):
             return False
         outcome = self.outcome
@@ -249,7 +255,10 @@ class WorkflowTask(asyncio.Task[T]):
         self.interrupt_clean_up()
 
     def interrupt_clean_up(self) -> None:
-        """Cancel the task although it is in a clean-up. Scopes and timeouts still withdraw their own requests."""
+        """Cancel the task even if it is handling an exception, which normally postpones a cancellation.
+
+        The postponed requests of cancel scopes and timeouts are kept, because these withdraw them when they exit.
+        """
         request = CancelRequest(None, is_from_outside=True)
         self.held[:] = [request, *(each for each in self.held if not each.is_from_outside)]
         if self.outcome is None:
@@ -276,9 +285,10 @@ class WorkflowTask(asyncio.Task[T]):
         self._owner.passed_on = outer
 
     def take_back(self) -> None:
-        """Take back the cancel requests that asyncio has passed on to an awaited task, if they have not cancelled it.
+        """Make this task's cancellation pending again if the task that it awaited has finished without being cancelled.
 
-        That happens if the awaited task ends with the result of an operation. This task is then cancelled at its next wait.
+        asyncio forwards a cancellation to the awaited task, which may still end with the result of a step. Without this,
+        the cancellation would be lost. It is raised at this task's next wait.
         """
         awaited: WorkflowTask[Any] = cast("Any", self)._fut_waiter
         lent, self.lent = self.lent, []
@@ -328,9 +338,10 @@ class WorkflowTask(asyncio.Task[T]):
         return super().cancelling() + self.raised - (len(self._ignored) - 1 if for_timeout else 0)
 
     def cancelling(self) -> int:
-        """Return the number of delivered cancel requests, and observe anyio's scopes, which call this on entry and exit.
+        """Return the number of delivered cancel requests, as ``asyncio.Task.cancelling`` does.
 
-        The first scope that is entered while the task handles an exception becomes a shield against the outer scopes.
+        anyio's cancel scopes call this on entry and exit, so it also serves as a hook. The outermost scope that is entered
+        while the task handles an exception gets a shield, so that outer scopes do not cancel the clean-up.
         """
         clean_up = self.clean_up() if self is self._owner.running_task else None
         if clean_up is not None and _is_called_by(AsyncioCancelScope.__enter__):
@@ -359,7 +370,7 @@ class WorkflowTask(asyncio.Task[T]):
             self._delivered = None
 
     def clean_up(self) -> BaseException | None:
-        """The exception that the task handles, or that its creator has handled; None outside a clean-up."""
+        """Return the exception whose ``except`` or ``finally`` block the task is in, or was created in; otherwise None."""
         if self is self._owner.running_task:
             handled = self._owner.handled_exception()
         else:
@@ -422,7 +433,10 @@ def _argument_of_as_completed() -> object:
 
 
 def _is_failure(value: object) -> bool:
-    """Whether a value is an exception other than `WouldBlock`, which anyio's streams and limiters handle as they wait."""
+    """Whether a value is an exception whose handling counts as a clean-up, which postpones cancellations.
+
+    `WouldBlock` does not count: anyio's streams and limiters do their normal waiting inside ``except WouldBlock``.
+    """
     return isinstance(value, BaseException) and not isinstance(value, anyio.WouldBlock)
 
 
@@ -583,7 +597,11 @@ class WorkflowLoop(EventLoop):
     # --- For the owner ------------------------------------------------------------------------------------------------
 
     def run(self, change: Callable[[], object]) -> None:
-        """Call ``change`` inside the loop, and run until all tasks wait. The caller has to check `mistake` afterwards."""
+        """Call ``change`` with this loop as the running one, then run the workflow's tasks until all of them wait.
+
+        ``change`` feeds in an input, such as the result of a step. Afterwards the caller has to check `mistake`, which is
+        set if the workflow has done something that a replay could not repeat.
+        """
         outer, library, hooks = asyncio._get_running_loop(), sniffio.thread_local.name, sys.get_asyncgen_hooks()
         outer_task = None if outer is None else asyncio.current_task(outer)
         trio_run = vars(GLOBAL_RUN_CONTEXT).copy()
@@ -613,14 +631,18 @@ class WorkflowLoop(EventLoop):
         return self._steps, self.created, self.operations
 
     def fire(self, time: float) -> None:
-        """Schedule the timers for a time, also if that has not come yet. Call it inside `run`."""
+        """Fire the timers that are set for exactly ``time``, even if the clock has not reached it. Call it inside `run`."""
         for handle in self.timers.take(time):
             if time > self.now and isinstance(handle.owner, anyio.CancelScope):  # it would look at the clock
                 handle.callback, handle.args = setattr, (handle.owner, "deadline", self.now)
             self._ready.append(handle)
 
     def cancel_all(self, *, interrupts_clean_up: bool = False) -> bool:
-        """Cancel all tasks, each after its creator. Call it inside `run`. Returns whether a clean-up was interrupted."""
+        """Cancel all tasks of the workflow, each after the task that has created it. Call it inside `run`.
+
+        A task that handles an exception finishes that first, unless ``interrupts_clean_up`` is set. Returns whether such a
+        task was interrupted.
+        """
         tasks = list(self.tasks) if interrupts_clean_up else []
         # A task that is cancelled and still waits for its operation may wait for the clean-up of a child.
         interrupted = [task for task in tasks if task.clean_up() is not None or (task.outcome and task.outcome.request)]
@@ -634,7 +656,7 @@ class WorkflowLoop(EventLoop):
         return has_clean_up
 
     def interrupt_cancelled(self) -> None:
-        """Interrupt the clean-ups that a cancellation has started. Call it inside `run`."""
+        """Cancel again the tasks that are handling a `CancelledError`, to end their clean-up. Call it inside `run`."""
         for task in [task for task in self.tasks if isinstance(task.clean_up(), CancelledError)]:
             task.interrupt_clean_up()
 
@@ -665,7 +687,7 @@ class WorkflowLoop(EventLoop):
         self.mistake = None
 
     def _finalize_task(self, task: WorkflowTask[Any]) -> None:
-        """Run the finalizers of a task's coroutines now, while their operations still wait instead of raising.
+        """Destroy the coroutines of a task that swallows every cancellation, by running their finalizers inside this loop.
 
         ``close()`` is not enough: the garbage collector would close them again outside the loop, where a loop with a bare
         ``except`` never ends. CPython runs a finalizer only once, and only its C API can request that.
@@ -743,9 +765,9 @@ class WorkflowLoop(EventLoop):
             task.offer_held()
 
     def _park(self, handle: Handle, scope: anyio.CancelScope) -> bool:
-        """Postpone a scope's repeated cancellation if it has no effect until a task runs.
+        """Put aside ``handle``, the callback by which a cancelled anyio scope keeps cancelling, if it has no effect now.
 
-        Returns whether it was postponed.
+        Otherwise, the loop would never become idle. It is queued again when a task runs. Returns whether it was put aside.
         """
         if self._delivered_at.get(scope) == self._steps:  # no task has run since the last one
             self._parked.append(handle)
@@ -764,7 +786,10 @@ class WorkflowLoop(EventLoop):
         self._deliveries.clear()
 
     def _spread_cancellation(self) -> bool:
-        """Cancel the tasks that `cancel_all` has not reached through task groups. Returns whether there were any."""
+        """Continue the cancellation of the workflow: cancel the next tasks, whose creators are cancelled already.
+
+        It is called when the loop is idle, so task groups first cancel their own tasks. Returns whether it found a task.
+        """
         if not self._cancelled_up_to:
             return False
         left = [t for t in self.tasks if t.number <= self._cancelled_up_to and not (t.was_cancelled or t.is_shielded)]
@@ -792,7 +817,7 @@ class WorkflowLoop(EventLoop):
         raise error
 
     def handled_exception(self) -> BaseException | None:
-        """`sys.exception`, without the exception that the caller of `run` handles."""
+        """The exception that the running workflow code is handling, or None. One that is handled outside is ignored."""
         handled = sys.exception()
         while handled is not None and handled is not self._outer_exception and not _is_failure(handled):
             handled = handled.__context__
@@ -891,7 +916,7 @@ class WorkflowLoop(EventLoop):
 
 
 def _is_step(callback: object) -> bool:
-    """Whether a method of a task continues its coroutine. Those are implemented in C."""
+    """Whether a scheduled method of a task is asyncio's own callback that resumes the task. Only that is written in C."""
     return not inspect.ismethod(callback)
 
 

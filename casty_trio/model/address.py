@@ -168,7 +168,9 @@ def certificate_uri(system: str, role: str, name: str = "") -> str:
 
 
 def is_valid_for_peer(uris: Iterable[str], system: str, role: str, node_id: str = "") -> bool:
-    """Whether a certificate with these URIs is valid for a peer.
+    """Whether a certificate with these alternative names allows a peer to connect to the cluster ``system``.
+
+    ``role`` is ``"node"`` or ``"client"``. A node's certificate must be for any node, or for its ``node_id``.
 
     Examples:
         >>> is_valid_for_peer(["casty://shop/node"], "shop", "node", "node-1")

@@ -214,6 +214,8 @@ def choose_host(strategy: AllocationStrategy, shard: int, hosts: Sequence[ShardH
 def choose_moves(strategy: AllocationStrategy, hosts: Sequence[ShardHost], moving: int) -> list[tuple[int, int]]:
     """Call ``rebalance`` and return pairs of shard and new host's uid. An error of the program's strategy is raised.
 
+    ``moving`` is the number of shards that are moving already.
+
     Numbers of other packages, such as numpy, become plain ints, because they are sent to other nodes.
 
     Raises:
@@ -232,16 +234,20 @@ def _check_hosts(method: str, chosen: Iterable[object], hosts: Sequence[ShardHos
 
 
 def _best_to_move(hosts: Sequence[ShardHost], loads: Mapping[int, Sequence[int]]) -> tuple[int, int]:
-    """Choose a shard to move away, if possible one that is not in `ShardHost.staying`.
+    """Choose a shard to move away from one of ``hosts``. Returns the uid of its host, and the shard.
 
-    Returns its host's uid and the shard.
+    ``loads`` has the shards of each host by its uid. Shards that have just moved or were busy are chosen last.
     """
     movable = ((host.uid, shard) for host in hosts for shard in reversed(loads[host.uid]) if shard not in host.staying)
     return next(movable, (hosts[0].uid, loads[hosts[0].uid][-1]))
 
 
 def _first_moves(hosts: Sequence[ShardHost], choose: Callable[[int], ShardHost | None], limit: int) -> dict[int, ShardHost]:
-    """Return up to ``limit`` moves to the hosts that ``choose`` returns. Shards in `ShardHost.staying` come last."""
+    """Return up to ``limit`` shards that are not on their desired host, each with that host.
+
+    ``choose`` returns the desired host of a shard, or None to leave it. Shards that have just moved or were busy come
+    last.
+    """
     pairs = [(place, shard, host) for host in hosts for place, shard in enumerate(reversed(host.shards))]
     pairs.sort(key=lambda each: (each[1] in each[2].staying, each[0]))  # from all hosts in turn
     chosen = ((shard, choose(shard), host) for _, shard, host in pairs)

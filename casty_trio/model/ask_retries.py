@@ -33,7 +33,8 @@ TOO_OLD: Final = "its first attempt is too old: the entity may not recognize ano
 def may_be_repeated(error: Exception, repeated: int, *, watched: bool) -> bool:
     """Whether to retry a failed ask of a durable entity, which recognizes a message that it has handled before.
 
-    After the first attempt, an error about missing room does not end the ask: it says nothing about earlier attempts.
+    A full mailbox or an overload ends the ask only at its first attempt. Later, an earlier attempt may have been handled,
+    so the retries continue.
 
     Parameters:
         error: the error of the last attempt.
@@ -54,5 +55,8 @@ def was_not_handled(error: Exception) -> bool:
 
 
 def after_repetition(error: AskError) -> AskError:
-    """The final error of a retried ask. "Not handled" becomes `OutcomeUnknownError`: an earlier attempt may have been."""
+    """Return the error to raise for an ask that was retried, and whose last attempt has failed with ``error``.
+
+    An error that means "not handled" becomes an `OutcomeUnknownError`, because an earlier attempt may have been handled.
+    """
     return OutcomeUnknownError(f"an earlier attempt may have been handled: {error}") if was_not_handled(error) else error

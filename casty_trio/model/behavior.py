@@ -120,7 +120,7 @@ class LifecycleHooks(msgspec.Struct, frozen=True):
 
 
 class Blueprint(msgspec.Struct, frozen=True, eq=False, repr_omit_defaults=True):
-    """Everything that the wrappers of an actor add to its behaviour.
+    """The combined settings of the wrappers around an actor's behaviour: ``supervise``, ``with_lifecycle`` and others.
 
     Attributes:
         strategies: supervision strategies, innermost first; each may escalate to the next.
@@ -256,7 +256,10 @@ class Durable(Behavior[M], Generic[M], frozen=True, eq=False, kw_only=True):
         """The types of states, events and messages, as far as the annotations tell them."""
 
     def movable_type(self) -> Any:
-        """The type of the state, if its classes may have moved to another module since it was stored; else None."""
+        """The declared type of the state, by which the decoder finds classes that have moved to another module.
+
+        None if there is no such type. Then classes are found only by their stored names.
+        """
         return None
 
 
@@ -1009,7 +1012,10 @@ def _check_durable(on_command: object, entity_id: object) -> None:
 
 
 def collect_wrappers(behavior: Behavior[Any], known: Blueprint = NO_WRAPPERS) -> tuple[Behavior[Any], Blueprint]:
-    """Remove the wrappers from a behaviour, and add their content to a blueprint."""
+    """Strip wrappers such as ``supervise`` from a behaviour.
+
+    Returns the inner behaviour, and a copy of ``known`` with their strategies, hooks, observers and services added.
+    """
     while isinstance(behavior, Wrapper):
         added = behavior.added
         known = replace(
@@ -1030,7 +1036,7 @@ def _missing(values: tuple[T, ...], known: tuple[T, ...]) -> tuple[T, ...]:
 
 
 def collect_later_wrappers(behavior: Behavior[Any], known: Blueprint, is_starting: bool) -> tuple[Behavior[Any], Blueprint]:
-    """Collect the wrappers of a behaviour that a running actor has returned.
+    """Strip the wrappers from a behaviour that a setup or handler has returned. Returns it, and the updated blueprint.
 
     New hooks, observers and services replace those of earlier behaviours, so they do not pile up with each message. If the
     behaviour has none of a kind, the current ones stay. The first strategies stay, because the restarts of the actor are
@@ -1058,6 +1064,9 @@ def collect_later_wrappers(behavior: Behavior[Any], known: Blueprint, is_startin
 
 
 def restarted_blueprint(known: Blueprint) -> Blueprint:
-    """The wrappers of an actor after a restart: those of its spawn, but the current strategies, whose counts continue."""
+    """Reset an actor's hooks, observers and services to those with which it was spawned, for a restart.
+
+    The returned copy of ``known`` keeps the current supervision strategies, so that their restart counts continue.
+    """
     base = known.spawned
     return known if base is None else replace(base, strategies=known.strategies, spawned=base, fixed=True)

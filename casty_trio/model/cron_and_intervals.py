@@ -175,7 +175,10 @@ def first_time(when: Recurrence, now: float) -> float:
 
 
 def due_times(when: Recurrence, first: float, now: float) -> DueTimes:
-    """Find the planned times from ``first`` until ``now``. ``first`` counts even if the clock is still before it."""
+    """Count the planned times from ``first`` until ``now``, and find the last of them and the next one.
+
+    ``first`` is the earliest planned time that has not run yet. It counts as due even if ``now`` is before it.
+    """
     now = max(now, first)
     if isinstance(when, Every):
         start, interval = round(first * 1000), _milliseconds(when)

@@ -134,7 +134,7 @@ def shard_of(entity_id: str, num_shards: int) -> int:
 
 
 class ShardClaim(msgspec.Struct, frozen=True):
-    """The right of a node to change which entities of a shard are remembered.
+    """Identifies the owner of a shard when it writes the ids for ``remember_entities``, so the store can fence old owners.
 
     Attributes:
         shard: number of the shard.
@@ -150,7 +150,7 @@ class ShardClaim(msgspec.Struct, frozen=True):
 
 
 class EntityStore(Protocol):
-    """Keeps the ids of one type's remembered entities, but not their states.
+    """Stores which entities of a type with ``remember_entities`` are running, so that a shard's next owner starts them.
 
     Attributes:
         unremembered: how often an entity could not be remembered here, since the type was spawned.
@@ -167,7 +167,7 @@ class EntityStore(Protocol):
         ...
 
     async def update(self, claim: ShardClaim, started: Collection[str], stopped: Collection[str]) -> None:
-        """Add and remove ids, after `claim`.
+        """Add the ``started`` entity ids to those stored for a claimed shard, and remove the ``stopped`` ones.
 
         Raises:
             StaleOwnerError: a later owner has claimed the shard.
@@ -230,9 +230,10 @@ def daemon_index(entity_id: str) -> int:
 
 @cache
 def _crc_basis() -> dict[int, tuple[int, int]]:
-    """For each bit length, one change of the CRC with this length, and the bits of the suffix that cause it.
+    """Build the table with which `daemon_id` finds an id suffix that gives a chosen CRC-32, and so a chosen shard.
 
-    This is Gaussian elimination over the bits of the suffix.
+    Each value is a pair of masks: the bits that flip in the CRC, and the bits of the suffix that cause this. Its key is
+    the bit length of the first mask. The table comes from Gaussian elimination.
     """
     basis: dict[int, tuple[int, int]] = {}
     plain = zlib.crc32(_PLAIN_SUFFIX.encode())

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 class ShardMovedError(AskError):
-    """The owner of a shard returns an ask that no actor has seen. The node that has sent it routes it again."""
+    """A node returns an unhandled ask because its shard has moved. The sending node then routes the ask again."""
 
 
 class ClosedDuringAskError(SystemClosedError):
@@ -100,7 +100,11 @@ def circular_ask_error(paths: list[str]) -> CircularAskError:
 
 
 def no_actor_error(place: str, path: str, incarnation: int) -> AskError:
-    """Create the error for an ask that finds no actor. With an incarnation, there was one, and it has ended."""
+    """Create the error for an ask that finds no actor at ``path``. ``place`` names the node or client in the message.
+
+    If the ref has an ``incarnation`` other than 0, the actor has existed, and the error is an `ActorStoppedError`.
+    Otherwise, it is an `UnknownActorError`.
+    """
     if incarnation:
         return ActorStoppedError(f"{escaped(path)} of {place} has ended")
     return UnknownActorError(f"{place} has no such actor at {escaped(path)}")
@@ -116,12 +120,15 @@ ENDING: Final[set[type[BaseException]]] = {KeyboardInterrupt, SystemExit, Genera
 
 
 def has_cancellation(error: BaseException | None, cancelled: type[BaseException]) -> bool:
-    """Whether an exception is a cancellation, or a group that contains one."""
+    """Whether an exception is a cancellation, or a group that contains one.
+
+    ``cancelled`` is the class of cancellations in the running event loop.
+    """
     return any(isinstance(each, cancelled) for each in leaf_errors(error))
 
 
 def ends_program(error: BaseException) -> bool:
-    """Whether an exception, or one in a group, must not be handled as a failure of the code that raises it."""
+    """Whether an exception is or contains one that ends the whole program, such as `KeyboardInterrupt`; see `ENDING`."""
     return any(isinstance(each, tuple(ENDING)) for each in leaf_errors(error))
 
 
@@ -157,7 +164,10 @@ def _notes(error: BaseException) -> str:
 
 
 def combine_errors(body: BaseException, stopping: BaseException | None, cancelled: type[BaseException]) -> BaseException:
-    """Combine the exception of a cancelled body with one that was raised while the block was stopping."""
+    """Return the exception to raise if an ``async with`` body has raised ``body``, and the shutdown ``stopping``.
+
+    A real error wins over a cancellation, whose class is ``cancelled``. Two real errors become a group.
+    """
     if stopping is None or isinstance(stopping, cancelled):
         return body
     if isinstance(body, cancelled):
@@ -222,6 +232,6 @@ Tests use them to notice failures in every system and client of the process.
 
 
 def notify_failure_observers(ref: ActorRef[Any], failure: Exception) -> None:
-    """Call all observers. The runner of an actor calls this once for each exception that leaves the actor's code."""
+    """Pass an actor's failure to each function in `failure_observers`, by which tests notice failed actors."""
     for observer in tuple(failure_observers):
         observer(ref, failure)

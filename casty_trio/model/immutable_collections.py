@@ -146,7 +146,7 @@ class MapSnapshot(Mapping[str, Any]):
 
 
 def as_builtin(value: Any) -> Any:
-    """Return the ``frozenset`` or ``dict`` that is sent and stored in place of a snapshot. Other values stay as they are."""
+    """Convert a `SetSnapshot` to a ``frozenset`` and a `MapSnapshot` to a ``dict``. Return other values unchanged."""
     cls = type(cast("object", value))
     if cls is MapSnapshot:
         return {name: as_builtin(each) for name, each in value.items()}

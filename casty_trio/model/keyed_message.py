@@ -15,7 +15,8 @@ class AskKey(msgspec.Struct, frozen=True, array_like=True):
         fingerprint: the `fingerprint` or `request_fingerprint` of the arguments.
         keep: seconds for which the reply is kept in addition to the usual ten minutes; at most `KEY_LIFETIME` count.
         message: position of a stored message, or 0. The reply is also kept as long as this message is in the store.
-        round: rises when a nested call is to be asked again. A stored read or refusal counts only up to its own round.
+        round: a retry number for nested calls. If the first call changed nothing (a read or a refusal), a call with a
+            higher number runs again instead of getting the stored reply.
     """
 
     text: str

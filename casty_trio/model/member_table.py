@@ -104,7 +104,10 @@ class MemberStore(ABC):
 
     @abstractmethod
     async def rename_system(self, old: str, new: str, version: int) -> bool:
-        """Rename the system, and raise the version of the table. Returns False if the name or the version is another one."""
+        """Change the name of the system that owns the store from ``old`` to ``new``, and raise the table's version.
+
+        Returns False and changes nothing unless the stored name is ``old`` and the member table has ``version``.
+        """
 
     @abstractmethod
     async def members(self, system: str) -> MemberTable:
@@ -119,4 +122,4 @@ class MemberStore(ABC):
 
     @abstractmethod
     async def increase_counter(self, uid: int) -> None:
-        """Increase the counter of a row by one, if the row exists. The version of the table stays the same."""
+        """Write a node's heartbeat: add one to the counter in its row, if it has one. The table's version stays the same."""

@@ -185,7 +185,10 @@ def union_of(members: Iterable[Any]) -> Any:
 
 
 def _read(read: Callable[[Any], Iterable[Any]], target: object, name: str) -> tuple[Any, ...]:
-    """Evaluate one annotation, and return what ``read`` finds in it; () if it is missing or cannot be resolved."""
+    """Evaluate the annotation of the parameter ``name`` (or ``"return"``) of the function ``target``.
+
+    Returns the types that ``read`` extracts from it; () if it is missing or cannot be resolved.
+    """
     function = _function(target)
     if function is None or name not in (annotations := own_annotations(function)):
         return ()

@@ -106,7 +106,10 @@ class ActorRef(Generic[M_contra], metaclass=_PlainChecks):
         """Deliver a message of `tell`."""
 
     def _tell_later(self, message: M_contra) -> HeldCall:
-        """Return the call that sends a message of a durable handler after the commit. An exception fails the handler."""
+        """Prepare a tell of a durable handler: return the call that sends the message after the commit.
+
+        A subclass may raise here to refuse the message. The exception comes out of `tell`, before anything is stored.
+        """
         tell: Callable[[Any], object] = self.tell
         return HeldCall(tell, message)
 
@@ -166,7 +169,10 @@ class ActorRef(Generic[M_contra], metaclass=_PlainChecks):
 
 
 def describe_recipient(ref: Any, message: object) -> str:
-    """Name the recipient of a message in an error. For an entity, also behind the ref of its type, this is its path."""
+    """Return the name of a message's recipient for an error message: the path of an entity, or else ``repr(ref)``.
+
+    If ``message`` is a `ShardEnvelope`, the path ends with its entity id.
+    """
     message = bare_message(message)
     if isinstance(message, ShardEnvelope) and hasattr(ref, "path"):
         return f"{ref.path}/{quote_name(message.entity_id)}"

@@ -142,7 +142,7 @@ class SupervisionStrategy:
 
 
 class OneForOneStrategy(SupervisionStrategy):
-    """Restarts or stops only the actor that failed. Each actor has its own window.
+    """Restarts or stops only the actor that failed. ``max_restarts`` applies to each actor separately.
 
     Examples:
         >>> def decide(failure: Exception) -> Directive:
@@ -153,7 +153,7 @@ class OneForOneStrategy(SupervisionStrategy):
 
 
 class AllForOneStrategy(SupervisionStrategy):
-    """Restarts or stops all actors of a group when one of them fails. They share one window.
+    """Restarts or stops all actors of a group when one of them fails. ``max_restarts`` applies to the whole group.
 
     A group consists of the actors with the same parent that were spawned with the same strategy object.
     """
@@ -165,7 +165,9 @@ class AllForOneStrategy(SupervisionStrategy):
 
 
 class RestForOneStrategy(SupervisionStrategy):
-    """Restarts or stops the failed actor and those of its group that were spawned after it. They share one window.
+    """Restarts or stops the failed actor, and the siblings with the same strategy object that were spawned after it.
+
+    ``max_restarts`` applies to all siblings with this strategy together.
 
     The actors start again in any order. One that depends on another can ask it in its `setup`.
     """
@@ -177,7 +179,7 @@ class RestForOneStrategy(SupervisionStrategy):
 
 
 class RestartWindow:
-    """The restarts of one actor or group: those within the strategy's time window, and those in a row, for the back-off."""
+    """Counts the recent restarts of one actor or group, to enforce ``max_restarts`` and to compute the back-off."""
 
     __slots__ = ("_in_a_row", "_last_start", "_times")
 

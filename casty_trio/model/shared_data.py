@@ -41,7 +41,7 @@ Kind: TypeAlias = Literal["flag", "counter", "register", "set", "map"]
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):  # there may be millions, without cycles
-    """A part of a value.
+    """The unit in which shared values are replicated, such as one item of a set, or one write of a register.
 
     Attributes:
         key: name of the value.
@@ -61,7 +61,10 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):  # there ma
     by_client: bool = False
 
     def kind_under(self, field: str) -> Kind:
-        """The kind of this entry for a reader of ``field``: its own kind if the field matches, otherwise ``"map"``."""
+        """Return the kind of value that this entry implies at ``field``, a name in a map or ``""`` for the whole value.
+
+        An entry of ``scores.counter("ann")`` gives ``"counter"`` for ``"ann"``, and ``"map"`` for ``""``.
+        """
         return self.kind if self.field == field else "map"
 
 
@@ -69,10 +72,10 @@ Entries: TypeAlias = Mapping[EntryId, Entry]
 
 
 class Position(msgspec.Struct, frozen=True, array_like=True):
-    """Identifies a reader's copy of a value.
+    """The version of a shared value that a reader has, so that it is sent only the changes since then.
 
     Attributes:
-        digest: identifies the entries of the value; see `ValueJournal`.
+        digest: a hash that identifies the entries of the value; see `ValueJournal`.
         last: if the reader has only the entries up to some id, this id.
     """
 
@@ -81,7 +84,10 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Delta(msgspec.Struct, frozen=True, array_like=True):
-    """Brings a reader's copy of a value to a new position. With ``is_reset``, the reader starts with an empty copy."""
+    """The entries that a reader has to add and remove to bring its copy of a shared value to the version ``position``.
+
+    With ``is_reset``, the reader first empties its copy.
+    """
 
     position: Position
     added: dict[EntryId, Entry]
@@ -90,7 +96,7 @@ class Delta(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ValueName(NamedTuple):
-    """Identifies a value. Key, field and kind are those of `Entry`.
+    """Identifies a shared value by its name (``key``), its name inside a map (``field``, else empty), and its kind.
 
     Attributes:
         item_types: the classes of the items that the program expects. It gets no others.
@@ -126,7 +132,10 @@ class ValueChange(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def replaces(self) -> bool:
-        """Whether the effect depends on earlier changes. It does not for a new item of a set, or a flag that goes on."""
+        """Whether this change replaces or removes existing entries, so that a quorum write has to read them first.
+
+        False only for adding an item to a set, and for switching a flag on.
+        """
         return self.action != "add" or self.kind in ("register", "counter")
 
 
@@ -205,7 +214,7 @@ class DataAccess(ABC):
 
     @abstractmethod
     async def change(self, change: ValueChange, write: Level, timeout: float) -> None:
-        """Change a value, and wait until enough nodes have the change."""
+        """Apply a change, and wait up to ``timeout`` seconds until as many nodes as ``write`` demands have it."""
 
 
 def check_level(level: Level, timeout: float) -> None:
@@ -284,7 +293,7 @@ class SharedValue(Generic[T]):
             yield values
 
     async def delete(self, *, write: Level = "local", timeout: float = TIMEOUT) -> None:
-        """Return to the initial value. Changes that have not reached this node stay.
+        """Reset the value to its initial state. Changes of other nodes that have not arrived here yet survive that.
 
         On a node, it also deletes a value of another kind that has the same name. Then the name is free for any kind.
         """
@@ -311,7 +320,10 @@ class SharedValue(Generic[T]):
 
 
 def classes_of(item_type: Any) -> tuple[type, ...]:
-    """The classes of the items that a program expects. Only classes can be checked, and no types such as ``list[int]``."""
+    """Convert the declared item type of a set or register to classes for `isinstance`.
+
+    ``float`` also allows ``int``. A type that cannot be checked, such as ``list[int]``, allows any object.
+    """
     if item_type is float:
         return float, int  # an int may stand for a float
     if isinstance(item_type, type) and item_type is not Any and not is_typed_dict(item_type):
@@ -376,7 +388,7 @@ class SharedSet(SharedValue[AbstractSet[I]]):
 
 
 class _Values:
-    """Creates values with names: those of the cluster, or those of one map."""
+    """The methods that `SharedData` and `SharedMap` have in common: they return a flag, counter, register or set by name."""
 
     def __init__(self, access: DataAccess, key: str = "") -> None:
         self._access = access

@@ -35,7 +35,7 @@ class ItemReader:
         self._unknown: dict[str, bytes] = {}  # one item of each unknown class, by its error message
 
     def read(self, payload: bytes) -> Any:
-        """Return an item, or `ABSENT` if the program cannot use it."""
+        """Decode an item. If that fails, or its class is not the expected one, log a warning and return `ABSENT`."""
         try:
             item = self._decode(payload)
         except CastyError as error:
@@ -65,7 +65,7 @@ class ItemReader:
 
 
 class View(ABC):
-    """One value, as a program sees it.
+    """Computes the Python value of a shared flag, counter, register, set or map from its replicated entries.
 
     Attributes:
         reader: decodes the items.
@@ -207,7 +207,7 @@ def sum_of(entries: Entries) -> int:
 
 
 def _latest_content(entries: Entries, reader: ItemReader) -> object:
-    """The value of a register: the latest content that the program can use."""
+    """The value of a register: its newest write that decodes to the expected class; None if there is none."""
     for _, entry in sorted(entries.items(), key=lambda item: (item[1].time, item[0]), reverse=True):
         content = reader.read(entry.payload)
         if content is not ABSENT:

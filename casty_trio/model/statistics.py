@@ -95,7 +95,7 @@ class AccessStatistics(msgspec.Struct, frozen=True):
 
 
 class PeerStatistics(msgspec.Struct, frozen=True):
-    """The relation of a node to another one; see `ClusteredActorSystem.peer_statistics`.
+    """The state and counters of this node's connection to another node; see `ClusteredActorSystem.peer_statistics`.
 
     Attributes:
         node_id: id of the other node; its address before the first connection.

@@ -38,7 +38,7 @@ def silent_node(node: str) -> Delay:
 
 
 def timeout_error(text: str, delay: Delay | None) -> AskTimeoutError:
-    """Create the `AskTimeoutError` of an ask, and append the reason for the missing reply to its message."""
+    """Create an `AskTimeoutError` with the message ``text``, followed by ``delay``: why the reply is missing, if known."""
     if delay is None:
         return AskTimeoutError(text)
     place = f" on {delay.node}" if delay.node else ""
