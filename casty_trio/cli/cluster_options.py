@@ -26,7 +26,10 @@ DISCOVERY = f"such as dns:shop.internal?port=25520; the kinds are {', '.join(DIS
 
 
 def add_cluster_options(parser: argparse.ArgumentParser, nodes: str, nodes_help: str, store_help: str) -> None:
-    """Add the options of all commands that connect to a cluster. ``nodes`` is the name of the option for addresses."""
+    """Add the options with which a command finds a cluster and authenticates.
+
+    ``nodes`` names the option for addresses, such as ``--seed``. The two help strings are for it and for ``--store``.
+    """
     parser.add_argument("--system", required=True, metavar="NAME", help="the cluster's name")
     parser.add_argument("--store", help=f"{store_help}: {STORE}")
     place = parser.add_mutually_exclusive_group()

@@ -74,7 +74,7 @@ async def list_shards(options: argparse.Namespace, env: Env) -> None:
 
 
 def _write_home(options: argparse.Namespace, shard_homes: Mapping[str, Sequence[Member | None]]) -> None:
-    """Print the node of one entity."""
+    """Print which node hosts the entity on the command line. ``shard_homes`` has the owner of each shard, by type."""
     shard_type, entity_id = split_entity(options.entity)
     if shard_type not in shard_homes:
         raise SettingsError(f"the cluster has no sharded type {shard_type!r}")

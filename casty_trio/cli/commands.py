@@ -93,7 +93,10 @@ def main(arguments: Sequence[str] | None = None, env: Env | None = None) -> int:
 
 
 def _join_command(arguments: Sequence[str]) -> Sequence[str]:
-    """Make one argument of a command with two words: argparse cannot give a command both its own options and commands."""
+    """Join a two-word command, such as ``workflows check``, into one argument.
+
+    It is registered under that name, because argparse cannot give ``workflows`` both its own arguments and subcommands.
+    """
     match arguments:
         case ["workflows", "check", *rest]:
             return ["workflows check", *rest]

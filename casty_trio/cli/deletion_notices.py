@@ -75,9 +75,9 @@ class NotifyingDeletion:
         await self._post([(QUEUE_TYPE, ticket.queue, leave_message(ticket)) for ticket in self._tickets])
 
     async def _arriving_callers(self, kind: str, entity_id: str) -> list[Caller]:
-        """Return the parents and watchers whose stored messages a workflow has not handled yet.
+        """Return the workflows that wait for this workflow's result, but are not recorded in its state yet.
 
-        This happens, for example, while no node serves its type.
+        Their requests to start or watch it are still among its stored messages, for example because no node serves its type.
         """
         callers = list[Caller]()
         for stored in await self._store.list_messages((kind, entity_id), 0, BATCH):

@@ -51,10 +51,11 @@ def _address(text: str) -> tuple[str, int]:
 
 
 class HttpServer:
-    """The admin app of a node, at the address of ``--http``.
+    """Serves the probes, the metrics and the dashboard of a node, at the address of ``--http``.
 
     Raises:
-        SettingsError: the extra is missing, or the token is too short or is one of the cluster's ``secrets``.
+        SettingsError: the extra ``admin`` is not installed, or the dashboard's token is too short or is one of the cluster's
+            ``secrets``.
         OSError: the file of the token cannot be read.
     """
 
@@ -94,7 +95,7 @@ class HttpServer:
         return f"http://{format_address(*self._address)}/"
 
     def announce_link(self, announce: Callable[[str], object], system: ClusteredActorSystem) -> None:
-        """Print the link to the dashboard if its token is generated.
+        """Print a login link for the dashboard through ``announce``, unless the user has configured an access token.
 
         The system has to run, because the token may depend on its store.
         """

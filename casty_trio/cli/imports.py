@@ -38,7 +38,10 @@ def import_object(name: str) -> Any:
 
 @contextmanager
 def with_traceback(name: str) -> Generator[None]:
-    """Wrap errors of the user's code in a `RuntimeError`, because `main` would print them without a traceback."""
+    """Wrap errors of the user's code in a `RuntimeError`, because `main` would print them without a traceback.
+
+    ``name`` is the module or function that the block runs, for the error message.
+    """
     try:
         yield
     except (CastyError, OSError) as error:

@@ -32,7 +32,9 @@ class JsonFormatter(logging.Formatter):
 
 
 def set_up_logging(log_format: str) -> Callable[[str], object]:
-    """Log to standard error, unless the program has added a handler. JSON also applies to such a handler.
+    """Set up logging in the format "text" or "json".
+
+    The log goes to standard error, unless the program has added handlers. With "json", those get the JSON format, too.
 
     Returns:
         A function that prints a line to standard output. With JSON, it logs the line, because collectors read both streams.

@@ -202,7 +202,10 @@ def _permission(names: list[str]) -> bool | tuple[str, ...]:
 
 
 def _import_program(name: str, options: argparse.Namespace) -> Any:
-    """Import a function that takes the system. For an entity or workflow class, return a function that serves it."""
+    """Import ``MODULE:NAME``, and return a function to call with the started system.
+
+    If the name is an entity or workflow class, the function serves that class.
+    """
     program: Any = import_object(name)
     if not callable(program):
         raise SettingsError(f"{name} is {type(program).__name__}, not a function to call with the system")

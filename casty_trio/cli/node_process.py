@@ -36,7 +36,8 @@ class NodeProcess:
     Parameters:
         programs: called in their order, when the system has started.
         announce: prints a line for the person who has started the node.
-        ready_file: see `keep_ready_file`, also for ``must_join``.
+        ready_file: a file for readiness probes, which exists while the node is ready. With ``must_join``, the node is not
+            ready until it has joined a cluster.
 
     Attributes:
         has_started: whether all programs have returned.
@@ -69,8 +70,8 @@ class NodeProcess:
         """Run the node until it gets SIGTERM or SIGINT.
 
         Parameters:
-            beat: shows the monitor that the event loop runs.
-            server: runs from before the start of the system until after its end.
+            beat: called regularly, to show the watchdog process that the event loop is not blocked.
+            server: the HTTP server, if any. It runs from before the start of the system until after its end.
         """
         result: Outcome[None] = Value(None)
         has_ended = anyio.Event()
@@ -116,7 +117,7 @@ class NodeProcess:
 
 
 async def keep_ready_file(system: ClusteredActorSystem, path: Path, *, must_join: bool = False) -> None:
-    """Create the ready file. Delete it while the node is in no cluster any more, and when this function is cancelled.
+    """Keep a file for readiness probes at ``path`` while the node is in a cluster. Delete it when cancelled.
 
     The file is checked regularly, because the monitor deletes it while the event loop is blocked.
 
@@ -149,7 +150,10 @@ async def _call_regularly(beat: Callable[[], None]) -> None:
 async def _cancel_at_signal(
     node_id: str, signals: AsyncIterator[int], receiver: ExitStack, scope: anyio.CancelScope
 ) -> None:
-    """Cancel ``scope`` if a signal arrives while the node starts. Later, `shutdown_on_signals` handles signals."""
+    """Cancel ``scope`` if a signal arrives while the node starts. Later, `shutdown_on_signals` handles signals.
+
+    Closing ``receiver`` removes the signal handlers that feed ``signals``.
+    """
     with suppress(anyio.ClosedResourceError):  # the start has ended
         received = signal.Signals(await anext(signals))
         receiver.close()

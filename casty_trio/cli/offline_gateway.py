@@ -37,7 +37,7 @@ def _refuse_io(*arguments: object) -> NoReturn:
 
 
 def offline_gateway(env: Env) -> EntityGateway:
-    """A gateway that encodes and decodes, but reaches no entity."""
+    """Create an `EntityGateway` only for its codecs, to read and write stored workflows. Any call of an entity raises."""
 
     def entity_ref(type_name: str, entity_id: str) -> _StoredRef:
         code, payload = refs.pack_entity(type_name, entity_id)

@@ -22,7 +22,7 @@ MIN_COLUMN_WIDTH: Final = 16
 def write_rows(
     options: argparse.Namespace, name: str, values: object, header: Sequence[str], rows: Iterable[Sequence[str]]
 ) -> None:
-    """Print values as JSON with ``--json``, otherwise as the rows of a table."""
+    """Print ``header`` and ``rows`` as a table. With ``--json``, print the object ``{name: values}`` instead."""
     if options.json:
         write_json({name: values})
     else:

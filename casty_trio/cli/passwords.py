@@ -1,6 +1,6 @@
 """Keeps the passwords of connection strings out of the errors of all commands.
 
-A command may quote any argument in an error, whole or in pieces. So a connection string in a wrong place never reaches it.
+A command may quote any argument in an error. So a connection string in a wrong place is refused before the command runs.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ SELF_CHECKING: Final = frozenset({"discovery", "downing", "fields", "run"})
 
 
 def check_passwords(options: argparse.Namespace) -> dict[str, str]:
-    """Return the connection strings with passwords in a command line, each with the text that errors show instead.
+    """Find the connection strings with passwords among the arguments. Maps each to a form that is safe to print.
 
     Raises:
         SettingsError: one is malformed, or in a place that takes no store.

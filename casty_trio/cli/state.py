@@ -116,7 +116,7 @@ def _add_copy(kinds: Subcommands) -> None:
 
 
 def create_store(name: str) -> StateStore:
-    """Create the store that a command line names; see `STORE`.
+    """Create a store from an argument: a SQLite path, a PostgreSQL URL, or a ``MODULE:FUNCTION`` that returns one.
 
     Raises:
         SettingsError: it names no store.
@@ -150,7 +150,7 @@ def migrate_tables(options: argparse.Namespace, env: Env) -> None:
 
 
 def copy_state(options: argparse.Namespace, env: Env) -> None:
-    """Copy a store. The progress goes to the standard error: at the end of each table, and regularly before."""
+    """Copy a store into an empty one, and print the progress to standard error."""
     source, target = create_store(options.source), create_store(options.target)
     reported_at = env.now()
 
@@ -173,7 +173,7 @@ def copy_state(options: argparse.Namespace, env: Env) -> None:
 
 
 def list_members(options: argparse.Namespace, env: Env) -> None:
-    """Print the rows of the table of members. The counter of a running node increases every second."""
+    """Print the members that the store lists, each with its heartbeat counter, which rises while the node runs."""
     rows = use_store(options, lambda store: existing_table(store, options.system)).rows
     table = [[row.node_id, format_address(*row.address), "yes" if row.joined else "no", str(row.counter)] for row in rows]
     write_rows(options, "members", msgspec.to_builtins(rows), ["NODE", "ADDRESS", "JOINED", "COUNTER"], sorted(table))
@@ -188,7 +188,7 @@ def replace_secret(options: argparse.Namespace, env: Env) -> None:
 
 
 def rename_store(options: argparse.Namespace, env: Env) -> None:
-    """Give a store to a system with another name."""
+    """Change the system name that a store belongs to, so that a renamed system can use its data."""
     use_store(options, lambda store: rename_system(store, options.old, options.new), writes=True)
     sys.stdout.write(f"the store now belongs to the system {options.new!r}\n")
 
@@ -316,7 +316,10 @@ def resolve_messages(options: argparse.Namespace, env: Env, *, retry: bool) -> N
 
 
 def use_store(options: argparse.Namespace, use: Callable[[StateStore], Awaitable[T]], *, writes: bool = False) -> T:
-    """Open the store of a command line, use it, and close it. This neither creates nor migrates tables."""
+    """Open the store that the command line names, run ``use`` with it on Trio, and return the result.
+
+    The store is read-only unless ``writes`` is set. Its tables are neither created nor migrated.
+    """
     store = create_store(options.store)
 
     async def main() -> T:
@@ -346,7 +349,10 @@ def _explained_errors(store: StateStore) -> Generator[None]:
 async def _list(
     kind: str | None, add: Callable[[list[StateSummary]], None], store: StateStore
 ) -> tuple[list[StoredMessage], dict[str, object]]:
-    """Pass the actors of a store to a function, in pages. Return the messages that were set aside, and the shared values."""
+    """Read the data for ``state ls``. ``add`` gets the stored actors of the type ``kind``, or of all, page by page.
+
+    Returns the messages that were set aside, and the shared values by name.
+    """
     shared_rows: list[StateSummary] = []
     after: tuple[str, str] | None = ("", "")
     while after is not None:
@@ -394,7 +400,10 @@ async def _events(
 
 
 def parse_entity(text: str) -> tuple[str, str]:
-    """Return the kind and the id in ``TYPE/ID``. The rows of shared data have the type ``shared data``."""
+    """Split ``TYPE/ID`` into the two parts of a key in the store. The type is empty for an actor that is no entity.
+
+    The type ``shared data`` selects the rows that contain the shared values.
+    """
     kind, slash, entity_id = text.partition("/")
     if not slash or not entity_id:
         raise SettingsError(f"{text!r} is not an entity: write TYPE/ID, or /ID for an actor that is no entity")

@@ -102,7 +102,7 @@ def show_statistics(options: argparse.Namespace, env: Env) -> None:
 
 
 async def visit_actors(store: StateStore, kind: str | None, visit: Callable[[StateSummary], object]) -> None:
-    """Call a function for each actor of a kind, or for all."""
+    """Call ``visit`` for each stored actor of the type ``kind``; of all types if it is None."""
     after = "", ""
     while page := await store.states(kind, after, BATCH):
         after = page[-1].kind, page[-1].entity_id
@@ -111,7 +111,7 @@ async def visit_actors(store: StateStore, kind: str | None, visit: Callable[[Sta
 
 
 async def visit_messages(store: StateStore, key: tuple[str, str] | None, visit: Callable[[StoredMessage], object]) -> None:
-    """Call a function for each stored message of an actor, or for all."""
+    """Call ``visit`` for each stored message and timer of the actor with the type and id ``key``; of all if it is None."""
     after, is_complete = 0, False
     while not is_complete:  # an empty page may never come while nodes add messages
         page = await store.list_messages(key, after, BATCH)

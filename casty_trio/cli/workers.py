@@ -38,7 +38,7 @@ log: Log = library_logger("node")
 
 
 def worker_number(env: Env) -> int | None:
-    """The number of this process among the workers, from 0; None if it is no worker."""
+    """The index of this process among those that ``node --workers`` has started, from 0; None for any other process."""
     text = env.variable(NUMBER_VARIABLE) or ""
     return int(text) if text.isdecimal() else None
 

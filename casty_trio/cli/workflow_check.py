@@ -47,11 +47,11 @@ def add_check_command(commands: Subcommands) -> None:
 
 
 class Finding(NamedTuple):
-    """A workflow that would pause, or that cannot be checked.
+    """A stored workflow that would pause if the new code were deployed, or that cannot be checked.
 
     Attributes:
         status: its current status.
-        reason: its future `WorkflowInfo.reason`, which may end with the remedy.
+        reason: why it would pause, or cannot be checked. It may end with ``remedy``, the advice on how to fix that.
     """
 
     type: str
@@ -91,7 +91,10 @@ def _check(options: argparse.Namespace, env: Env) -> int:
 
 
 async def _replay_all(program: _Program, store: StateStore) -> tuple[dict[str, int], list[Finding]]:
-    """Return the number of replayed workflows for each type, and the findings."""
+    """Replay the unfinished workflows of a store with the classes of ``program``.
+
+    Returns how many were replayed of each type, and the workflows that would pause or cannot be checked.
+    """
     stored, checked, findings = StoredWorkflows(store, program.gateway), dict.fromkeys(program.types, 0), list[Finding]()
     for name, each in program.types.items():
         async for workflow_id, state in stored.unfinished(name):
@@ -132,7 +135,7 @@ class _Program:
                 await result
 
     def serve(self, cls: Any, /, *args: object, **kwargs: object) -> None:
-        """See `ClusteredActorSystem.serve`. Entity classes are ignored."""
+        """Record a workflow class and its constructor arguments for the check, without serving it. Ignore entity classes."""
         if is_workflow(cls):
             self._add_class(cls, args, kwargs, [])
 
@@ -147,7 +150,10 @@ class _Program:
 
 
 def _placeholders(cls: Any, used: list[str]) -> tuple[tuple[object, ...], dict[str, object]]:
-    """Return placeholders for the required parameters of a constructor, as positional and keyword arguments."""
+    """Return placeholders for the required parameters of a constructor, as positional and keyword arguments.
+
+    Using a placeholder raises an error, and adds the name of its parameter to ``used``.
+    """
     required = [each for each in signature_of(cls).parameters.values() if each.default is each.empty]
     positional = [each.name for each in required if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
     keywords = [each.name for each in required if each.kind is each.KEYWORD_ONLY]

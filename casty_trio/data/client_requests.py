@@ -94,7 +94,11 @@ class ClientRequests:
             raise RequestRefusedError(f"clients cannot {what} shared values here: see AccessSettings.client_data")
 
     async def _handle(self, request: messages.ValueRequest) -> messages.ReadValue | messages.FollowValue | None:
-        """Carry out a request. Returns the request if the reply must contain the value, and None for an empty reply."""
+        """Apply a client's change, prepare its read, or wait until the value that it follows changes.
+
+        Returns the request itself if the caller has to reply with the value. Returns None for an empty reply: after a
+        change, or if the followed value has not changed in time.
+        """
         match request:
             case messages.ChangeValue(change, level, timeout):
                 self._check_change(change)
@@ -131,7 +135,10 @@ class ClientRequests:
             hash(item)
 
     def _read_ref(self, code: int, payload: memoryview) -> ActorRef[Any]:
-        """Decode a ref in a client's item. Only entity refs are allowed: other refs could contain a forged address."""
+        """Decode a ref inside a value that a client writes. ``code`` is the MessagePack extension type of the ref.
+
+        Only entity refs are allowed, because other refs could contain a forged address.
+        """
         if code != refs.ENTITY:
             raise DecodeError(f"a client cannot store a ref of extension type {code}")
         return self._read_any_ref(code, payload)

@@ -63,7 +63,10 @@ Place: TypeAlias = tuple[str, str]
 
 
 class Edit(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One numbered step of a `ValueChange`: adds at most one entry, and removes others."""
+    """The unit of replication: it adds at most one entry, such as an item of a set, and removes others.
+
+    ``author`` is the uid of the node that has made the edit, and ``number`` counts that node's edits.
+    """
 
     author: int
     number: int
@@ -72,20 +75,24 @@ class Edit(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Edits(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Some edits, in the order of each author. ``confirm`` requests the `Versions` of the receiver."""
+    """A message with changes of shared values, in the order in which each node has made them.
+
+    With ``confirm``, the receiver acknowledges them by sending its version vector.
+    """
 
     edits: tuple[Edit, ...]
     confirm: bool = False
 
 
 class Versions(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Reports which edits the sender has.
+    """A message with the sender's version vector, from which the receiver sees which changes either of them lacks.
 
     Attributes:
-        versions: the number of the last edit of each author.
+        versions: for the uid of each node, the number of its last edit that the sender has.
         wants_reply: whether the receiver has to send its own versions.
         has_stored: whether the sender has the values that were in the store when the cluster started.
-        unused: for removed members without entries, the seconds since a node has noticed this.
+        unused: for each removed member of which no entry is left, the seconds since that was noticed. After a day, it is
+            dropped from the version vectors.
     """
 
     versions: VersionMap
@@ -95,19 +102,19 @@ class Versions(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class Missing(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Requests all edits that the sender does not have. It has those up to ``versions``."""
+    """Requests the changes of shared values that are newer than ``versions``, the sender's version vector."""
 
     versions: VersionMap
 
 
 class StatePart(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """A part of a copy of all values. The last part also has the versions to which they belong.
+    """One part of a snapshot of all shared values, for the store or for a node that has missed too many changes.
 
     Attributes:
-        number: number of this copy among those that the sender has sent.
+        number: identifies the snapshot among those of its sender.
         index: number of this part, from 0.
         entries: some of the entries.
-        versions: as in `Versions`.
+        versions: the version vector of the snapshot in its last part; None in the others.
         removed: entries whose removal has reached the sender before the entries themselves.
     """
 
@@ -119,20 +126,26 @@ class StatePart(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class ReadRequest(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Requests the versions of another node."""
+    """Requests the receiver's version vector, for a read from several nodes. The reply has the same ``number``."""
 
     number: int
 
 
 class ReadReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """The reply to a `ReadRequest` or a `StoreRequest` with the same number."""
+    """The reply to a `ReadRequest` or a `StoreRequest` with the same number.
+
+    ``versions`` is the version vector of the replying node, or of the store.
+    """
 
     number: int
     versions: VersionMap
 
 
 class StoreRequest(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """Requests a commit with the edits up to ``versions``. The reply follows it, with the versions in the store."""
+    """Asks the node that writes shared values to the store to commit all changes up to the version vector ``versions``.
+
+    After the commit, that node sends a `ReadReply` with the same ``number``.
+    """
 
     number: int
     versions: VersionMap
@@ -149,7 +162,7 @@ class ItemIndex:
 
     Parameters:
         entries: the entries.
-        comparable: see `StateCodec.comparable`.
+        comparable: converts an encoded item to a key that is equal for equal items.
     """
 
     def __init__(self, entries: Entries, comparable: Callable[[bytes], Hashable]) -> None:
@@ -170,22 +183,22 @@ class ItemIndex:
             del self._ids[number]
 
     def find(self, item: bytes) -> Iterable[EntryId]:
-        """The entries that may have an item."""
+        """The ids of the entries whose item has the same hash as this encoded item. The caller has to compare the items."""
         numbers = hash(self._comparable(item)), hash(item)  # the second one if the class was unknown in `add`
         return [entry_id for number in numbers for entry_id in self._ids.get(number, ())]
 
 
 class Replica:
-    """One node's copy of the entries of all shared values.
+    """One node's copy of all shared values. Each consists of *entries*, such as one for each item of a set.
 
     Parameters:
         author: the uid of this node.
         changed: called after each change with the key and the field of the value, and again for the map that contains it.
-        comparable: see `StateCodec.comparable`.
+        comparable: converts an encoded item to a key that is equal for equal items.
 
     Attributes:
         author: as above.
-        versions: the last edit of each author that this node has. It has all earlier ones, too.
+        versions: the version vector: for the uid of each node, the number up to which this copy has its edits.
         kept: the size of the edits in bytes that it keeps for others.
     """
 
@@ -215,11 +228,14 @@ class Replica:
         self._last_state = 0  # the number of the last one that this node has sent
 
     def entries(self, key: str, field: str = "") -> dict[EntryId, Entry]:
-        """The entries of a value, with those of other kinds that have the same name."""
+        """The entries of the value named ``key``, or of the value ``field`` in that map.
+
+        If nodes have used the name for several kinds, such as a set and a counter, the result has the entries of all.
+        """
         return self._entries.get((key, field), {})
 
     def shapes(self, key: str, field: str) -> Collection[Shape]:
-        """The distinct combinations of kind, item class and origin among the entries of a value."""
+        """The distinct types among a value's entries: kind (such as set), item class, and whether a client wrote them."""
         journal = self._journals.get((key, field))
         return journal.shapes if journal else {shape_of(entry, field) for entry in self.entries(key, field).values()}
 
@@ -229,7 +245,10 @@ class Replica:
         return journal.digest if journal else digest_of(self.entries(key, field))
 
     def delta(self, key: str, field: str, known: Position | None, max_bytes: float = math.inf) -> Delta:
-        """The changes of a value that a reader lacks; see `delta_since`."""
+        """The changes of a value since ``known``, the version that a reader has, up to about ``max_bytes``.
+
+        If ``known`` is None or too old, the result starts again with the whole value.
+        """
         return delta_since(known, self.entries(key, field), self._journals.get((key, field)), max_bytes)
 
     @property
@@ -238,7 +257,7 @@ class Replica:
         return tuple(self._removed)
 
     def change(self, change: ValueChange, time: int, *, by_client: bool = False) -> list[Edit]:
-        """Change a value. The caller sends the edits to the others. There are none if the value is as requested already.
+        """Apply a change to this copy, and return the edits to send to the other nodes; none if it has no effect.
 
         Parameters:
             change: the change.
@@ -298,7 +317,7 @@ class Replica:
         return {each: entries[each] for each in self._indexes[key, field].find(item)}
 
     def receive(self, edits: Iterable[Edit]) -> bool:
-        """Apply edits of others. Returns False if earlier ones are missing."""
+        """Apply changes from other nodes. Returns False if some were skipped, because earlier ones have not arrived."""
         complete = True
         for edit in edits:
             if edit.author in self._forgotten:
@@ -365,23 +384,24 @@ class Replica:
     # --- Comparison with other nodes ----------------------------------------------------------------------------------
 
     def lacks(self, versions: VersionMap) -> bool:
-        """Whether another node has edits that are missing here."""
+        """Whether another node's version vector ``versions`` covers changes that this copy does not have."""
         return any(
             number > self.versions.get(author, 0) and author not in self._forgotten for author, number in versions.items()
         )
 
     def versions_for(self, others: VersionMap) -> VersionMap:
-        """The versions to report to a node whose own versions are ``others``.
+        """The version vector to send in reply to a node whose own vector is ``others``.
 
-        Authors that this node has forgotten get the other node's numbers, so that their edits count as confirmed.
+        Long-removed members that this node has dropped from its vector are copied from ``others``. Otherwise, the other node
+        would wait for this one to confirm their changes.
         """
         return {author: number for author, number in others.items() if author in self._forgotten} | self.versions
 
     def missing_at(self, versions: VersionMap, part: int) -> Iterable[Message]:
-        """The messages for a node that has only these versions: the missing edits, or all entries.
+        """Yield the messages that bring another node up to date: the edits that it lacks, or a snapshot if they are gone.
 
         Parameters:
-            versions: the last edit of each author that the node has.
+            versions: the version vector of that node.
             part: size in bytes, after which the next message starts.
         """
         count = sum(max(0, number - versions.get(author, 0)) for author, number in self.versions.items())
@@ -402,7 +422,7 @@ class Replica:
         yield StatePart(number, len(parts) - 1, parts[-1], versions, removed)
 
     def receive_part(self, sender: int, part: StatePart) -> None:
-        """Collect the parts of another copy, and merge it when the last one has arrived."""
+        """Collect one part of another node's snapshot of all values. After the last part, merge the snapshot."""
         if part.index == 0:
             self._parts, self._transfer = [], (sender, part.number)
         if (sender, part.number) != self._transfer or part.index != len(self._parts):
@@ -419,8 +439,8 @@ class Replica:
 
         Parameters:
             entries: all entries of the other copy.
-            versions: the edits that it contains.
-            removed: see `removed`.
+            versions: its version vector.
+            removed: the ids of entries whose removal has reached the other copy before the entries themselves.
         """
         for entry_id, entry in entries.items():
             is_new = entry_id not in self._all and entry_id not in self._removed and not _covers(self.versions, entry_id)
@@ -437,11 +457,11 @@ class Replica:
         self._report_changes()
 
     def unused_authors(self) -> set[int]:
-        """The uids of other nodes that have made edits, but have no entry left."""
+        """The uids of other nodes that have changed values, but whose entries have all been removed or replaced since."""
         return self.versions.keys() - {author for author, _ in self._all} - {self.author}
 
     def forget_authors(self, authors: Iterable[int]) -> None:
-        """Forget nodes that will make no more changes."""
+        """Drop the uids of removed members from the version vector, and ignore their edits from now on."""
         for author in authors:
             del self.versions[author]
             self._forgotten[author] = None
@@ -449,7 +469,7 @@ class Replica:
             del self._forgotten[next(iter(self._forgotten))]
 
     def clear(self) -> None:
-        """Forget everything, because this node was away for too long."""
+        """Drop all values. Called when this node rejoins after so long that its copy could bring deleted items back."""
         for entry_id in list(self._all):
             self._remove(entry_id)
         self.versions = {}
@@ -498,6 +518,6 @@ def _memory(entry: Entry) -> int:
 
 
 def _covers(versions: VersionMap, entry_id: EntryId) -> bool:
-    """Whether a node with these versions has seen an entry."""
+    """Whether the version vector ``versions`` includes the change that has added an entry."""
     author, number = entry_id
     return number <= versions.get(author, 0)

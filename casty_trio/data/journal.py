@@ -1,4 +1,4 @@
-"""The last changes of one value, from which a reader gets only what it lacks. Pure.
+"""Records the recent changes of a shared value, so that a reader can update its copy without fetching all of it.
 
 A reader identifies its copy by a *digest*: the XOR of the hashes of all entry ids (Bellare and Micciancio, "A New Paradigm
 for Collision-free Hashing", 1997). A change updates it in constant time. It depends only on the entries, so a client can
@@ -23,12 +23,12 @@ ID_SIZE: Final = 20
 
 
 class Shape(NamedTuple):
-    """The kind, item class and origin of an entry. The shapes of a value's entries decide which changes it accepts.
+    """The type of one entry of a shared value. It is used to refuse changes of another type.
 
     Attributes:
-        kind: kind of the value.
+        kind: flag, counter, register, set or map.
         item_class: wire name of the class of the item; empty for kinds without items.
-        by_client: see `Entry.by_client`.
+        by_client: whether a client has written the entry, and not a node.
     """
 
     kind: Kind
@@ -37,21 +37,26 @@ class Shape(NamedTuple):
 
 
 def shape_of(entry: Entry, field: str) -> Shape:
-    """The `Shape` of an entry, seen from the value named ``field`` in a map. An empty field means the whole value."""
+    """The type of an entry: its kind (set, counter and so on), its item's class, and whether a client wrote it.
+
+    For an entry in a map, ``field`` names the inner value. If ``field`` is empty, the kind of such an entry is "map".
+    """
     kind = entry.kind_under(field)
     return Shape(kind, stored_name(entry.payload) if kind in ("set", "register") else "", entry.by_client)
 
 
 class ValueJournal:
-    """Records the changes of a large value. It keeps as many as the value has entries: more would cost more than the value.
+    """Records the recent changes of a large shared value, so that readers can fetch only those.
+
+    It keeps about as many changes as the value has entries. Beyond that, sending the whole value is cheaper.
 
     Parameters:
         entries: the entries of the value. The caller changes them, and then calls `record`.
         field: name of the value in its map; empty for other values, and for a whole map.
 
     Attributes:
-        digest: identifies the current entries.
-        shapes: the number of entries with each shape.
+        digest: a hash of the ids of the current entries.
+        shapes: the number of entries of each type.
     """
 
     def __init__(self, entries: Entries, field: str) -> None:
@@ -62,7 +67,7 @@ class ValueJournal:
         self._changes: deque[tuple[int, EntryId]] = deque()  # the digest before, and the entry that was added or removed
 
     def record(self, entry_id: EntryId, entry: Entry) -> None:
-        """Update the journal, the digest and the shapes after an entry was added or removed."""
+        """Record that the caller has just added this entry to the value, or removed it."""
         self._changes.append((self.digest, entry_id))
         while len(self._changes) > len(self._entries) + SMALL:
             self._changes.popleft()
@@ -73,7 +78,10 @@ class ValueJournal:
             del self.shapes[shape]
 
     def changed_since(self, digest: int) -> list[EntryId] | None:
-        """The entries that were added or removed since the value had a digest; None if the journal does not contain it."""
+        """The ids of the entries that were added or removed since the value had the hash ``digest``.
+
+        None if the recorded changes do not reach back that far.
+        """
         changed: dict[EntryId, None] = {}
         for before, entry_id in reversed(self._changes):
             if entry_id in changed:  # it was added and removed
@@ -86,7 +94,7 @@ class ValueJournal:
 
 
 def digest_of(entries: Entries) -> int:
-    """Compute the digest of a value."""
+    """Hash the ids of a value's entries, in any order. Equal copies of the value have equal hashes."""
     digest = 0
     for entry_id in entries:
         digest ^= _hash(entry_id)
@@ -122,7 +130,10 @@ def delta_since(known: Position | None, entries: Entries, journal: ValueJournal 
 
 
 def _page(entries: Entries, after: EntryId | None, room: float) -> tuple[dict[EntryId, Entry], EntryId | None]:
-    """The next entries in the order of their ids, at least one. Also returns the id of the last one if more follow."""
+    """Return the entries with ids above ``after`` that fit into ``room`` bytes, but at least one.
+
+    The second result is the ``after`` for the next page; None if this page is the last. Pass None for the first page.
+    """
     ids = sorted(each for each in entries if after is None or each > after)
     page: dict[EntryId, Entry] = {}
     for entry_id in ids:

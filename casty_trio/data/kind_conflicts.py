@@ -1,4 +1,4 @@
-"""Refuses a change whose name belongs to a value of another kind, or with items of another class. Pure.
+"""Refuses a change that does not match the type of a shared value, such as adding an item to a counter.
 
 Nodes do not agree on kinds in advance, because a change must not wait for other nodes. So the node that makes a change
 decides by its own copy. The first of these that exists owns a name:
@@ -31,7 +31,10 @@ MAX_USES: Final = 10_000
 
 
 class _Use(msgspec.Struct):
-    """The kind and the classes of items that a program expects under a name, and whether the value has had such content."""
+    """The type that the program expects of a shared value, such as a set of strings.
+
+    ``is_established`` becomes True once the value has had content of that type.
+    """
 
     kind: Kind
     item_types: tuple[type, ...]
@@ -39,10 +42,10 @@ class _Use(msgspec.Struct):
 
 
 class KindChecker:
-    """Checks the changes that one node makes for its program and its clients.
+    """Refuses changes that do not match the kind (set, counter and so on) or the item class of a shared value.
 
     Parameters:
-        shapes: returns the shapes of the entries of a value, by key and field.
+        shapes: returns the types of the entries that a value has now, by key and field.
         class_named: returns the class with a wire name; None if it is not known.
     """
 
@@ -52,7 +55,7 @@ class KindChecker:
         self._uses = OrderedDict[tuple[str, str], _Use]()  # the first use of each name by the program of this node
 
     def declare(self, name: ValueName) -> None:
-        """Record the kind that the program of this node expects under a name, unless one is recorded already."""
+        """Record the type, such as a set of strings, with which this node's program uses a value. The first use counts."""
         key, field, kind, item_types = name
         if field:
             self.declare(ValueName(key, "", "map"))
@@ -63,7 +66,10 @@ class KindChecker:
         self.on_changed(key, field)
 
     def on_changed(self, key: str, field: str) -> None:
-        """Mark the declared kind of a changed value as established, once the value has content of that kind."""
+        """Record whether a changed value now has content of the type that this node's program expects.
+
+        From then on, that type takes precedence over other types that are written under the same name.
+        """
         use = self._uses.get((key, field))
         if use is not None and not use.is_established:
             use.is_established = any(self._fits(shape, use) for shape in self._shapes(key, field))
@@ -88,9 +94,10 @@ class KindChecker:
             self._check(change.key, change.field, Shape(change.kind, stored_name(change.payload), by_client), expected)
 
     def _check(self, key: str, field: str, new: Shape, expected: _Use) -> None:
-        """Raise `UsageError` if a new entry conflicts with the kind or item class to which its name belongs.
+        """Raise `UsageError` if a new entry, of the type ``new``, does not match the type of the value that it changes.
 
-        ``expected`` has the kind and the item classes of the writer. The module docstring has the order of precedence.
+        ``expected`` is the type that the writer expects the value to have. If the value was used with several types, those
+        of nodes take precedence over those of clients.
         """
         use, shapes = self._uses.get((key, field)), self._shapes(key, field)
         owners = [shape for shape in shapes if not shape.by_client]

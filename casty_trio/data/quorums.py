@@ -52,11 +52,11 @@ class Quorums:
 
     @property
     def last_edit(self) -> EntryId:
-        """The id of the last `Edit` that this node has made."""
+        """The uid of this node, and the sequence number of its last change of any shared value; 0 if it has made none."""
         return self._replica.author, self._replica.versions.get(self._replica.author, 0)
 
     def _count_with(self, versions: VersionMap) -> int:
-        """The number of nodes that have these edits, this node included."""
+        """The number of nodes known to have all changes up to the version vector ``versions``, this node included."""
         return 1 + sum(_includes(each.versions, versions) for each in self._replicator.reported.values())
 
     async def wait_confirmed(self, write: Level, timeout: float, *, with_others: bool = False) -> None:
@@ -65,8 +65,8 @@ class Quorums:
         Parameters:
             write: how many nodes are needed.
             timeout: time limit in seconds.
-            with_others: whether they also need the changes that this node has received. A change does not remove an entry
-                again that another node has removed, so it is complete only together with that removal.
+            with_others: whether they also need the changes that this node has received from others. A removal needs this: if
+                another node has removed the item first, only that node's change contains the removal.
 
         Raises:
             NotEnoughNodesError: there are too few in time.
@@ -87,7 +87,7 @@ class Quorums:
             self._replicator.send_soon()  # nothing was sent if no other node is needed, or if the caller was cancelled
 
     async def catch_up(self, level: Level, timeout: float) -> None:
-        """Wait until this node has all changes that enough nodes have now.
+        """Ask as many nodes as ``level`` requires which changes they have, and fetch the ones that this node lacks.
 
         Raises:
             NotEnoughNodesError: too few have replied, or this node has not received the changes in time.
@@ -96,7 +96,7 @@ class Quorums:
         versions: dict[int, VersionMap] = {}
 
         def ahead() -> set[int]:
-            """The nodes that had changes which are missing here."""
+            """The uids of the nodes whose replies to this read list changes that this node still lacks."""
             return {uid for uid, each in versions.items() if self._replica.lacks(each)}
 
         def has_all() -> bool:
@@ -111,7 +111,10 @@ class Quorums:
             await self._wait_for(1, deadline, "", has_all, request)
 
     async def _read_versions(self, level: Level, deadline: float) -> dict[int, VersionMap]:
-        """The current versions of enough nodes, by node."""
+        """Ask the members which changes they have, until as many as ``level`` requires have replied.
+
+        Returns their version vectors by uid, including that of this node.
+        """
 
         def ask() -> None:
             self._replicator.send(
@@ -127,7 +130,9 @@ class Quorums:
         return {**replies, **stored, self._runtime.uid: self._replica.versions}
 
     async def _wait_stored(self, level: Level, deadline: float, versions: VersionMap) -> dict[int, VersionMap]:
-        """Wait for a new commit that contains some edits, if there is a store and the level needs it.
+        """Request a commit of the shared values that includes all changes up to ``versions``, and wait for it.
+
+        Returns an empty dict immediately if there is no store, or if ``level`` is neither "majority" nor "all".
 
         Returns:
             The versions in the store, by the node that has written them.
@@ -183,8 +188,9 @@ class Quorums:
         Parameters:
             level: how many nodes are needed.
             deadline: end of the time limit.
-            what: what they have to do, for errors; empty if this node waits for values.
-            count: returns the number of nodes that have done it, or whether this node has the values.
+            what: the words after the count in the timeout error, such as "have replied". If empty, the error says that this
+                node has not received all values.
+            count: returns the number of nodes that have replied so far.
             ask: asks the others.
         """
 
@@ -217,5 +223,5 @@ class Quorums:
 
 
 def _includes(versions: VersionMap, others: VersionMap) -> bool:
-    """Whether a node with these versions has all edits of some other versions."""
+    """Whether the version vector ``versions`` covers every change that the version vector ``others`` covers."""
     return all(versions.get(author, 0) >= number for author, number in others.items())

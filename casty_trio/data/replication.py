@@ -106,7 +106,7 @@ class Replicator:
             self._timer.wake()
 
     def change_here(self, change: ValueChange, *, by_client: bool = False) -> None:
-        """Change a value on this node. Then call `send_soon`, or wait for a confirmation."""
+        """Change a value in this node's copy, and queue the change for the other nodes. The caller has it sent."""
         self._unsent += self._replica.change(change, int(self._runtime.env.wall_time() * 1000), by_client=by_client)
 
     def send_soon(self) -> None:
@@ -115,7 +115,10 @@ class Replicator:
 
     @contextmanager
     def collect_replies(self) -> Generator[tuple[int, dict[int, VersionMap]]]:
-        """Yield the number for a new request, and a dict that gets the versions in its replies, by node."""
+        """Collect the replies to one `ReadRequest` or `StoreRequest` while the block runs.
+
+        Yields the number to put into the request, and a dict that fills with the version vector of each reply, by uid.
+        """
         self._last_read = number = self._last_read + 1
         self._reads[number] = {}
         try:
@@ -179,7 +182,11 @@ class Replicator:
     # --- The store ----------------------------------------------------------------------------------------------------
 
     def request_commit(self, storage: DataStorage, number: int, versions: VersionMap) -> None:
-        """Ask the storing node for a commit with the edits up to ``versions``. If that node is silent, also commit here."""
+        """Ask the node that writes to the store to commit all changes up to the version vector ``versions``.
+
+        The reply carries ``number``. This node commits through ``storage`` itself if no other node writes to the store, or
+        if that node has not responded for `STORING_TIMEOUT` seconds.
+        """
         now, uid = self._now(), self._storing_node
         if uid in self.others:
             self.send_edits(confirm=False)  # they have to arrive before the request
@@ -222,7 +229,7 @@ class Replicator:
     # --- Messages -----------------------------------------------------------------------------------------------------
 
     def _tick(self) -> None:
-        """Send new changes to all, and compare the data with the next node if it is time."""
+        """Send this node's new changes to all members. If it is due, also compare copies with a random member."""
         self.send_edits(confirm=False)
         now = self._now()
         if now >= self._compare_at and self.others:
@@ -234,7 +241,7 @@ class Replicator:
             self._forget_removed_members(now)
 
     def _forget_removed_members(self, now: float) -> None:
-        """Drop the versions of removed members that have had no entry for a day.
+        """Drop removed members from the version vector, a day after the last entry that they wrote has disappeared.
 
         No other node can still have their entries: a node that was away for a day starts from the data of the others.
         """
@@ -254,14 +261,14 @@ class Replicator:
         self._compare(*self.others)
 
     def _compare(self, *uids: int) -> None:
-        """Send the versions of this node to others, which reply with theirs."""
+        """Exchange version vectors with these nodes, so that each side can request the changes that it lacks."""
         if self.is_used:
             now = self._now()
             unused = {author: int(now - since) for author, since in self.unused.items()}
             self.send(Versions(self._replica.versions, True, self._has_stored_values, unused), *uids)
 
     def send(self, message: Message, *uids: int) -> None:
-        """Send a message to some nodes. If it is lost, the next comparison repairs that."""
+        """Send a message to these nodes, without retries. The regular comparison of the copies makes up for a loss."""
         reserved = isinstance(message, Versions | protocol.Missing | protocol.ReadRequest)  # these are small and rare
         body = protocol.pack(message)
         for uid in uids:
@@ -302,7 +309,10 @@ class Replicator:
                 pass  # a read that this node may not serve yet, or that is over
 
     async def _send_missing(self, connection: PeerConnection, versions: VersionMap) -> None:
-        """Send another node what it lacks, as fast as it reads, and leave room for the messages of actors."""
+        """Send another node the changes that are newer than its version vector ``versions``.
+
+        The transfer is paced, so that the connection keeps room for the messages of actors.
+        """
         link = connection.link
         max_queued, end = link.session.limits.queue // 4, 0  # the end of the last part, in bytes since the handshake
         part = min(self.part_size, link.session.max_message // 2)  # the other node may take only smaller messages
@@ -331,7 +341,7 @@ class Replicator:
             self.send(protocol.Missing(self._replica.versions), uid)
 
     def _request_rest(self) -> None:
-        """End a transfer of missing edits, and request the next one if another member has reported further edits."""
+        """Note that a member has finished sending missed changes. If any member has still more, request them from it."""
         self._sender, self._sending_until = 0, -math.inf
         for uid, known in self.reported.items():
             if self._replica.lacks(known.versions):

@@ -88,7 +88,7 @@ class StoredRows:
 
 
 class DataStorage:
-    """Reads and writes the stored values while this is the storing node.
+    """Loads the shared values from the store, and writes their changes. Usually, only the oldest member does that.
 
     Parameters:
         calls: calls the store.
@@ -135,7 +135,10 @@ class DataStorage:
         self._wakeup.set()
 
     def request_commit(self, request: Request) -> None:
-        """Write immediately, even if nothing has changed or this is not the storing node."""
+        """Schedule an immediate commit, even if nothing has changed or another node usually writes the values.
+
+        ``request`` is the uid of the waiting node and the number of its request. ``on_stored`` gets it after the commit.
+        """
         if not self._is_unreadable and len(self._requests) < MAX_REQUESTS:
             self._requests[request] = None
             self._wakeup.set()
@@ -143,7 +146,7 @@ class DataStorage:
                 self._pause.cancel()
 
     async def run(self) -> None:
-        """Write changes while this is the storing node, and on request."""
+        """Write changed values to the store until cancelled: regularly if this node is the writer, and else on request."""
         while True:
             await self._wakeup.wait()
             self._wakeup = anyio.Event()
@@ -168,7 +171,10 @@ class DataStorage:
                 self._log.warning("the last changes of shared values were not stored, because the store has not responded")
 
     async def _write(self) -> None:
-        """Claim the rows if necessary, and write all changes. Then `_has_claims` tells whether that was successful."""
+        """Write the changed values to the store. If this node is not yet the rows' only writer, claim and load them first.
+
+        After a failure, `_has_claims` is False, so the next call claims them again.
+        """
         async with self._writing:
             if not self._has_claims:
                 await self._load()
@@ -224,7 +230,7 @@ class DataStorage:
 
 
 def _encode_entries(row: int, entries: Iterable[tuple[EntryId, Entry]]) -> bytes | None:
-    """Encode a row with values; None if there are none."""
+    """Encode the entries of the shared values that belong into one row of the store; None if there are none."""
     part = StatePart(0, row, tuple(sorted(entries, key=lambda item: item[0])))
     return _encode(part) if part.entries else None
 
@@ -235,7 +241,7 @@ def _encode(part: StatePart) -> bytes:
 
 
 def decode_values(row: int, content: bytes) -> StatePart:
-    """Decode a row.
+    """Decode the shared values in one row of the store. ``row`` is its number, for the error message.
 
     Raises:
         ProtocolError: it is damaged.

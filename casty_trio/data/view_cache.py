@@ -25,7 +25,10 @@ class ViewCache:
         self._current: dict[Place, dict[ValueName, View]] = {}  # the kept views that have all changes
 
     def value(self, name: ValueName, *, in_own_thread: bool) -> Any:
-        """Return a decoded value. Calls from other threads do not update the cache, because the entries may change."""
+        """Return a shared value, decoded.
+
+        ``in_own_thread`` tells whether the caller runs in the node's thread. Only then is it safe to update the cache.
+        """
         place = name.key, name.field
         view = self._current.get(place, {}).get(name)
         if view is None or view.reader.knows_more_classes():

@@ -53,10 +53,10 @@ class BarrierCall(msgspec.Struct, eq=False):
 
 
 class BarrierService:
-    """The barriers as one node sees them.
+    """Implements `ClusteredActorSystem.barrier` on one node. Each waiting call, a *party*, is a replicated registry entry.
 
     Attributes:
-        releases: the releases that this node has added, until their parties have continued.
+        releases: the registry entries with which this node, as the oldest member, tells parties to continue.
     """
 
     def __init__(self, cluster: ClusterService, registry: RegistryService) -> None:
@@ -92,7 +92,10 @@ class BarrierService:
             self._continue_released()
 
     def changed(self, keys: Collection[str] = (BARRIERS,)) -> None:
-        """Schedule a review of the barriers, after a change of the members or of the registry entries under ``keys``."""
+        """Wake the task that checks whether waiting calls may continue, after a change of the members or the registry.
+
+        ``keys`` are the registry keys that have changed. Nothing happens unless the key of the barriers is among them.
+        """
         if BARRIERS in keys:
             remote = self._registry.state.remote_entries(BARRIERS)  # read now: releases may be gone before the next review
             self._released |= {(entry.group, entry.incarnation): entry.path for _, entry in remote if entry.group}
@@ -124,7 +127,7 @@ class BarrierService:
             call.end(type(error)(*error.args))  # a copy for each caller, because raising an exception changes its traceback
 
     def _review(self) -> None:
-        """Update the parties and, on the coordinator, release those of complete rounds."""
+        """Read which calls wait at barriers. On the oldest member, also release them where enough have arrived."""
         self._update_parties()
         if self._is_coordinator():
             self._release_rounds()
@@ -132,7 +135,7 @@ class BarrierService:
         self._registry.state.flush()
 
     def _continue_released(self) -> None:
-        """Let the released parties of this node continue."""
+        """Wake the `barrier` calls of this node that the oldest member has released, or refused for a different ``n``."""
         own_uid = str(self._cluster.runtime.uid)
         for entry, call in self._calls.items():
             path = self._released.get((own_uid, entry.incarnation))
@@ -140,7 +143,7 @@ class BarrierService:
                 call.end(None if path == entry.path else _refusal(entry.path, path))
 
     def _update_parties(self) -> None:
-        """Read the waiting parties from the registry, and remove the releases of parties that have continued."""
+        """Read from the registry which `barrier` calls wait on any node, and drop the records of calls that have ended."""
         own_uid = str(self._cluster.runtime.uid)
         waiting = {(own_uid, entry.incarnation): entry.path for entry in self._calls}
         remote = self._registry.state.remote_entries(BARRIERS)
@@ -169,7 +172,10 @@ class BarrierService:
         return oldest == cluster.self_node and not cluster.gossip.ended
 
     def _release_rounds(self) -> None:
-        """Mark parties as released when ``n`` of them wait at a barrier, and as refused if they have another ``n``."""
+        """Mark waiting calls as released, in groups of the size ``n`` that they have passed to `barrier`.
+
+        A call whose ``n`` differs from that of the first waiting call is marked as refused.
+        """
         unreachable = {str(member.uid) for member in self._cluster.state.unreachable}
         rounds: dict[str, list[PartyId]] = {}  # the parties that have arrived, by the name of the barrier
         for party, path in self._waiting.items():
@@ -186,7 +192,10 @@ class BarrierService:
                 arrived.clear()
 
     def _add_releases(self) -> None:
-        """Add a registry entry for each released party that still waits, even if an earlier coordinator released it."""
+        """Tell the nodes of released `barrier` calls that these may continue, by adding a registry entry for each.
+
+        This includes calls that a previous coordinator has released, because its entries have disappeared with it.
+        """
         try:
             for party, path in self._released.items():
                 if party in self._waiting and party not in self.releases:
@@ -200,6 +209,9 @@ class BarrierService:
 
 
 def _refusal(path: str, expected: str) -> SettingsError:
-    """The error for a party whose ``n`` differs from the ``n`` of the parties that already wait at the barrier."""
+    """The error for a `barrier` call whose ``n`` differs from that of the calls that already wait.
+
+    ``path`` describes this call and ``expected`` the others, both as ``"<barrier>/<n>"``.
+    """
     (name, n), (_, others) = path.split("/"), expected.split("/")
     return SettingsError(f"others wait at {name!r} for {others} parties, not for {n}")

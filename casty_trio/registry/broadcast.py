@@ -46,7 +46,7 @@ NO_MEMBER: Final = "no member of the cluster is up here"
 def spawn_broadcasted(
     cluster: ClusterService, broadcasted: Broadcasted[Any], name: str | None, mailbox: Mailbox | None
 ) -> ActorRef[Any]:
-    """Start the actor of this node, and return the ref to those of all members."""
+    """Spawn this node's actor of a broadcasted behaviour. Returns a ref that sends to that actor on every member."""
     if name is None:
         raise UsageError("a broadcasted behaviour needs a name: the other nodes spawn it under the same")
     cluster.node.codec.register_handled(broadcasted.message_types, f"the behaviour of {name!r}")
@@ -55,7 +55,7 @@ def spawn_broadcasted(
 
 
 class BroadcastPolicy(ActorPolicy):
-    """The policy for the actor of a broadcasted behaviour on this node. An escalated failure stops only this actor."""
+    """Supervision for a broadcasted actor: an escalated failure stops only that actor, and goes no further."""
 
     __slots__ = ()
     stops_escalation: ClassVar[bool] = True

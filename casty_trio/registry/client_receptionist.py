@@ -40,7 +40,7 @@ M = TypeVar("M")
 
 
 class NamedClientReceptionist(ClientReceptionist):
-    """Registers what clients with this receptionist's name can reach."""
+    """Exposes actors and topics to clients. A client reaches them only if it gives the name of this receptionist."""
 
     def __init__(self, cluster: ClusterService, subscriptions: SubscriberTable, followed: FollowService, name: str) -> None:
         self._cluster = cluster
@@ -84,12 +84,12 @@ class NamedClientReceptionist(ClientReceptionist):
 
 
 def _client_key(receptionist: str, target: str, *, topic: bool) -> str:
-    """The reserved key of a path or topic for clients. It has the length of the receptionist's name, to be unambiguous."""
+    """The registry key under which a receptionist exposes ``target`` to clients: a topic if ``topic``, else a path."""
     return f"{RESERVED}{len(receptionist)}{'t' if topic else 'p'}{receptionist}{target}"
 
 
 def _event_fields(connection: PeerConnection) -> tuple[str, int, str, int]:
-    """The fields of the events about a client."""
+    """The id, uid, host and port of a client: the arguments of `ClusterClientUp` and `ClusterClientUnreachable`."""
     peer = connection.link.peer
     return peer.node_id, peer.uid, peer.host, peer.port
 

@@ -1,4 +1,4 @@
-"""The receiving side of followed topics: a contact follows the topics of its clients at all other members.
+"""Subscribes this node, at all other members, to the topics that its clients and tasks follow.
 
 A `Feed` is one such topic, and a `Source` is one such member. A feed is *ready* when all sources have confirmed it. From
 then on, it passes on each message, or reports that messages may be missing:
@@ -35,7 +35,7 @@ CONFIRM_TIMEOUT: Final = 2.0
 
 
 class Source(msgspec.Struct, eq=False):
-    """Another member, which may publish.
+    """Another member, from which this node receives the messages that are published there to followed topics.
 
     Attributes:
         outbox: writes to its connection; None while there is none.
@@ -53,12 +53,12 @@ class Source(msgspec.Struct, eq=False):
 
 
 class Feed(msgspec.Struct, eq=False):
-    """A topic that this node follows at all other members.
+    """This node's subscription to one topic at all other members. Its clients and tasks that follow the topic share it.
 
     Attributes:
         number: identifies the feed in frames. A later feed of the same topic has another number.
-        unconfirmed: the sources whose confirmation is expected.
-        timeout: makes the feed ready without them; None when it is ready.
+        unconfirmed: the members that have not confirmed the subscription yet.
+        timeout: ends the wait for these members; None once the wait is over, and messages are passed on.
         in_gap: whether the messages of a source are missing now, according to the last report.
     """
 
@@ -74,12 +74,12 @@ class Feed(msgspec.Struct, eq=False):
 
 
 class Feeds:
-    """The topics that this node follows at the other members.
+    """Subscribes to topics at all other members for this node's clients and tasks, and detects lost messages.
 
     Parameters:
         cluster: the membership of this node.
-        report: called with a topic, the number of missed messages (None if unknown) and `Feed.in_gap`, when the feed becomes
-            ready and at each later change.
+        report: called with a topic, the number of missed messages (None if unknown), and whether messages are still being
+            missed. The first call means that the subscription is established.
     """
 
     def __init__(self, cluster: ClusterService, report: Callable[[str, int | None, bool], None]) -> None:
@@ -93,7 +93,7 @@ class Feeds:
     # --- Feeds --------------------------------------------------------------------------------------------------------
 
     def follow(self, topic: str) -> Feed:
-        """Return the feed of a topic. If there is none, request the topic from all sources."""
+        """Subscribe to a topic at all other members, unless this node has done so already. Returns the subscription."""
         return self._by_topic.get(topic) or self._open(topic)
 
     def _open(self, topic: str) -> Feed:
@@ -111,7 +111,7 @@ class Feeds:
         return feed
 
     def unfollow(self, topic: str) -> None:
-        """End the feed of a topic, after its last follower."""
+        """Unsubscribe from a topic at all other members. Called when no client or task of this node follows it any more."""
         feed = self._by_topic.pop(topic)
         del self._by_number[feed.number]
         if not self._by_topic:  # an empty dict keeps the memory of its largest size otherwise
@@ -124,11 +124,18 @@ class Feeds:
                 source.outbox.put(feed.number, Unfollow(feed.number))
 
     def is_ready(self, topic: str) -> bool:
-        """Whether a topic has a feed, and its followers may get messages. A message also confirms their subscription."""
+        """Whether this node has subscribed to a topic, and all other members have confirmed that or have timed out.
+
+        Before that, followers must get no message, because they would take it as the confirmation.
+        """
         return topic in self._by_topic and self._by_topic[topic].is_ready
 
     def on_report(self, connection: PeerConnection, number: int, missed: int | None) -> str | None:
-        """Handle a member's confirmation of a feed, or its count of dropped messages. Returns the topic of a ready feed."""
+        """Record that a member has confirmed the subscription ``number``, and tell followers if it has dropped messages.
+
+        ``missed`` is their count; None if unknown. Returns the topic if its messages may be passed on. Returns None if the
+        subscription has ended, or still waits for other members.
+        """
         feed, source = self._by_number.get(number), self._sources.get(connection.link.peer.uid)
         if feed is None or source is None:
             return None
@@ -169,7 +176,7 @@ class Feeds:
     # --- Sources ------------------------------------------------------------------------------------------------------
 
     def update_sources(self) -> None:
-        """Subscribe at newly connected members, and report a gap for members that are disconnected or removed."""
+        """Subscribe at newly connected members. If a member is disconnected or removed, warn followers of lost messages."""
         cluster = self._cluster
         for uid in cluster.by_uid:
             if uid not in self._sources and uid != cluster.runtime.uid:
@@ -188,7 +195,7 @@ class Feeds:
                     self._attach(source, connection)
 
     def on_stopped(self, connection: PeerConnection) -> None:
-        """Note that a member has stopped publishing, so that the end of its connection is not reported as a gap."""
+        """Record that a member has sent its last message, so that followers get no `Lagged` when it disconnects."""
         source = self._sources.get(connection.link.peer.uid)
         if source is not None and source.connection is connection:
             source.has_stopped = True
@@ -199,7 +206,7 @@ class Feeds:
             self._lose(source)
 
     def _attach(self, source: Source, connection: PeerConnection) -> None:
-        """Request all feeds on a new connection."""
+        """Subscribe to all topics that this node follows, on a new connection to the member ``source``."""
         source.outbox, source.is_lost = FrameWriter(connection, FrameKind.FOLLOW), False
         for feed in self._by_number.values():
             if not feed.is_ready and source not in feed.unconfirmed:
@@ -207,7 +214,7 @@ class Feeds:
             source.outbox.put(feed.number, Follow(feed.number, feed.topic, late=feed.is_ready))
 
     def _lose(self, source: Source) -> None:
-        """Stop expecting messages from a publishing node. Report a gap to followers, unless it has shut down cleanly."""
+        """Stop expecting messages from a member. Followers get a `Lagged`, unless the member has shut down cleanly."""
         source.outbox, source.is_lost = None, not source.has_stopped
         for feed in self._by_number.values():
             has_missed = feed.is_ready and (source.is_lost or source in feed.unconfirmed)

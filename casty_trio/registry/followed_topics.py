@@ -96,7 +96,7 @@ class FollowService:
             self.feeds.update_sources()
 
     def stop_publishing(self) -> None:
-        """Tell the other nodes that this one publishes nothing more. Then the end of its connections is no gap."""
+        """Tell the other nodes that this one publishes nothing more, so that they report no loss when it disconnects."""
         self._nodes.flush()
         for connection in self._node.connections:
             if connection.peer is not None:
@@ -109,7 +109,10 @@ class FollowService:
         self._registered.setdefault(receptionist, RegisteredTopics()).add(text, prefix=prefix)
 
     def unregister(self, receptionist: str, text: str, *, prefix: bool) -> None:
-        """Remove a name or a prefix, and end the subscriptions that no other one allows."""
+        """Stop letting clients follow the topic named ``text`` or, with ``prefix``, the topics that start with it.
+
+        Existing subscriptions end, unless another registration of their receptionist still covers them.
+        """
         if receptionist in self._registered:
             self._registered[receptionist].remove(text, prefix=prefix)
         for topic in [each for each in self._clients.topics() if each.startswith(text)] if prefix else [text]:
@@ -138,7 +141,10 @@ class FollowService:
 
     @asynccontextmanager
     async def follow(self, topic: str, capacity: int) -> AsyncGenerator[AsyncIterator[Any]]:
-        """See `PubSub.follow`."""
+        """Follow a topic for a task of this node while the block runs. Yields an iterator over the published messages.
+
+        Up to ``capacity`` messages may wait in it. A `Lagged` replaces further ones.
+        """
         follower = LocalFollower(capacity)
         feed = self.feeds.follow(topic)
         self.tasks.add(topic, follower)
@@ -186,7 +192,7 @@ class FollowService:
     # --- Messages -----------------------------------------------------------------------------------------------------
 
     def check(self, topic: str, message: object) -> None:
-        """Check a message before anybody gets it.
+        """Check that a message can be published to a topic, before any subscriber gets it.
 
         Raises:
             EncodeError: it cannot be sent to the other nodes that follow the topic.
@@ -229,7 +235,10 @@ class FollowService:
                 raise ProtocolError("a node must not refuse the subscription of another node")
 
     def _on_published(self, connection: PeerConnection, body: memoryview) -> None:
-        """Pass a message of another node on. It stays encoded for clients, so this node need not have its type."""
+        """Deliver a message that another node has published to the clients and tasks that follow its topic here.
+
+        It stays encoded for clients, so this node need not have its class.
+        """
         frame, node = messages.unpack(PublishedFrame, body), self._node
         topic = self.feeds.on_report(connection, frame.number, frame.missed)
         if topic is not None:
@@ -247,7 +256,7 @@ class FollowService:
 
 
 def confirm_delivery(connection: PeerConnection, publication: int, count: int) -> None:
-    """Tell a publishing node how many subscribers have received its message."""
+    """Tell a publishing node that ``count`` subscribers have received its message with the number ``publication``."""
     with suppress(LinkFullError, LinkClosedError):  # then the publisher waits until its timeout
         connection.link.write_control(FrameKind.DELIVERED, messages.pack(messages.Delivered(publication, count)))
 
@@ -258,7 +267,7 @@ def _unregistered_error(topic: str) -> UnknownActorError:
 
 
 def _refuse(connection: PeerConnection, number: int, error: Exception) -> None:
-    """Refuse or end the subscription of a client. If there is no room even for that, the connection ends."""
+    """Tell a client that its subscription ``number`` is refused or has ended. Close the connection if it is full."""
     try:
         connection.link.write_reserved(FrameKind.FOLLOWING, messages.pack(FollowRefused(messages.nack_of(number, error))))
     except LinkClosedError:

@@ -1,4 +1,4 @@
-"""The tasks of a node that follow topics; see `PubSub.follow`. They share the feeds with the clients of the node."""
+"""Delivers published messages to the tasks of this node that are in a `PubSub.follow` block."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ class LocalFollower(BufferedEvents):
         self.ready: anyio.Event = anyio.Event()
 
     def report(self, missed: int | None, in_gap: bool) -> None:
-        """Queue a `Lagged` if messages were missed, or are missing now. The first call lets the task enter its block."""
+        """Queue a `Lagged` if messages were lost. The first call also lets the task enter its ``follow`` block.
+
+        ``missed`` is their number; None if unknown. ``in_gap`` means that messages are still being lost.
+        """
         if missed != 0 or in_gap:
             self.lag(missed or None)
         self.ready.set()

@@ -29,7 +29,7 @@ from casty_trio.transport.frames import FrameKind
 
 
 class ReceptionistService(RemoteListings):
-    """The services of all nodes, as one node sees them."""
+    """Shares the actors that are registered under service keys with the other nodes and with clients."""
 
     def __init__(self, cluster: ClusterService) -> None:
         self.cluster: ClusterService = cluster

@@ -49,7 +49,7 @@ class RegistryEntry(msgspec.Struct, frozen=True, array_like=True, order=True):
     """A registered actor.
 
     Attributes:
-        key: the name of a service or topic. An empty topic stands for the path of the actor.
+        key: the name of a service or topic; empty if the actor is registered to be found by its path.
         path: the path of the actor on its node.
         incarnation: the incarnation of the actor.
         group: the subscriber group; empty for none.
@@ -67,7 +67,7 @@ class RegistryEntry(msgspec.Struct, frozen=True, array_like=True, order=True):
 
     @property
     def lookup_key(self) -> str:
-        """The key under which nodes look up the entry. It differs from `key` for entries that stand for a path."""
+        """The key under which nodes look up the entry: its service or topic or, if it has none, "$" and the actor's path."""
         return self.key or path_key(self.path)
 
 
@@ -80,7 +80,7 @@ Entries: TypeAlias = Annotated[tuple[RegistryEntry, ...], Meta(max_length=MAX_EN
 
 
 class FullBucket(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """A whole bucket, from its owner or from another node that has it."""
+    """A message with all registry entries of the node ``uid``. Any node that has a copy of them may send it."""
 
     uid: Uid
     version: Version
@@ -88,7 +88,7 @@ class FullBucket(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class BucketDelta(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The changes of the sender's own bucket since the version ``base``."""
+    """A message with the registry entries that the sender has added and removed between ``base`` and ``version``."""
 
     base: Version
     version: Version
@@ -97,7 +97,7 @@ class BucketDelta(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class BucketVersions(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """The versions of buckets that the sender has.
+    """Tells another node which version of each node's entries (its *bucket*) the sender has, to detect lost updates.
 
     Attributes:
         versions: the uid and version of each bucket that was ever changed.
@@ -109,7 +109,7 @@ class BucketVersions(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class RequestBuckets(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Requests whole buckets."""
+    """Requests all registry entries of the nodes with these uids. The reply is a `FullBucket` for each."""
 
     uids: Annotated[tuple[Uid, ...], Meta(max_length=MAX_NODES)]
 
@@ -125,7 +125,7 @@ unpack: Final[StrictDecoder[Message]] = strict_decoder(Message, "a registry mess
 
 
 class Bucket:
-    """The entries of one node, in one version."""
+    """The registry entries of one node, with a version number that rises at each change."""
 
     __slots__ = ("entries", "text", "version")
 
@@ -135,7 +135,7 @@ class Bucket:
         self.text: int = 0
 
     def change(self, removed: Collection[RegistryEntry], added: Collection[RegistryEntry]) -> None:
-        """Remove entries that exist, and add entries that do not.
+        """Remove and add entries. The caller ensures that all of ``removed``, and none of ``added``, are in the bucket.
 
         Raises:
             ProtocolError: the bucket would be too large. It is unchanged.
@@ -151,11 +151,11 @@ class Bucket:
 
 
 class Registry:
-    """The registry as one node sees it.
+    """One node's copy of which actors are registered under which keys on all nodes. It does no I/O itself.
 
     Parameters:
         uid: this node.
-        interval: seconds between two messages with the versions of all buckets.
+        interval: seconds between two comparisons of this copy with that of another member.
         send: sends a message to a member, or drops it if there is no connection.
         changed: called with the keys under which entries of other nodes have changed.
 
@@ -209,9 +209,9 @@ class Registry:
         return (uid, path, incarnation) in self._entry_counts
 
     def versions(self) -> tuple[tuple[int, int], ...]:
-        """The uid and version of each bucket that was ever changed, sorted.
+        """Pairs of a node's uid and the version of its entries in this copy, sorted. Nodes at version 0 are left out.
 
-        Unsent changes do not count. Otherwise, members would request the whole bucket as long as it keeps changing.
+        For this node, it is the last version that was sent. Otherwise, members would take unsent changes for lost ones.
         """
         versions = {uid: bucket.version for uid, bucket in self._buckets.items()} | {self.uid: self._sent_version}
         return tuple(sorted(each for each in versions.items() if each[1]))
@@ -247,7 +247,11 @@ class Registry:
             self._record(entry, self._added, self._removed)
 
     def _record(self, entry: RegistryEntry, opposite: dict[RegistryEntry, None], changes: dict[RegistryEntry, None]) -> None:
-        """Add an entry to the unsent ``changes``, unless it cancels out an unsent ``opposite`` change."""
+        """Record the addition or removal of an entry for the next `flush`, and raise this node's version.
+
+        ``changes`` has the unsent changes of the same kind, and ``opposite`` those of the other kind. If the entry is in
+        ``opposite``, the two changes cancel out.
+        """
         if opposite.pop(entry, self) is self:
             changes[entry] = None
         self._own.version += 1
@@ -264,7 +268,10 @@ class Registry:
     # --- Members and time ---------------------------------------------------------------------------------------------
 
     def set_members(self, now: float, uids: Iterable[int]) -> None:
-        """Set the members, with or without this node. The buckets of removed members are dropped."""
+        """Update the members: request the entries of new ones, and drop those of removed ones.
+
+        It does not matter whether ``uids`` includes this node.
+        """
         before, self._members = self._members, tuple(sorted(set(uids) - {self.uid}))
         self._buckets.update({uid: Bucket() for uid in self._members if uid not in before})
         changed: set[str] = set()
@@ -282,12 +289,12 @@ class Registry:
                 self._send(uid, RequestBuckets((uid,)))  # what it has sent so far was ignored
 
     def connected(self, uid: int) -> None:
-        """Send the version of the own bucket on a new connection, because messages on the last one may be lost."""
+        """Tell a newly connected member the version of this node's entries, so that it can request missed changes."""
         if uid in self._members and self._sent_version:
             self._send(uid, BucketVersions(((self.uid, self._sent_version),), whole=False))
 
     def tick(self, now: float) -> None:
-        """Send all versions to the next member, if it is time."""
+        """If it is due, send the versions of all nodes' entries to one member, each in turn, to detect lost updates."""
         if now >= self.next_wakeup:
             self.next_wakeup = now + self._interval
             versions = self.versions()
@@ -324,7 +331,10 @@ class Registry:
                 pass  # an old delta
 
     def _compare(self, sender: int, theirs: dict[int, int], *, whole: bool) -> None:
-        """Request the buckets of which the sender has newer versions. If its list is ``whole``, send the ones it lacks."""
+        """Request the entries of all nodes of which ``sender`` has a newer version. ``theirs`` has its versions by uid.
+
+        ``whole`` means that ``theirs`` covers all nodes. Then the sender also gets the entries that are newer here.
+        """
         if whole:
             newer = [uid for uid, version in self.versions() if version > theirs.get(uid, 0)]
             self._send_buckets(sender, [uid for uid in newer if uid != sender])
@@ -347,7 +357,7 @@ class Registry:
     def _change_bucket(
         self, uid: int, version: int, removed: Iterable[RegistryEntry], added: Iterable[RegistryEntry]
     ) -> set[str]:
-        """Remove entries that exist, add entries that do not, and return the changed keys."""
+        """Update the copy of the entries of the node ``uid`` to ``version``. Returns the keys whose entries have changed."""
         bucket = self._buckets[uid]
         removed = [entry for entry in dict.fromkeys(removed) if entry in bucket.entries]
         added = [entry for entry in dict.fromkeys(added) if entry not in bucket.entries]

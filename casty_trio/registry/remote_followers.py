@@ -47,7 +47,10 @@ class FrameWriter(Generic[F]):
         self._is_scheduled = False
 
     def put(self, number: int, frame: F, *, later: bool = False) -> None:
-        """Write a frame, in place of one that waits for the same subscription. ``later`` delays it until the next retry."""
+        """Write a frame for the subscription ``number``, or queue it. It replaces a queued frame of that subscription.
+
+        With ``later``, it waits up to `RETRY_INTERVAL` seconds even if the connection has room.
+        """
         self.waiting[number] = frame
         if not self._is_scheduled:
             self._schedule() if later else self._retry()
@@ -83,7 +86,7 @@ class RemoteSubscription(msgspec.Struct, eq=False):
         number: the number that the follower has chosen.
         topic: the name of the topic.
         receptionist: the receptionist that lets a client follow the topic.
-        in_gap: see `Following`.
+        in_gap: whether the messages of some publishing node do not arrive at the moment.
     """
 
     outbox: FrameWriter[Following]
@@ -93,12 +96,19 @@ class RemoteSubscription(msgspec.Struct, eq=False):
     in_gap: bool = False
 
     def report(self, missed: int | None, *, later: bool = False) -> None:
-        """Confirm the subscription, and report missed messages: 0 for none, None for an unknown number."""
+        """Confirm the subscription, and report missed messages: 0 for none, None for an unknown number.
+
+        With ``later``, the frame waits a moment, so that one frame can report several losses.
+        """
         frame = Following(self.number, add_counts(self._unreported(), missed), self.in_gap)
         self.outbox.put(self.number, frame, later=later)
 
     def send(self, name: str, body: bytes, publication: int) -> None:
-        """Write an encoded message. The errors are those of `Link.write`."""
+        """Send a published message to the follower. Raises if the connection is full or closed.
+
+        ``name`` is the wire name of its class, and ``body`` the encoded message. ``publication`` is the number with which
+        the follower confirms it; 0 for no confirmation.
+        """
         frame = PublishedFrame(self.number, self._unreported(), publication, name, messages.raw(body))
         self.outbox.connection.link.write(FrameKind.PUBLISHED, messages.pack(frame))
         if self.number in self.outbox.waiting:
@@ -110,7 +120,7 @@ class RemoteSubscription(msgspec.Struct, eq=False):
 
 
 class Followers:
-    """Subscriptions, by topic and by connection.
+    """Tracks which connected clients or nodes follow which topics, and sends them the published messages.
 
     Parameters:
         node: this node.
@@ -172,7 +182,7 @@ class Followers:
         self._outboxes.pop(connection, None)
 
     def report(self, topic: str, missed: int | None, in_gap: bool) -> None:
-        """Tell all followers of a topic how many messages they missed (None if unknown), and whether a gap continues."""
+        """Tell all followers of a topic how many messages they missed (None if unknown), and if the loss continues."""
         for subscription in self.of(topic):
             subscription.in_gap = in_gap
             subscription.report(missed)
@@ -181,6 +191,8 @@ class Followers:
         """Send a message to all subscriptions of a topic, and return the connections that have taken it.
 
         A copy that cannot be sent becomes a dead letter, and its follower learns that it has missed a message.
+
+        ``publication`` is the number with which the receivers confirm the message; 0 for no confirmation.
         """
         node, taken = self._node, list[PeerConnection]()
         for subscription in list(self.of(topic)):
@@ -197,6 +209,6 @@ class Followers:
         return taken
 
     def flush(self) -> None:
-        """Write all reports that wait for room, because the connections end soon."""
+        """Write the queued confirmations and notices of lost messages, even to full connections. Called at shutdown."""
         for outbox in self._outboxes.values():
             outbox.flush()

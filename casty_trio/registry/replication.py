@@ -27,7 +27,7 @@ class RegistryService:
 
     Parameters:
         cluster: the membership of this node.
-        kind: the kind of frames.
+        kind: the `FrameKind` of its messages: SERVICES or TOPICS.
         changed: called immediately with the keys under which entries have changed, but not by `add` and `remove`.
 
     Attributes:
@@ -50,7 +50,7 @@ class RegistryService:
         return Registry(self._cluster.runtime.uid, COMPARE_INTERVAL, self._send, self._changed)
 
     async def run(self) -> None:
-        """Send changes, and compare with other members when it is time."""
+        """Send this node's changes to all members, and regularly compare registries with one of them, until cancelled."""
         await self._timer.run()
 
     def add(self, entry: RegistryEntry) -> None:
@@ -107,7 +107,7 @@ class RegistryService:
         self.state.receive(connection.link.peer.uid, protocol.unpack(body))
 
     def _send(self, uid: int, message: Message) -> None:
-        """Send a message. If it is lost, the next comparison repairs that."""
+        """Send a message to a member, without retries. The regular comparison of the registries makes up for a loss."""
         self._cluster.connections.write(
             uid, self._kind, protocol.pack(message), "the list of the services and topics on this node"
         )

@@ -21,7 +21,10 @@ class TopicDelivery:
         cluster.node.handlers[FrameKind.DELIVER] = self._on_deliver
 
     def deliver(self, message: object, recipients: list[Recipient], path: str, why: str) -> int:
-        """Send a message to its recipients, and return their number. If there is none, it is a dead letter for ``path``."""
+        """Send a message to all recipients, and return their number.
+
+        If there are none, it becomes a dead letter, with ``path`` as its destination and ``why`` as the reason.
+        """
         check_usable(self._cluster.runtime)
         self.deliver_to(recipients, message)
         if not recipients:

@@ -1,4 +1,4 @@
-"""The actors that have subscribed to topics, or were put at paths, on all nodes. Selects the recipients of a message."""
+"""Selects the recipients of a message to a topic or a path, among the actors that all nodes have registered."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class TopicSubscribers(msgspec.Struct):
 
 
 class SubscriberTable:
-    """The subscribers by key. A key is the name of a topic, a `path_key`, or a reserved key for clients.
+    """The subscribed actors of all nodes, by key. A key stands for a topic or a path, for nodes or for clients.
 
     Parameters:
         cluster: the membership of this node.
@@ -91,7 +91,10 @@ class SubscriberTable:
         self.invalidate((key,))
 
     def _entry(self, key: str, ref: ActorRef[Any], group: str | None) -> tuple[Subscriber, RegistryEntry]:
-        """The actor of this node behind a ref, and the entry of its subscription."""
+        """Return the local actor behind a ref, and the registry entry that would subscribe it under ``key``.
+
+        Raises `UsageError` if the ref is not an actor of this node.
+        """
         if group is not None:
             check_text("group", group)
         subscriber = ref if isinstance(ref, LocalRef) else registered_actor(ref)  # paths lead to singletons on any node
@@ -131,7 +134,7 @@ class SubscriberTable:
         return [*subscribers.all, *(self._pick(members) for _, members in sorted(subscribers.groups.items()))]
 
     def at_path(self, key: str) -> list[Recipient]:
-        """The actors under a `path_key` or a reserved key.
+        """The actors that are registered at one path, on all nodes. ``key`` is the registry key of that path.
 
         If several nodes have registered the same singleton or sharded type, only this node's ref is used: each message must
         arrive once, and by way of other nodes, messages could overtake each other.
@@ -140,7 +143,10 @@ class SubscriberTable:
         return [each for each in found if is_forwarding_ref(each)] or found
 
     def one_of(self, actors: list[Recipient], *, local_affinity: bool) -> list[Recipient]:
-        """Select one of several actors; with ``local_affinity``, one of this node if possible."""
+        """Select one of several actors; with ``local_affinity``, one of this node if possible.
+
+        Returns a list with that actor, or an empty list if there are no actors.
+        """
         local: list[Recipient] = [each for each in actors if local_affinity and not isinstance(each, ActorAddress)]
         return [self._pick(local or actors)] if actors else []
 
@@ -173,7 +179,7 @@ def topic_subscriber(ref: ActorRef[Any]) -> ActorRef[Any]:
 
 
 def topic_key(topic: Topic[Any] | str) -> str:
-    """The key of a topic inside the cluster: its name."""
+    """Return the name of a topic, as its registry key. Names that start with "$" are reserved, and are refused."""
     name = topic_name(topic)
     if name.startswith(RESERVED):
         refuse("topic", name, f"a name that does not start with {RESERVED}")

@@ -62,7 +62,7 @@ M = TypeVar("M")
 
 
 class PendingConfirmation:
-    """A confirmed publication, while nodes have not replied.
+    """Collects the replies of other nodes for one call of `publish_confirmed`.
 
     Attributes:
         delivered: how many subscribers have received it so far.
@@ -186,7 +186,11 @@ class TopicService(PubSub):
         return copies
 
     def _prepare(self, topic: str, message: object) -> tuple[list[Recipient], int]:
-        """Check a publication, and return its recipients and the number of its copies. Without any, it is a dead letter."""
+        """Check that a message can be published. Returns the actors that are to get it, and the number of copies.
+
+        There is one copy for each actor, and one for each node whose clients or tasks follow the topic. With no copies, the
+        message becomes a dead letter, unless the topic is registered for clients.
+        """
         check_usable(self.cluster.runtime)
         self.followed.check(topic, message)
         recipients = self.subscriptions.recipients(topic)

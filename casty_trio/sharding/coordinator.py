@@ -86,7 +86,7 @@ def can_host(member: Member, role: str) -> bool:
 
 
 class MoveStarted(msgspec.Struct, frozen=True):
-    """A shard starts to move."""
+    """Reports that a shard starts to move from the node with the uid ``owner`` to the one with the uid ``target``."""
 
     shard: int
     owner: int
@@ -94,7 +94,10 @@ class MoveStarted(msgspec.Struct, frozen=True):
 
 
 class MoveEnded(msgspec.Struct, frozen=True):
-    """A move has ended. `owner` is the uid of the current owner: the target, if the shard has moved; 0 for none."""
+    """Reports that the move of a shard has succeeded or failed, after ``seconds``.
+
+    ``target`` is the uid of the node that was to get the shard. ``owner`` is the uid of the node that has it now, or 0.
+    """
 
     shard: int
     owner: int
@@ -146,17 +149,25 @@ class RebalanceThrottle:
         self._attempts.happened(now, shard)
 
     def may_leave_at(self, shard: int) -> float:
-        """The time from which a shard may move if it must leave its node."""
+        """The earliest time for the next attempt to move a shard off a leaving node.
+
+        Unlike in a rebalance, the pause after the last attempt is at most `LEAVING_PAUSE` seconds.
+        """
         return min(self.movable_at(shard), self._attempts.of(shard)[1] + LEAVING_PAUSE)
 
     def movable_at(self, shard: int) -> float:
-        """The earliest time for the next move of a shard. The pause doubles with each attempt; the first one has none."""
+        """The earliest time at which a rebalance may move a shard.
+
+        The first attempt may start immediately. The pause after an attempt doubles each time.
+        """
         times, last = self._attempts.of(shard)
         return last + min(self._min_stay * 2.0 ** min(times - 1, 30), self._max_stay)
 
 
 class AllocationStability:
-    """Tracks whether the allocation is final, and which used shards may move. A shard is used from its first entity on.
+    """Tracks whether rebalancing is finished (`is_final`), and which shards with entities it may still move.
+
+    A shard is *used* once an entity has started in it. Its move loses states in memory, so such moves are restricted.
 
     The two facts change independently:
 
@@ -184,20 +195,23 @@ class AllocationStability:
         self.changed_at: float = -math.inf
 
     def reset(self, now: float) -> None:
-        """Let all used shards move until the strategy wants no more moves. Called when members or hosts change."""
+        """Start a new period of rebalancing, after a change of the members or hosts.
+
+        In this period, even shards with entities may move. It ends when the strategy wants no more moves.
+        """
         self.is_final, self.movable_before, self.changed_at = False, math.inf, now
 
     def has_waited(self, now: float) -> bool:
-        """Whether `rebalance_interval` has passed since the last `reset`.
+        """Whether `rebalance_interval` has passed since the last change of the members or hosts.
 
-        Then used shards may move, and the allocation may become final although some members have not spawned the type.
+        Until then, a rebalance moves only shards without entities, and waits for members that have not spawned the type.
         """
         return now >= self.changed_at + self._settings.rebalance_interval
 
     def rebalanced(self, now: float, strategy: AllocationStrategy, *, wants_more: bool) -> None:
-        """Decide whether the allocation is final, after a rebalance that has left no shard moving.
+        """Update `is_final`, which tells regions that shards stay where they are. Called when no shard is moving.
 
-        ``wants_more`` is True if the strategy wants moves that have to wait.
+        ``wants_more`` is True if the strategy wants further moves, which are not allowed yet.
         """
         final_by = self.changed_at + self._settings.hand_off_timeout
         # A strategy of the program may want moves for ever, so `is_final` does not wait for the end of its moves.
@@ -223,13 +237,13 @@ def describe_config(num_shards: int, role: str) -> str:
 
 
 class RegisteredRegion(msgspec.Struct):
-    """The region of a member that sends messages to shards, and has reported to the current term.
+    """The coordinator's record of one member's region: its shards, and which assignments it has received.
 
     Attributes:
         report: its last report.
         since: the time when it started to host or to forward.
-        acked: the last assignment that it has confirmed.
-        sent: the last assignment that was sent to it; 0 to have a message sent even if there is no new assignment.
+        acked: the number of the last assignment that it has confirmed.
+        sent: the number of the last assignment that was sent to it. Setting it to 0 forces a message.
     """
 
     report: RegionReport
@@ -239,7 +253,7 @@ class RegisteredRegion(msgspec.Struct):
 
 
 class ShardCoordinator:
-    """The coordinator of one type.
+    """The state machine that assigns the shards of one type to nodes. Its methods return the effects to perform.
 
     Other members may have spawned the type with another configuration: another number of shards or another role. While the
     coordinator is not active, a configuration that is in use wins. If none is, and two coordinators start together, the role
@@ -252,7 +266,7 @@ class ShardCoordinator:
         role: the role of members that host the type; "" for all members.
         strategy: chooses the hosts of shards.
         settings: time limits.
-        after: a term number; the new term gets a higher one.
+        after: the highest known term number. As in Raft, each new coordinator has a higher term than all earlier ones.
 
     Attributes:
         active: whether all members have reported, so that the coordinator assigns shards.
@@ -314,7 +328,10 @@ class ShardCoordinator:
 
     @property
     def is_in_use(self) -> bool:
-        """Whether the type is in use with this coordinator's number of shards and role, according to the reports so far."""
+        """Whether a member already runs the type with this coordinator's number of shards and role.
+
+        If so, a member that has only just spawned it with other values cannot replace them.
+        """
         has_shards = any(region.report.hosted or region.report.handed_off for region in self._regions.values())
         return self.active or any(self._registrations.values()) or has_shards
 
@@ -325,7 +342,7 @@ class ShardCoordinator:
 
     @property
     def missing_reports(self) -> int:
-        """Number of members that have not reported yet; 0 if the coordinator is active."""
+        """The number of members whose list of shards this new coordinator still needs before it may assign any."""
         return 0 if self.active else sum(uid not in self._reported for uid in self._members)
 
     # --- Events -------------------------------------------------------------------------------------------------------
@@ -337,7 +354,10 @@ class ShardCoordinator:
         return self._take_effects(now)
 
     def set_members(self, now: float, members: Iterable[Member], *, unreachable: bool) -> list[CoordinatorEffect]:
-        """Set the members, sorted by age, and whether one of them is unreachable. A removed uid never returns."""
+        """Update the members, oldest first: ask new ones for their shards, and reassign the shards of removed ones.
+
+        ``unreachable`` tells whether any member is unreachable. Rebalancing pauses while it is True.
+        """
         before, self._members = self._members, {member.uid: member for member in members}
         if unreachable != self._unreachable:
             self._unreachable, self._must_rebalance = unreachable, self.active
@@ -356,7 +376,7 @@ class ShardCoordinator:
         return self._take_effects(now)
 
     def receive(self, now: float, sender: int, message: RegionMessage) -> list[CoordinatorEffect]:
-        """Handle a message of a member. Messages for regions are ignored."""
+        """Handle a region's registration, report or acknowledgement. ``sender`` is the uid of its node."""
         if sender in self._members:
             match message:
                 case RegisterRegion():
@@ -416,16 +436,19 @@ class ShardCoordinator:
             self._request_report(sender)
 
     def _yield_to(self, message: RegisterRegion) -> None:
-        """Give way to the number of shards and the role in a registration, and reject all regions registered so far.
+        """Stop coordinating, because another number of shards or another role, given in ``message``, has won.
 
-        A region whose configuration a coordinator has accepted before ignores the rejection.
+        All regions that have registered here get a rejection. Regions that already run the type ignore it.
         """
         self.rejection = rejection(message.num_shards, message.role)
         for uid in {**self._registrations, **self._regions}:
             self._send(uid, self.rejection)
 
     def _restart(self, number: int) -> None:
-        """Start a term above ``number``, and request new reports from all members."""
+        """Forget all assignments, and start again as a new coordinator: ask all members which shards they have.
+
+        The new term, which tells regions which coordinator is the latest, gets the number ``number + 1``.
+        """
         self._start_term(number + 1)
         for uid in self._members:
             self._request_report(uid)
@@ -477,7 +500,7 @@ class ShardCoordinator:
             self._reconcile(now, uid, assignment, hosted=False, handed_off=False)
 
     def _activate(self, now: float) -> None:
-        """Derive the assignments from the reports, if all members have reported."""
+        """Start coordinating if all members have reported their shards. The first assignments follow from these reports."""
         if self.active or self.rejection is not None or self._me not in self._members or self.missing_reports:
             return
         self.active = True
@@ -504,7 +527,11 @@ class ShardCoordinator:
     def _assign(
         self, now: float, shard: int, phase: AssignmentPhase, owner: int = 0, target: int = 0, *, only_unused: bool = False
     ) -> None:
-        """Change the phase of a shard. This is the only place that does."""
+        """Change the phase of a shard. This is the only place that does.
+
+        ``owner`` and ``target`` are the uids of its current and its next host; 0 for none. With ``only_unused``, the owner
+        refuses the move if an entity has started in the shard.
+        """
         self._number += 1
         self.assignments.pop(shard, None)  # keeps the order of the numbers
         self.assignments[shard] = Assignment(shard, self._number, phase, owner, target, only_unused)
@@ -543,7 +570,10 @@ class ShardCoordinator:
             self._assign(now, old.shard, AssignmentPhase.CANCELLING, old.owner, old.target)
 
     def _hand_off(self, now: float, old: Assignment) -> None:
-        """Advance a shard from PREPARING to MOVING. If its target has left, choose another one, or cancel the move."""
+        """Order the hand-off of a shard whose entities have finished their work. ``old`` is its current assignment.
+
+        If the planned target cannot host shards any more, choose another one, or cancel the move.
+        """
         target, hosts = old.target, self._possible_hosts
         if target not in hosts and hosts:
             target = self._choose(old.shard, self._hosts(now))
@@ -554,9 +584,10 @@ class ShardCoordinator:
             self._assign(now, old.shard, AssignmentPhase.MOVING, old.owner, target)
 
     def _return_shard(self, now: float, shard: int, owner: int, target: int = 0) -> None:
-        """Give a shard back to its owner after a failed move, or leave it unassigned if ``owner`` is 0.
+        """Assign a shard back to the node with the uid ``owner`` after a failed move; 0 leaves it unassigned.
 
-        ``target`` is given if that node may have hosted the shard in the meantime.
+        ``target`` is the uid of a node that may have hosted the shard meanwhile, or 0. In that case, the owner must not
+        deliver the messages that it has forwarded there.
         """
         if owner:
             self._assign(now, shard, AssignmentPhase.RETURNING, owner, target)
@@ -584,9 +615,10 @@ class ShardCoordinator:
     def _reconcile(  # noqa: C901 - a case for each phase
         self, now: float, sender: int, old: Assignment, *, hosted: bool, handed_off: bool
     ) -> None:
-        """Change the phase of a shard according to a region's report of whether it hosts it, or has handed it off.
+        """Update the phase of a shard from what the node with the uid ``sender`` has reported about it.
 
-        The region must have applied the assignment ``old``. Its report counts only for its own node.
+        ``old`` is the shard's current assignment, which that node must have applied. ``hosted`` means that the shard runs
+        there. ``handed_off`` means that the node has stopped it for a move, and still has its unhandled messages.
         """
         shard, owner, target = old.shard, old.owner, old.target
         match old.phase:
@@ -651,7 +683,7 @@ class ShardCoordinator:
             self._assign(now, shard, AssignmentPhase.STARTING, 0, self._choose(shard, hosts))
 
     def _choose(self, shard: int, hosts: list[ShardHost]) -> int:
-        """The uid of the host that the strategy chooses for a shard. The shard counts as its load from now on."""
+        """Let the strategy choose a host for a shard, add the shard to that entry of ``hosts``, and return its uid."""
         by_uid = {host.uid: host for host in hosts}
         try:
             chosen = by_uid[choose_host(self._strategy, shard, hosts)]
@@ -662,7 +694,10 @@ class ShardCoordinator:
         return chosen.uid
 
     def _allocate_anew(self, now: float, hosts: list[ShardHost], new: AbstractSet[int]) -> None:
-        """Allocate the unused shards as if they had no host, and move those that go to one of the `new` hosts."""
+        """Give new hosts their share of the shards in which no entity has started yet.
+
+        The strategy chooses among all ``hosts`` for each such shard. The shard moves only if the chosen uid is in ``new``.
+        """
         loads = {host.uid: cast("list[int]", host.shards) for host in hosts}
         fixed = self._used.keys() | self._pending.keys()  # these come first in each list
         unused = [(place, uid) for uid, own in loads.items() for place, shard in enumerate(own) if shard not in fixed]
@@ -676,7 +711,11 @@ class ShardCoordinator:
             loads[owner].insert(0, shard)  # not at the end, from where the next ones are taken
 
     def _rebalance(self, now: float) -> None:
-        """Move shards: unused ones to new hosts, all from nodes that stop hosting, and those that the strategy picks."""
+        """Start the moves that are due, unless a member is unreachable.
+
+        New hosts get shards in which no entity has started, nodes that stop hosting lose all their shards, and the
+        allocation strategy may pick further moves.
+        """
         hosts = self._hosts(now)
         if not hosts:  # the last hosts leave, and their entities handle their messages themselves
             for old in [each for each in self.assignments.values() if each.phase == AssignmentPhase.PREPARING]:
@@ -699,7 +738,10 @@ class ShardCoordinator:
         self._end_rebalance(now, wants_more=self._start_moves(now, owners) or bool(leaving))
 
     def _start_moves(self, now: float, owners: dict[int, int]) -> bool:
-        """Start the moves that the strategy wants. Returns whether it wants others that have to wait."""
+        """Start the moves that the allocation strategy wants. Returns True if some of them are not allowed yet.
+
+        ``owners`` has the uid of the owner of each shard that is not moving.
+        """
         try:
             moves = choose_moves(self._strategy, self._hosts(now), len(self._pending))
         except Exception as error:  # noqa: BLE001 - a strategy of the program may raise any
@@ -718,10 +760,10 @@ class ShardCoordinator:
         return wants_more
 
     def _is_worth_moving(self, shard: int, target: int) -> bool:
-        """Whether a shard may move to a target, although its entities would lose their state in memory.
+        """Whether a rebalance may move a shard to the node ``target``, although entities lose their state in memory.
 
-        Unused shards always may, and used ones after a change of the members. A strategy of the program may also move used
-        shards later, among the hosts that were there when the shard came into use.
+        It may if no entity has started in the shard, or after a change of the members. A custom strategy may also move it
+        later, but only to a node that was already a host when the shard's first entity started.
         """
         since = self._used.get(shard)
         if since is None or since < self._stability.movable_before:
@@ -729,7 +771,10 @@ class ShardCoordinator:
         return not is_deterministic(self._strategy) and self._regions[target].since <= since
 
     def _end_rebalance(self, now: float, *, wants_more: bool) -> None:
-        """Update the stability of the allocation, unless shards are moving, and set the time of the next rebalance."""
+        """Record whether rebalancing is finished, and schedule the next rebalance.
+
+        ``wants_more`` is True if further moves are wanted, but not allowed yet.
+        """
         self._must_rebalance = bool(self._pending)
         if self._unassigned or any(self.assignments[shard].phase != AssignmentPhase.PREPARING for shard in self._pending):
             return
@@ -746,7 +791,7 @@ class ShardCoordinator:
     # --- Messages to regions ------------------------------------------------------------------------------------------
 
     def _prepare_retry(self) -> None:
-        """Request missing reports again, and mark unconfirmed assignments as unsent."""
+        """Ask silent members for their shards again, and have unconfirmed assignments sent again."""
         for uid in self._members:
             if uid not in self._reported:
                 self._request_report(uid)
@@ -758,7 +803,10 @@ class ShardCoordinator:
                 waited_for.sent = 0
 
     def _send_assignments(self) -> None:
-        """Send each region its new assignments. All regions get a message if the members, hosts or stability changed."""
+        """Send each region the assignments that it has not confirmed, if some of them are new.
+
+        All regions get a message if the members have changed, or if rebalancing has started or finished.
+        """
         regions = tuple(self._regions)
         others = tuple(uid for uid in self._members if uid not in self._regions)
         has_hosts = bool(self._possible_hosts)
@@ -810,5 +858,5 @@ class ShardCoordinator:
 
 
 def _statuses(members: dict[int, Member]) -> dict[int, MemberStatus]:
-    """The status of each member. Other changes, such as refuted suspicions, do not concern shards."""
+    """The status of each member by uid, to detect the changes of the membership that require a rebalance."""
     return {uid: member.status for uid, member in members.items()}

@@ -25,7 +25,7 @@ class CoordinatorService:
         shard_type: the name of the type.
         config: the number of shards, and the role of the hosts, "" for all members.
         allocation: chooses the hosts of shards; None for the default strategy.
-        after: a term number; the new term gets a higher one.
+        after: the highest known term number. As in Raft, each new coordinator has a higher term than all earlier ones.
 
     Attributes:
         config: as above.
@@ -80,7 +80,7 @@ class CoordinatorService:
         self._node.notify()
 
     def _log_owners(self) -> None:
-        """Log how many shards each member has, if that has changed. At the start of a term, they are not known."""
+        """Log how many shards each member has, if that is known and has changed."""
         owners = Counter(assignment.owner for assignment in self.machine.assignments.values())
         if owners and owners != self._logged_owners:
             self._logged_owners, members = owners, self._node.cluster.members
@@ -88,7 +88,7 @@ class CoordinatorService:
             self._node.cluster_log.info("the %d shards of %r: %s", self.config[0], self._name, shares)
 
     def _publish_progress(self) -> None:
-        """Publish the steps by which this coordinator takes over from the last one."""
+        """Publish `TakeOverAdvanced` when this new coordinator asks members for their shards, gets a reply, or has all."""
         coordinator, (term, missing) = self.machine, self._published
         self._published = coordinator.term[0], -1 if coordinator.active else coordinator.missing_reports
         if coordinator.term[0] != term:
@@ -158,7 +158,7 @@ class LocalCoordinators:
                 self._last_term = max(self._last_term, coordinator.machine.term[0])
 
     def _new_coordinator(self, name: str, message: RegisterRegion) -> CoordinatorService | None:
-        """Coordinate a type from now on, if this node is the oldest member with its role."""
+        """Create the coordinator of the type ``name``. Returns None unless this node is the oldest member with its role."""
         if self._node.oldest_host(message.role) != self._node.runtime.uid:
             return None
         config, region = (message.num_shards, message.role), self._regions.get(name)
@@ -173,10 +173,10 @@ class LocalCoordinators:
         return coordinator
 
     def _limit_of_forgotten_terms(self) -> int:
-        """A number above the terms that no member remembers. A store may still contain them, and would refuse lower ones.
+        """A lower bound for the term number of a new coordinator, even if no member remembers the previous term.
 
-        Each coordinator informs all members that are up. So if its term is forgotten, the members have changed since, or the
-        type was stopped on all nodes. The counters in the store, or without one the clock, matter only in the second case.
+        Terms are part of fencing tokens, so the store would refuse a lower one. The bound rises with each change of the
+        members. It also rises with time, in case the type was stopped on all nodes while the members stayed the same.
         """
         view, table = self._node.cluster.gossip.view, self._node.cluster.gossip.table
         if table is not None:

@@ -29,7 +29,7 @@ from casty_trio.transport.messages import RoomQuery, ShardQuery
 
 
 class EntityDelivery:
-    """Takes the messages for one region, from refs of this node and from connections.
+    """Puts the messages for one entity type into local mailboxes, or passes them to the router.
 
     Parameters:
         entities: the entities of the type on this node.
@@ -46,11 +46,13 @@ class EntityDelivery:
 
     @property
     def current(self) -> EntityDelivery:
-        """The delivery that takes the type's messages now: another one if the type has ended here, or was spawned again."""
+        """This object or, if its region has ended, the `EntityDelivery` of the region that has replaced it, if any."""
         return (self._find_current() or self) if self.router.has_ended else self
 
     def open_envelope(self, message: Any) -> tuple[Any, Any]:
-        """The entity id and the message in an envelope, or in a message that the program's functions take apart.
+        """Split a message for the sharded type into the entity id and the message for that entity.
+
+        Anything but a `ShardEnvelope` goes through the type's ``extract_entity_id`` and ``extract_message``.
 
         Raises:
             UsageError: the message is no envelope, and there is no such function, or it has failed.
@@ -112,7 +114,7 @@ class EntityDelivery:
         await self._send_accepted(entity_id, AcceptedMessage(message))
 
     async def _wait_for_credit(self, entity_id: str, message: object) -> None:
-        """Wait until the entity's mailbox allows a message; see `sharding.send_windows`.
+        """Wait until the entity's mailbox, on any node, has granted this node room for one more message.
 
         Raises:
             CircularAskError: the mailbox is full, and the entity waits for the caller.
@@ -147,7 +149,10 @@ class EntityDelivery:
                 await self.current._send_accepted(entity_id, accepted)
 
     def deliver_remote(self, entity_id: str, message: object, slot: ReplySlot | None, *, from_client: bool) -> None:
-        """Deliver a message from another node, which regards this one as the owner, or from a client."""
+        """Deliver a message that has arrived on a connection.
+
+        If the entity's shard is not here, a client's message is forwarded to the owner, and a node's message is refused.
+        """
         target = None if isinstance(message, ShardQuery) else self._find_direct(entity_id)
         if target is None and from_client:
             self.router.route_received((entity_id, message, slot))

@@ -1,4 +1,4 @@
-"""The entities of one sharded type on this node: how their actors start, stop, and are followed by others.
+"""The entities of one sharded type on this node: how their actors start and stop, and who gets unhandled messages.
 
 `EntityChildren` contains the entities. `ShardRouter` delivers messages to it, and `LocalShards` drains and stops shards.
 
@@ -176,16 +176,19 @@ class HostedEntity(HostedActor):
         return self._lost_changes or self.cell.last_failure is not None
 
     def take_result(self, message: object) -> None:
-        """Queue a message from one of the entity's own tasks or children. A move of the shard does not defer it."""
+        """Queue a message from one of the entity's own tasks or children.
+
+        Unlike other messages, it is handled even while the shard prepares to move, because the move waits for that work.
+        """
         if self.deferred is None:
             self.ref.tell(message)
         else:
             self.mailbox.put(PipedResult(message))
 
     def has_unfinished_messages(self) -> bool:
-        """Whether messages are in its mailbox or its stash, or its children have some to handle. Then it is in use.
+        """Whether messages wait in the entity's mailbox or stash, or at its children. Such an entity is not idle.
 
-        Stashed asks that are over do not count, and are discarded.
+        This also discards stashed asks whose callers have given up.
         """
         stash = self.cell.extras.used_stash
         if stash:
@@ -201,9 +204,9 @@ class HostedEntity(HostedActor):
     # --- The planned stop ---------------------------------------------------------------------------------------------
 
     def has_open_work(self, waited: float) -> bool:
-        """Whether a planned stop that has waited ``waited`` seconds must still wait for tasks or pending replies.
+        """Whether the stopping actor must still wait for its tasks or pending replies, after ``waited`` seconds.
 
-        If the stop is optional, unfinished messages count, too. After them, the time limits start again.
+        An automatic passivation also waits for queued and stashed messages, and counts the seconds from the last of them.
         """
         is_optional = self.paused is not None and self.paused.can_continue and not self.paused.requested
         now = current_time()
@@ -213,7 +216,10 @@ class HostedEntity(HostedActor):
         return self.work.exists(min(waited, now - self._in_use_at))
 
     def waits_longer(self, request: StopAfterQueue, waited: float) -> bool:
-        """Whether the actor must not stop yet. If new messages have arrived, it may cancel its stop and handle them."""
+        """Whether the actor must keep running, although it was asked to stop ``waited`` seconds ago.
+
+        If new messages have arrived during a passivation, this call may cancel the stop. Then it returns True, too.
+        """
         waits, cell = super().waits_longer(request, waited), self.cell
         is_idle = not (self.mailbox.items or cell.extras.is_storing) and cell.busy_since is None  # else it may reply soon
         if self.paused is not None and self.paused.has_messages and (is_idle or not waits):
@@ -261,9 +267,10 @@ class HostedEntity(HostedActor):
         return await self.entities.router.claim(self.shard, self.fencing_token, attempt)
 
     def check_start(self) -> Awaitable[None] | None:
-        """Return a check that fails if the entity has a stored state, but is not durable in this node's program.
+        """Keep an entity that is not durable here from ignoring a state that another version of the program has stored.
 
-        Returns None unless the type is durable on other nodes only, which run another version.
+        Returns an awaitable that raises if there is such a state. Returns None, for no check, unless the type is durable on
+        other nodes only.
         """
         persistence = self.entities.node.runtime.persistence
         if persistence is None or not self.entities.only_others_are_durable:
@@ -287,7 +294,10 @@ class HostedEntity(HostedActor):
         return False
 
     def on_erased(self) -> None:
-        """Passivate the entity without its stop message, whose handler could store a state again."""
+        """Passivate the entity after its stored state was deleted.
+
+        It gets no stop message, which could store a new state.
+        """
         if self.paused is None and not (self.cell.has_to_stop or isinstance(self.entities.behavior, Daemons)):
             self.entities.pause(self).requested = True
             self.stop_after_queue(None, self.cell.runtime.all_settings.entities.stop_timeout)
@@ -304,9 +314,9 @@ class HostedEntity(HostedActor):
             self._leave_to_next_owner(self.cell.current.slot, failure)
 
     def blames_owner_change(self, failure: Exception) -> bool:
-        """Whether a handler's failure is caused by a change of shard owners, and not by its message.
+        """Whether a handler has failed because a shard changes its owner, so that its message is not at fault.
 
-        This includes a nested call without a reply while a member is unreachable or down.
+        True if the store has fenced this node off, or if a nested call got no reply while a member is unreachable or down.
         """
         if not isinstance(failure, NO_REPLY) or not self.cell.is_durable:
             return isinstance(failure, StaleOwnerError)
@@ -320,8 +330,9 @@ class HostedEntity(HostedActor):
             slot.allow_repetition()
 
     def takes_over(self, item: object, failure: Exception | None) -> bool:
-        """Keep an unhandled message for the entity's next actor. Returns False if the caller has to discard it.
+        """Take a mailbox item that the ending actor has not handled, and keep it for the entity's next actor.
 
+        Returns False if the caller has to discard the item. ``failure`` is the error that has ended the actor, if any.
         Nothing is kept if the actor has ended by itself before its first message, because the next actor would do so, too.
         """
         message, slot = content_of(item)
@@ -397,7 +408,7 @@ class PausedEntity:
         return messages
 
     def take_oldest(self) -> list[object]:
-        """Remove the oldest message, as an item of a mailbox. The list is empty if there is none."""
+        """Remove the oldest kept message, for ``drop_oldest``. Returns a list with its mailbox item, or an empty list."""
         messages = self.unhandled or self._queued
         if not messages:
             return []
@@ -414,7 +425,7 @@ EntityTarget: TypeAlias = LocalRef[Any] | PausedEntity
 
 
 class EntityChildren(Children[ActorCell[Any]]):
-    """The entities of one type on this node. Implements `LocalEntities` for the router and for the store of remembered ids.
+    """Starts and stops the entities of one type on this node, and delivers messages to them.
 
     Parameters:
         cell: the region's actor, which is the parent of the entities.
@@ -507,7 +518,7 @@ class EntityChildren(Children[ActorCell[Any]]):
         self.watches.bind()
 
     def has_room(self, entity_id: str) -> bool:
-        """Whether an entity has an actor here whose mailbox takes a message of `send` now."""
+        """Whether the entity runs on this node, and a `send` to it would not have to wait for room in its mailbox."""
         entity = self.running(entity_id)
         return entity is not None and entity.mailbox.has_room
 
@@ -523,12 +534,19 @@ class EntityChildren(Children[ActorCell[Any]]):
         target.deliver(message, slot)
 
     def deliver_accepted(self, entity_id: str, message: object, slot: ReplySlot | None, *, has_moved: bool = True) -> None:
-        """Deliver a message that an earlier actor of the entity has left. A full mailbox does not refuse it."""
+        """Deliver a message that an earlier actor of the entity has left. A full mailbox does not refuse it.
+
+        ``has_moved`` tells whether it has waited for a move of the shard. Then it takes no room from later messages.
+        """
         is_exempt = isinstance(message, MessagesWaiting | RoomQuery)
         self.deliver(entity_id, message if is_exempt else AcceptedMessage(unwrapped(message), has_moved), slot)
 
     def _deliver_first(self, entity_id: str, message: object, slot: ReplySlot | None) -> None:
-        """Deliver a message to an entity that has no actor."""
+        """Start an entity that is not running, and deliver a message to it.
+
+        The message waits if the id of a remembered entity must be stored first. It goes to the new owner if the shard is
+        leaving, and is refused if the type is stopping.
+        """
         shard = self.router.shard_of(entity_id)
         if self.stopping:
             self._refuse(entity_id, message, slot)
@@ -622,13 +640,16 @@ class EntityChildren(Children[ActorCell[Any]]):
             self.deliver(*message)
 
     def refuse_unstored(self, reason: str, shard: int | None = None) -> None:
-        """Refuse the messages that wait until the ids of remembered entities are stored, in one shard or in all."""
+        """Refuse the messages for remembered entities that have not started, because their ids are not stored yet.
+
+        ``reason`` is the error message. If ``shard`` is None, this applies to all shards.
+        """
         for message in self.take_unstored(self.unstored_ids(shard)):
             self._refuse(*message, reason)
         self.bind_watches()
 
     def unstored_ids(self, shard: int | None) -> list[str]:
-        """The ids of remembered entities whose messages wait until the id is stored, in one shard or in all."""
+        """The remembered entities that have messages, but cannot start until their ids are stored. None means all shards."""
         return [entity_id for entity_id in self._unstored if shard in (None, self.router.shard_of(entity_id))]
 
     def take_unstored(self, entity_ids: Iterable[str]) -> list[EntityMessage]:
@@ -677,16 +698,16 @@ class EntityChildren(Children[ActorCell[Any]]):
             self.direct[entity.entity_id] = target
 
     def use_again(self, paused: PausedEntity) -> None:
-        """Cancel the stop of an actor for which new messages have arrived, if it may continue on this node.
+        """Cancel the passivation of an entity because new messages have arrived, unless it has to leave this node.
 
-        An actor that has called `passivate` may have saved its state already, so the messages wait for the next one,
-        unless the actor may need them to reply to an ask.
+        If the entity itself has called `passivate`, the stop continues, and its next actor gets the messages. The exception
+        is an entity that may need them to reply to an open ask.
         """
         if paused.can_continue and (paused.entity.work.needs_messages or not paused.requested):
             self.resume(paused)
 
     def resume(self, paused: PausedEntity) -> None:
-        """Cancel the stop of an actor, unless it is too late. The actor gets the messages that were kept."""
+        """Cancel the stop of an actor, unless it is too late, and give it the messages that have arrived meanwhile."""
         entity = paused.entity
         if not entity.cancel_stop():
             paused.shard_stays = entity.planned_stop is not None
@@ -748,7 +769,7 @@ class EntityChildren(Children[ActorCell[Any]]):
 
     @property
     def only_others_are_durable(self) -> bool:
-        """Whether the entities of other nodes are durable, and none has been durable here: the versions differ."""
+        """Whether the type is durable on other nodes, but no durable entity has started here, as in a rolling upgrade."""
         return self.router.shard_type in self.node.durable_types and not self.has_durable
 
     def is_draining(self, shard: int) -> bool:
@@ -756,7 +777,10 @@ class EntityChildren(Children[ActorCell[Any]]):
         return shard in self.draining
 
     def end_drain(self, shard: int) -> list[PausedEntity]:
-        """End the draining and the preparation of a shard. Returns the entities that were stopped only for its move."""
+        """Stop treating a shard as leaving, because its entities have ended or its move was cancelled.
+
+        Returns the entities that were told to stop only because of the move, so that the caller can resume them.
+        """
         stopping = self.draining.pop(shard, [])
         if shard in self.preparations:
             self.preparations.pop(shard).end()

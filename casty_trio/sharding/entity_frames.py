@@ -40,7 +40,7 @@ class EntityFrameReceiver:
         }
 
     def _on_entity_message(self, connection: PeerConnection, body: memoryview) -> None:
-        """Handle a message of another node, which takes this one for the owner, or of a client."""
+        """Decode a message for an entity from another node or a client, and pass it to the region of its type."""
         frame = wire.unpack_entity(body)
         slot = _slot_of(connection, frame)
         from_client = connection.peer is None
@@ -84,7 +84,10 @@ class EntityFrameReceiver:
             region.receive(connection.link.peer.uid, frame)
 
     def take_back(self, peer: Peer, lost: list[BufferedMessage]) -> list[BufferedMessage]:
-        """Hold messages that were not sent to a removed node. Returns those that are not for entities."""
+        """Route again the messages for entities that were still queued for ``peer`` when that node was removed.
+
+        ``lost`` has all its unsent messages. Returns the ones that this method has not taken.
+        """
         rest, returned = list[BufferedMessage](), dict[str, list[tuple[int, EntityMessage]]]()
         running = {name: region for name, region in self._regions.items() if not region.router.has_ended}
         for unsent in lost:
@@ -101,7 +104,7 @@ class EntityFrameReceiver:
 
 
 def _slot_of(connection: PeerConnection, frame: ForwardedMessage | wire.EntityFrame) -> RemoteReplyRef | None:
-    """The reply ref for a message to an entity, if it is an ask."""
+    """Register a received ask on its connection, and return the ref for its reply. Returns None for a tell."""
     if not frame.ask:
         return None
     is_query = frame.name.startswith(wire.QUERY_PREFIX)

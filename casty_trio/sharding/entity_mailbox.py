@@ -62,7 +62,10 @@ class EntityActorRef(LocalRef[Any]):
     sent: int
 
     def deliver(self, message: Any, slot: ReplySlot | None) -> None:
-        """Put a message into the mailbox. Overflow of a tell raises nothing, because the caller may be a connection."""
+        """Put a tell, or an ask with its reply ``slot``, into the mailbox.
+
+        A tell to a full mailbox raises nothing here, because the caller may be the task that reads a connection.
+        """
         kind: object = type(message)  # pyright: ignore[reportUnknownVariableType] # a message may be anything
         if slot is None or kind is AcceptedMessage or kind is RoomQuery:
             self.admit(message, slot, self._mailbox.put)
@@ -70,7 +73,10 @@ class EntityActorRef(LocalRef[Any]):
             super().deliver(message, slot)
 
     def admit(self, message: object, slot: ReplySlot | None, put: Callable[[object], None]) -> None:
-        """Call ``put`` with a message if the bound of the mailbox allows it. The mailbox itself replies to a `RoomQuery`."""
+        """Queue a message by calling ``put`` if the mailbox has room, and otherwise apply its overflow rule.
+
+        A `RoomQuery`, with which a sender waits for room, is not queued: the mailbox replies to it.
+        """
         if slot is not None:
             slot.held_by = self
         if type(message) is RoomQuery:
@@ -94,7 +100,8 @@ class EntityMailbox(MailboxChannel[Any]):
     Parameters:
         entity: the actor.
         bound: the limits and the overflow rule.
-        has_burst: whether the limits are the default; see `DEFAULT_BURST`.
+        has_burst: whether tells and asks may exceed the capacity, up to `DEFAULT_BURST` messages. True for the default
+            mailbox.
         take_kept: removes and returns the oldest message that is kept for the next actor, if there is one.
     """
 
@@ -171,7 +178,10 @@ class EntityMailbox(MailboxChannel[Any]):
         super()._overflow(item, put)
 
     def hurry(self, slot: ReplySlot) -> None:
-        """Let an urgent ask overtake the asks directly before it. Their senders wait, and send nothing meanwhile."""
+        """Move the queued ask with this reply slot forward, because the move of a shard waits for its reply.
+
+        It overtakes only other asks, and no urgent ones. Their senders wait, so the order of each sender's messages stays.
+        """
         queue, place = self._items, 0
         for index, item in enumerate(queue):
             if type(item) is AskedMessage and item.slot is slot:
@@ -195,7 +205,10 @@ class EntityMailbox(MailboxChannel[Any]):
         return super()._may_drop(item) and id(item) not in (self._stored or ())
 
     def _take_oldest(self) -> list[object]:
-        """Remove the oldest message for ``drop_oldest``: a deferred one, else a queued one, else one for the next actor."""
+        """Remove the oldest message, for ``drop_oldest``. Returns a list with that message, or an empty list.
+
+        Messages that wait for a move of the shard go first, then queued ones, then those kept for the entity's next actor.
+        """
         deferred = self._entity.deferred
         oldest: list[object] = [] if deferred is None else deferred.take_oldest(self._may_drop)
         if not oldest and (queued := super()._take_oldest()):
@@ -209,7 +222,7 @@ class EntityMailbox(MailboxChannel[Any]):
 
     @property
     def has_room(self) -> bool:
-        """Whether a message of `send` may come now, without overtaking a sender that waits."""
+        """Whether the mailbox has room for a message, and no other sender is waiting for room."""
         return not self._queries and self.make_room()
 
     @property
@@ -232,7 +245,10 @@ class EntityMailbox(MailboxChannel[Any]):
         self._queries.pop(id(slot), None)
 
     def release(self, item: object) -> None:
-        """Free the room of an item, and give credit to the oldest waiting sender; to all if the mailbox is empty."""
+        """Free the room of an item that has left the mailbox, and let the sender that has waited longest continue.
+
+        If the mailbox is empty now, all waiting senders continue.
+        """
         if type(item) in UNCOUNTED:
             return
         super().release(item)
@@ -253,6 +269,6 @@ class EntityMailbox(MailboxChannel[Any]):
         return math.ceil(min(share, MAX_CREDIT))
 
     def dismiss_senders(self) -> None:
-        """Reply 0 to all senders that wait for credit, so that they ask again and reach the entity's next actor."""
+        """Wake all senders that wait for room without granting any, so that they ask the entity's next actor."""
         for slot in list(self._queries.values()):
             slot.tell(0)

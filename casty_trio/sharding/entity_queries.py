@@ -51,7 +51,7 @@ MAX_LASTING_FAILURES: Final = 10
 
 
 async def ask_query(ask: Callable[[float], Awaitable[Any]], rng: Random, *, is_known: bool = False) -> Any:
-    """Send a query until there is a reply: across moves, crashes and lost connections.
+    """Repeat a read-only request to the owner of a shard until it replies, despite moves, crashes and lost connections.
 
     Parameters:
         ask: sends the query with a timeout in seconds, and returns the reply.
@@ -107,7 +107,7 @@ class _OpenQuery:
 
 
 class ShardQueries:
-    """Serves the queries of all sharded types of a node. Each query has a task of its own."""
+    """Serves queries: read-only requests about an entity that its node handles without starting it, each in a task."""
 
     def __init__(self, node: Node, nursery: ServiceNursery) -> None:
         self._node = node

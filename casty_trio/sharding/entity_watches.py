@@ -54,7 +54,7 @@ class EntityWatches:
         return expected
 
     def subscriber_of(self, entity_id: str) -> ActorRef[Any]:
-        """The ref that gets the messages of an entity's subscriptions."""
+        """A ref for subscribing an entity. It reaches only the entity's current actor, and never starts a new one."""
         instance = self.instance_of(entity_id)
         if isinstance(instance, LocalRef | ExpectedInstance):
             return bound_to(instance)
@@ -62,12 +62,15 @@ class EntityWatches:
         return self._node.remote.peers.ref(replace(address, path=f"{address.path}{ADAPTER}"), dial=True)
 
     def take_over(self, previous: EntityWatches) -> None:
-        """Take over the waiting watches of the type's previous region, after the type was spawned again."""
+        """Adopt the watches that wait for entities to start from ``previous``, after the type was spawned again here."""
         self.expected, previous.expected = previous.expected, {}
         self.bind()
 
     def bind(self) -> None:
-        """Attach each waiting watch to the actor of its entity, unless the messages for the entity are still held."""
+        """Attach the watches that were made before their entity could start to the entity's actor.
+
+        A watch keeps waiting while the entity's messages are still buffered on this node.
+        """
         for entity_id, expected in list(self.expected.items()):
             instance = self._running_instance(entity_id)
             if instance is not None:
@@ -75,7 +78,10 @@ class EntityWatches:
                 expected.found([instance])
 
     def _running_instance(self, entity_id: str) -> WatchableRef[Any] | None:
-        """A watchable ref to an entity's actor on the owner of its shard; None while the entity's messages are held."""
+        """A ref for watching the current actor of an entity, on this or another node.
+
+        None if the entity cannot start yet, because its shard has no known owner or its id is still being stored.
+        """
         entity = self._running(entity_id)
         if entity is not None:
             ref: WatchableRef[Any] = entity.cell.ref

@@ -74,15 +74,19 @@ def mailbox_item(message: object, slot: ReplySlot | None) -> object:
 
 
 def keep_for(message: EntityMessage | None, reason: Reason | None) -> None:
-    """Note why the message of an ask waits in a buffer, for the error of its timeout. None means that it has left."""
+    """Record why an ask waits in a buffer, so that its timeout error can say so. Does nothing for a tell.
+
+    Pass None as ``reason`` when the message leaves the buffer.
+    """
     if message is not None and message[2] is not None:
         message[2].kept_for = reason
 
 
 def fail_if_not_joined(cluster: ClusterService, message: EntityMessage) -> bool:
-    """Fail an ask if this node cannot join a cluster, so that the caller can turn to another node. Returns whether it did.
+    """Fail an ask with `NotJoinedError` if this node cannot join a cluster. Returns whether the ask was failed.
 
-    Other messages keep waiting: tells and `send` have no caller who could, and a repeated ask may have taken effect (D6).
+    Its caller can then try another node. Tells and `send` keep waiting, because nobody would get the error. So does a
+    repeated ask, whose first attempt may have taken effect (D6).
     """
     _, content, slot = message
     if cluster.join_problem and slot is not None and slot.ask_id is None and type(content) is not RoomQuery:
@@ -95,7 +99,7 @@ def fail_if_not_joined(cluster: ClusterService, message: EntityMessage) -> bool:
 
 
 class ShardMessageBuffer:
-    """Holds messages by shard, up to a limit for all shards. Asks that have ended take no room.
+    """Buffers the messages for shards that move or have no owner. One limit applies to all shards together.
 
     Parameters:
         capacity: the largest number of messages.
@@ -138,14 +142,13 @@ class ShardMessageBuffer:
 
     @property
     def has_room(self) -> bool:
-        """Whether there is room for one more message."""
         if self.load.is_full and self._now() >= self._clean_at:
             self._clean_at = self._now() + CLEAN_INTERVAL
             self.discard_ended_asks()
         return not self.load.is_full
 
     async def wait_for_room(self, is_routed: Callable[[], bool]) -> None:
-        """Wait until there is room for a message, or until `is_routed` says that it need not wait here."""
+        """Wait until the buffer has room, or until ``is_routed()`` is true: then the message can bypass the buffer."""
         me = object()
         self._senders[me] = running_task()
         try:
@@ -162,7 +165,10 @@ class ShardMessageBuffer:
         keep_for(message, partial(self._reason, shard))
 
     def take(self, shard: int, until: float = math.inf) -> deque[EntityMessage]:
-        """Remove and return the messages of a shard, in order, without ended asks. Later ones than `until` stay."""
+        """Remove and return the messages of a shard that were added up to the time ``until``, oldest first.
+
+        Asks whose callers have given up are discarded.
+        """
         messages = self._messages.pop(shard, deque[tuple[float, EntityMessage]]())
         self.count -= len(messages)
         wanted, ended, later = deque[EntityMessage](), list[EntityMessage](), deque[tuple[float, EntityMessage]]()
@@ -184,7 +190,7 @@ class ShardMessageBuffer:
         return wanted
 
     def take_all(self, until: float = math.inf) -> list[EntityMessage]:
-        """Remove and return the messages of all shards, like `take`."""
+        """Remove and return the messages of all shards that were added up to the time ``until``."""
         return [message for shard in self for message in self.take(shard, until)]
 
     def discard_ended_asks(self) -> None:
@@ -200,11 +206,12 @@ class ShardMessageBuffer:
         return [slot for _, (_, _, slot) in self._messages.get(shard, ()) if slot is not None]
 
     def send_all(self, shard: int, send: Callable[[EntityMessage], bytes]) -> bytes:
-        """Send the messages of a shard, in order, until the connection has no room for one.
+        """Pass the buffered messages of a shard to ``send``, in order, until the connection is full.
 
-        `send` returns the encoded message if there is no room for it, otherwise no bytes, and this method returns the same.
-        The message without room and all later ones stay here. Messages that cannot be encoded are discarded, because their
-        senders have continued already.
+        ``send`` returns empty bytes after success, and otherwise the encoded frame that did not fit. That message and all
+        later ones stay in the buffer. Messages that cannot be encoded are discarded.
+
+        Returns the frame that did not fit, or empty bytes if no message is left.
         """
         messages, unsent = self.take(shard), b""
         while messages:
@@ -229,13 +236,16 @@ class ShardMessageBuffer:
 
 
 class IncomingHandOff:
-    """Forwarded messages for shards that do not run here yet."""
+    """Collects the unhandled messages that the old owner of a moving shard forwards, until the shard starts here."""
 
     def __init__(self) -> None:
         self._received: dict[int, tuple[Epoch, list[EntityMessage | None]]] = {}
 
     def add(self, frame: ForwardedMessage, message: EntityMessage | None) -> None:
-        """Add a forwarded message if its index is the next one. None stands for a message that could not be decoded."""
+        """Keep a message that the old owner has forwarded. It is ignored if its frame is out of sequence.
+
+        ``message`` is the decoded content of ``frame``; None if decoding has failed.
+        """
         epoch, messages = self._received.get(frame.shard, (frame.epoch, []))
         if frame.index == 0 or epoch != frame.epoch:
             messages = []
@@ -281,9 +291,10 @@ class OutgoingHandOff:
         self._sent: dict[int, tuple[PeerConnection, Epoch, int]] = {}  # by shard: connection, epoch, number of messages
 
     def add(self, shard: int, message: EntityMessage) -> None:
-        """Add a message of a shard that leaves.
+        """Keep an unhandled message of a leaving shard, to forward it to the new owner.
 
-        An ask of another node goes back there instead. Its reply would have to pass this node, which may be about to end.
+        An ask from another node is returned to that node instead, which sends it again. Otherwise, its reply would have to
+        pass through this node, which may be about to stop.
         """
         slot = message[2]
         if slot is not None and not slot.closed and getattr(slot, "returnable", False):
@@ -303,7 +314,7 @@ class OutgoingHandOff:
         return messages
 
     def take_all(self) -> Iterator[tuple[EntityMessage, bool]]:
-        """Remove all messages. Yields each of them, and whether it was sent, so that the new owner may handle it."""
+        """Remove and yield all messages, each with a flag: True if it was already sent to the new owner."""
         for shard in list(self.messages):
             sent = self._sent[shard][2] if shard in self._sent else 0
             for index, message in enumerate(self.take_back(shard)):

@@ -19,7 +19,7 @@ MOVE_RESERVE: Final = 5.0
 
 
 class ShardHandOver:
-    """The steps by which all sharded types of a node leave the cluster.
+    """Moves the shards of all types away from a leaving node, and stops the entities that remain.
 
     Parameters:
         node: members and connections.
@@ -36,7 +36,7 @@ class ShardHandOver:
         return any(region.router.held.count and region.must_hand_off for region in self._running())
 
     def stop_hosting(self, until: float) -> None:
-        """Have the shards of this node move to others, as far as there are any, before a point in scheduler time."""
+        """Start to move all shards to other members, without waiting. ``until`` is the deadline, on the loop's clock."""
         left = until - current_time()
         reserve = _reserve(left)
         for region in self._running():
@@ -60,7 +60,7 @@ class ShardHandOver:
             nursery.cancel_scope.cancel()
 
     async def _wait_for_tasks(self, started: float, until: float) -> None:
-        """Wait for the background tasks that remaining entities had started before the hand-over, up to ``until``."""
+        """Wait for the entities' background tasks that were running at the time ``started``, up to the time ``until``."""
         with anyio.CancelScope(deadline=until):
             while any(region.shards.has_tasks(started) for region in self._running()):  # noqa: ASYNC110 - there is no event
                 await anyio.sleep(ABANDONED_INTERVAL)
@@ -89,5 +89,5 @@ class ShardHandOver:
 
 
 def _reserve(seconds: float) -> float:
-    """The last part of the time of a leaving node, in which it does not wait for work any more."""
+    """How many of the ``seconds`` that a node has for leaving are kept for stopping entities and moving their shards."""
     return min(seconds / 5, MOVE_RESERVE)

@@ -16,7 +16,7 @@ MOVED: Final = "its shard has moved to another node"
 
 
 class LocalShards:
-    """The shards of one type on this node, as groups of entities."""
+    """Prepares, stops or resumes all entities of a shard together, for one type on this node."""
 
     def __init__(self, entities: EntityChildren) -> None:
         self._entities = entities
@@ -45,12 +45,12 @@ class LocalShards:
             self._entities.direct.pop(entity_id, None)
 
     def claim_shard(self, shard: int) -> None:
-        """Take over the remembered ids of a shard that this node hosts from now on, and start these entities soon."""
+        """Load the ids of a new shard's remembered entities, and start them in the background, if the type remembers any."""
         if self._entities.remembering is not None:
             self._entities.remembering.claim(shard)
 
     def release_remembered_ids(self, shard: int) -> None:
-        """Leave the remembered ids of a shard to its next owner."""
+        """Stop tracking and restarting the remembered entities of a shard. Their ids stay stored for its next owner."""
         if self._entities.remembering is not None:
             self._entities.remembering.release(shard)
 
@@ -144,9 +144,10 @@ class LocalShards:
         return any(task.started_at <= before for task in tasks)
 
     async def finish(self, until: float) -> None:
-        """Let the entities that no other member takes end by their stop message, if the type has one.
+        """Stop all entities with the type's stop message, and wait for them up to the time ``until``.
 
-        After half of the time, they leave their queued messages. Entities that still run after that are not stopped here.
+        Does nothing if the type has no stop message. After half of the time, entities skip their queued messages. The caller
+        has to stop the entities that still run at the end.
         """
         if self._entities.behavior.stop_message is None or self._entities.empty:
             return
@@ -170,7 +171,10 @@ class LocalShards:
                     entity.paused.refusal = self._entities.why_stopping
 
     def stop_entities(self, reason: str, *, immediately: bool = False) -> None:
-        """Stop all entities after the current message. Messages that wait for them become dead letters with the reason."""
+        """Stop all entities after the current message. Messages that wait for them become dead letters with the reason.
+
+        ``immediately`` shortens the grace period and limits clean-up, because another node is about to start the entities.
+        """
         grace = self._node.runtime.settings.grace
         self._entities.direct.clear()
         self._entities.preparations.clear()

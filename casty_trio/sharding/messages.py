@@ -62,11 +62,11 @@ class AssignmentPhase(IntEnum):
 
 
 class Assignment(msgspec.Struct, array_like=True, frozen=True):
-    """State of one shard.
+    """The coordinator's decision about one shard: which node hosts it, and where it moves.
 
     Attributes:
         shard: the shard.
-        number: the number of the assignment within the term.
+        number: its sequence number among all assignments of this coordinator.
         phase: the state.
         owner: the uid of the node that hosts the shard, or has to hand it off; 0 for none.
         target: the uid of the node that is to host it. In RETURNING, a node that may have hosted it for a while.
@@ -92,9 +92,9 @@ class Assignment(msgspec.Struct, array_like=True, frozen=True):
 
 
 class RegisterRegion(msgspec.Struct, array_like=True, frozen=True, tag="h"):
-    """A region has no coordinator and looks for one.
+    """A region's request to be registered with the coordinator of its type.
 
-    It is also the reply to a `RequestReport` with another configuration.
+    A region also sends it in reply to a `RequestReport` that has another number of shards or another role.
 
     Attributes:
         term: the highest term that the sender has seen.
@@ -110,7 +110,10 @@ class RegisterRegion(msgspec.Struct, array_like=True, frozen=True, tag="h"):
 
 
 class RequestReport(msgspec.Struct, array_like=True, frozen=True, tag="q"):
-    """A new coordinator asks every member for its shards of the type. It also informs members that have no region."""
+    """A coordinator's request that a member reports which shards of the type it has.
+
+    Members that have not spawned the type learn from it that the type exists. ``term`` identifies the coordinator.
+    """
 
     term: Term
     num_shards: NumShards
@@ -118,7 +121,7 @@ class RequestReport(msgspec.Struct, array_like=True, frozen=True, tag="q"):
 
 
 class RegionReport(msgspec.Struct, array_like=True, frozen=True, tag="r"):
-    """All shards that a region has. A region also sends it, repeatedly, when something has changed.
+    """Tells the coordinator which shards a region has. Sent on request and after changes, until it is confirmed.
 
     Attributes:
         term: the highest term to which the region has reported.
@@ -146,13 +149,13 @@ class RegionReport(msgspec.Struct, array_like=True, frozen=True, tag="r"):
 
 
 class RejectRegion(msgspec.Struct, array_like=True, frozen=True, tag="x"):
-    """The region has another number of shards, or another role, than those of the other nodes."""
+    """The coordinator's refusal of a region whose number of shards or role differs from that of the other nodes."""
 
     reason: Annotated[str, Meta(max_length=500)]
 
 
 class ShardAssignments(msgspec.Struct, array_like=True, frozen=True, tag="p"):
-    """The assignments that a region has not confirmed, in the order of their numbers.
+    """The coordinator's message to a region, with all assignments of shards that the region has not confirmed yet.
 
     Attributes:
         term: the term of the coordinator.
@@ -162,7 +165,7 @@ class ShardAssignments(msgspec.Struct, array_like=True, frozen=True, tag="p"):
         assignments: the assignments.
         regions: the uids of all nodes that send messages to shards.
         has_hosts: whether any region may be given shards.
-        settled: 0 while shards may still move; later the up number of the youngest member that was taken into account.
+        settled: 0 while shards may still move; then the highest `Member.up_number` that the finished rebalance has included.
         others: the uids of the members that are not in `regions`.
     """
 
@@ -184,10 +187,10 @@ class AssignmentsAck(msgspec.Struct, array_like=True, frozen=True, tag="a"):
         term: the term of the coordinator.
         up_to: the region has applied all assignments up to this number.
         hosting: the shards that are to start here, or to return here, and run here now.
-        busy: the shards that cannot leave now, because their entities work, or because the move was for an unused shard that
-            is now in use.
+        busy: the shards whose move the region refuses: their entities still work, or the coordinator took the shard for
+            empty, and an entity has started in it.
         used: the shards whose first entity has started since the last reply.
-        ready: the shards that are PREPARING, and whose entities are at rest.
+        ready: the shards that are to move, and whose entities have finished their work.
     """
 
     term: Term
@@ -202,14 +205,17 @@ RegionMessage: TypeAlias = RegisterRegion | RequestReport | RegionReport | Rejec
 
 
 class SendToNode(msgspec.Struct, frozen=True):
-    """Effect of both state machines: send a message to a node, which may be this one. The message may be lost."""
+    """Tells the caller of a coordinator's or region's state machine to send a message to the node ``uid``.
+
+    The node may be this one. The message may be lost.
+    """
 
     uid: int
     message: RegionMessage
 
 
 class ShardTypeMessage(msgspec.Struct, array_like=True, frozen=True):
-    """A message about one sharded type.
+    """The frame that carries a message between a coordinator and a region, with the name of their type.
 
     Attributes:
         shard_type: the name of the type.
@@ -225,7 +231,7 @@ class ShardTypeMessage(msgspec.Struct, array_like=True, frozen=True):
 
 
 class FlushMarker(msgspec.Struct, array_like=True, frozen=True):
-    """Follows the last message that a node sends to the owner of a shard that moves.
+    """Tells the owner of a moving shard that the sender's earlier messages for it have all arrived, and no more follow.
 
     Attributes:
         shard_type: the name of the type.
@@ -252,9 +258,9 @@ class ForwardedMessage(msgspec.Struct, array_like=True, frozen=True):
         name: the wire name of the message type.
         body: the encoded message.
         watch: whether the ask also ends when the entity does.
-        nested: see `EntityFrame`.
-        ask_id: see `EntityFrame`.
-        repeated: see `EntityFrame`.
+        nested: whether an actor has made the ask.
+        ask_id: identifies the ask across its attempts, so that a durable entity recognizes a repetition.
+        repeated: whether the ask was sent before.
         encoded: whether the message has waited encoded, because its mailbox was full. It stays so until its turn.
     """
 

@@ -51,7 +51,7 @@ class ShardPreparation:
 
     Parameters:
         entities: the running entities.
-        hurry: marks the asks for which an ask waits, directly or not, as urgent.
+        hurry: called with an ask that delays the move. It marks that ask, and all asks that it waits for, as urgent.
 
     Attributes:
         rules: say which messages the entities defer.
@@ -73,9 +73,9 @@ class ShardPreparation:
         self._pause_ends = self._scan_at = current_time() + FIRST_PAUSE
 
     def add(self, entity: HostedActor) -> None:
-        """Include an entity that starts during the preparation.
+        """Track an entity that starts while its shard prepares to move.
 
-        The current pause does not wait for it, because there may always be an entity that starts.
+        If the entities are paused right now, the move does not wait for this one: new entities could delay it for ever.
         """
         self._attach(entity)
         if self.rules.mode is Mode.PAUSED:
@@ -86,7 +86,11 @@ class ShardPreparation:
         del self._entities[entity]
 
     def check(self, *, must_move: bool) -> None:
-        """Check which entities still work, and switch between PAUSED, SERVING and READY. ``must_move`` lifts `MAX_PAUSE`."""
+        """Check which entities still work, and set the mode to READY if none does.
+
+        Until then, the shard alternates between pauses, in which entities start no new work, and normal service. Each pause
+        is twice as long as the last, up to `MAX_PAUSE`. With ``must_move``, for a leaving node, there is no limit.
+        """
         if self.rules.mode not in (Mode.SERVING, Mode.PAUSED):
             return
         if self.rules.is_short_of_time:
@@ -100,7 +104,7 @@ class ShardPreparation:
         self._review_watched()
 
     def end(self) -> None:
-        """End the preparation: the entities get their deferred messages, and defer no more."""
+        """Return the entities to normal service, and give them the messages that were held back for the move."""
         for entity, deferred in self._entities.items():
             deferred.put_back(force=True)
             entity.deferred = None
@@ -112,7 +116,10 @@ class ShardPreparation:
         return entity.deferred
 
     def _accept_backlog(self, entity: HostedActor, deferred: DeferredMessages) -> None:
-        """Let an entity handle its queued messages for one pause, or longer if results of its tasks may be among them."""
+        """Let an entity still handle the messages that are in its mailbox when the preparation of the move starts.
+
+        It has `FIRST_PAUSE` seconds for them. An entity with tasks or children has longer: their results may be among them.
+        """
         deferred.admit_queued()
         (self._backlogs if entity.cell.children is None else self._long_backlogs).append(deferred)
 
@@ -142,7 +149,7 @@ class ShardPreparation:
             self._end_pause()
 
     def _hurry_asks(self) -> None:
-        """Mark the asks for which the working entities wait as urgent, so that their receivers do not defer them."""
+        """Mark the asks for which working entities wait as urgent. Their receivers handle them even if they move, too."""
         if current_time() >= self._hurry_at:
             self._hurry_at = current_time() + HURRY_INTERVAL
             tasks = [task for entity in self._working for task in (entity.cell.task, *entity.work.tasks) if task is not None]

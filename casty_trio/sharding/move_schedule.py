@@ -49,7 +49,7 @@ class MoveSchedule:
         return self._check_at if self._limits else math.inf
 
     def due(self, now: float) -> list[int]:
-        """The shards to check now."""
+        """Return all moving shards if it is time to check their progress, and schedule the next check; otherwise none."""
         if now < self.next_wakeup:
             return []
         self._check_at = now + CHECK_INTERVAL
@@ -98,11 +98,11 @@ class MoveSchedule:
             self._attempts.forget(shard)
 
     def has_waited(self, now: float, shard: int) -> bool:
-        """Whether the preparation of a shard has taken as long as a rebalance may wait."""
+        """Whether a rebalance has waited long enough for the entities of a shard to finish their work."""
         return now >= self._limits[shard]
 
     def has_drained_long(self, now: float, shard: int) -> bool:
-        """Whether the time in which the entities of a shard should stop is over. If so, this time starts again."""
+        """Whether the entities of a moving shard have exceeded their time for stopping. If so, restart that timeout."""
         if now < self._limits[shard]:
             return False
         self.start_drain(now, shard)

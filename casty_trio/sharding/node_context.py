@@ -93,7 +93,10 @@ class NodeContext:
     # --- Members ------------------------------------------------------------------------------------------------------
 
     def oldest_host(self, role: str) -> int:
-        """The uid of the oldest member that is up and has a role: it coordinates the types of the role. 0 if none has."""
+        """The uid of the oldest member that is up and has ``role`` ("" for any); 0 if there is none.
+
+        That member is the coordinator of all types with this role.
+        """
         hosts = (uid for uid, member in self.members.items() if can_host(member, role))
         return next(hosts, 0)
 
@@ -102,11 +105,10 @@ class NodeContext:
         return not any(can_host(member, role) for uid, member in self.members.items() if uid != self.runtime.uid)
 
     def possible_owners(self, shard_type: str) -> dict[int, Member]:
-        """The members that may still run entities of a type, oldest first.
+        """The members that may own shards of a type, by uid, oldest first.
 
-        If the process of a member seems to have ended, other nodes start its durable entities before the member is removed.
-        The process may still run, behind a firewall that refuses connections. Then the store refuses its changes of these
-        entities.
+        For a durable type, members whose process seems to have ended are left out, so their entities restart elsewhere
+        sooner. If such a process still runs, the store fences it off.
         """
         if shard_type not in self.durable_types:
             return self.members
@@ -136,7 +138,10 @@ class NodeContext:
     # --- Changes ------------------------------------------------------------------------------------------------------
 
     def notify(self) -> None:
-        """Wake the tasks in `wait_changed`, handle messages of this node to itself, and look when the next tick is due."""
+        """Announce a change of shards, entities or members.
+
+        This wakes waiting tasks, delivers the control messages that this node has sent to itself, and resets the timer.
+        """
         self._changed.set()
         self._changed = anyio.Event()
         self.sent_to_self.run()

@@ -83,7 +83,7 @@ FORWARDED: Final = "it was on its way to another node when the type stopped here
 
 
 class RegionPolicy(ActorPolicy):
-    """The policy of the actor that is the parent of a type's entities. Before it ends, it hands the shards off."""
+    """The life-cycle hooks of the parent actor of a type's entities. They hand the shards off before it ends."""
 
     __slots__ = ("region",)
     type_kind: ClassVar[ActorKind] = "sharded"
@@ -96,9 +96,9 @@ class RegionPolicy(ActorPolicy):
             await self._hand_off(stop_at if stop_at < math.inf else current_time() + cell.runtime.settings.grace)
 
     async def _hand_off(self, until: float) -> None:
-        """Hand the shards off to other members, as far as there are any, and then stop the remaining entities.
+        """Move the shards to other members, if there are any, and stop the remaining entities, by the time ``until``.
 
-        Their entities have half of the time for their open work.
+        Entities get half of that time to finish their open work.
         """
         left = until - current_time()
         self.region.stop_hosting(work_for=left / 2, cancel_after=left)
@@ -106,9 +106,9 @@ class RegionPolicy(ActorPolicy):
         await self.region.shards.finish(until)
 
     async def after_close(self) -> None:
-        """Wait briefly until other members have the remaining messages, and the report that the type has ended here.
+        """Tell the coordinator that the type has stopped on this node, and wait briefly for its confirmation.
 
-        So messages that they send after the type was stopped do not come here any more.
+        Before that, wait briefly until the new owners have the entities' unhandled messages.
         """
         await wait_shards_moved(self.region.node, [self.region], current_time() + TYPE_END_TIMEOUT)
         self.region.close()
@@ -185,9 +185,9 @@ class Region:
     # --- Members and coordinator --------------------------------------------------------------------------------------
 
     def members_changed(self) -> None:
-        """Pass the current members and coordinator to the state machine. A rejected type registers again.
+        """Pass the current members and coordinator to the state machine. Call it only while this node is a member.
 
-        Call it only while this node is a member of the cluster.
+        If the region was rejected for its number of shards or its role, it tries to register again.
         """
         node, router, now = self.node, self.router, self.node.now()
         self._retry_at = math.inf
@@ -229,7 +229,7 @@ class Region:
             self._perform(self.router.assignments.receive(self.node.now(), sender, message))
 
     def is_settled(self, youngest: int) -> bool:
-        """Whether no shard is about to move. All members up to the up number `youngest` are considered."""
+        """Whether rebalancing is finished, and has included all members whose `Member.up_number` is at most ``youngest``."""
         ended = self.router.forwards or self.router.rejection is not None
         return ended or not self.node.oldest_host(self.router.role) or self.router.assignments.is_settled(youngest)
 
@@ -255,7 +255,7 @@ class Region:
         self._perform(self.router.assignments.tick(now))
 
     def _check_preparation(self, now: float, shard: int) -> None:
-        """Report a shard as ready to move if its entities are at rest, or if this node cannot wait for them.
+        """Report a shard as ready to move if its entities have finished their work, or if this node cannot wait.
 
         In a rebalance, postpone the move if the entities work for too long.
         """
@@ -332,7 +332,10 @@ class Region:
                 self._reject(reason)
 
     def _publish_step(self, shard: int, step: str, epoch: Epoch) -> None:
-        """Publish the progress of a move, once for each step."""
+        """Publish `HandOffAdvanced` for a step of a move, such as "stopped", but only once.
+
+        ``epoch`` identifies the move.
+        """
         if self._published_steps.get((shard, step)) != epoch:
             self._published_steps[shard, step] = epoch
             self.node.runtime.publish(HandOffAdvanced, self.shard_type, shard, step)
@@ -409,7 +412,7 @@ class Region:
 
     @property
     def is_unknown(self) -> bool:
-        """Whether no program has spawned the type here, and no coordinator has requested a report. Its messages wait."""
+        """Whether this region only buffers messages for a type that neither this node nor any coordinator has announced."""
         return self.router.forwards and self.router.assignments.term == (0, 0)
 
     @property
@@ -419,11 +422,14 @@ class Region:
 
     @property
     def forgets(self) -> bool:
-        """Whether this node can host the type, but has spawned it without remembering its entities."""
+        """Whether this node can host the type, but has spawned it without ``remember_entities=True``."""
         return self._can_host and self.entities.remembering is None
 
     def problem(self, num_shards: int) -> Exception | None:
-        """The reason for which messages of a sender that expects `num_shards` are refused, if they are."""
+        """The error with which to refuse a received message; None to accept it.
+
+        ``num_shards`` is the sender's number of shards for the type, which must match the one here.
+        """
         router = self.router
         if num_shards != router.num_shards and not self.is_unknown:
             here = f"{router.shard_type!r} has {router.num_shards} shards on {self.node.runtime.node_id}"
@@ -438,7 +444,10 @@ class Region:
     # --- The end of the type on this node -----------------------------------------------------------------------------
 
     def stop_hosting(self, *, work_for: float, cancel_after: float) -> None:
-        """Have all shards move to other nodes. For the two numbers of seconds, see `MoveSchedule.leave`."""
+        """Start to move all shards to other nodes, and take no new ones.
+
+        Entities get ``work_for`` seconds for their open work. Handlers are cancelled after ``cancel_after`` seconds.
+        """
         now, self._leaving = self.node.now(), True
         self._moves.leave(now, work_for, cancel_after)
         self._perform(self.router.assignments.set_hosts(now, hosts=False))
@@ -476,7 +485,10 @@ class Region:
         self._lose_remaining(error)
 
     def _lose_remaining(self, error: Exception) -> None:
-        """Give up the messages that were to move with a shard. If one was sent already, its outcome is unknown."""
+        """Fail the unhandled messages of leaving shards with ``error``, except asks that can be repeated.
+
+        A message that was already forwarded fails with `OutcomeUnknownError`, because the new owner may handle it.
+        """
         for message, was_sent in self.entities.outgoing.take_all():
             self.router.repeat_or_lose(message, OutcomeUnknownError(FORWARDED) if was_sent else error)
 

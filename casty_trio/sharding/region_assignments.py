@@ -68,7 +68,10 @@ from casty_trio.sharding.messages import (
 
 
 class SendFlushMarker(msgspec.Struct, frozen=True):
-    """Send a flush marker to the owner of a shard, behind all messages for the shard."""
+    """Effect: tell the node ``uid``, which owns a moving shard, that this node has sent its last message for it.
+
+    ``epoch`` identifies the move.
+    """
 
     uid: int
     shard: int
@@ -76,7 +79,7 @@ class SendFlushMarker(msgspec.Struct, frozen=True):
 
 
 class RouteTo(msgspec.Struct, frozen=True):
-    """Send messages for the shard to a node, which may be this one; first those that were held. Hold them if `uid` is 0."""
+    """Effect: send the buffered and all later messages for a shard to the node ``uid``. If it is 0, buffer them."""
 
     shard: int
     uid: int
@@ -98,7 +101,10 @@ class MessageSource(Enum):
 
 
 class StartShard(msgspec.Struct, frozen=True):
-    """Host a shard from now on, fenced by an epoch."""
+    """Effect: host a shard from now on, with ``epoch`` as its fencing token.
+
+    ``source`` says where the messages are that its entities have left unhandled before a move.
+    """
 
     shard: int
     epoch: Epoch
@@ -106,25 +112,28 @@ class StartShard(msgspec.Struct, frozen=True):
 
 
 class PrepareShard(msgspec.Struct, frozen=True):
-    """Bring the entities of a shard to rest. Then call `on_prepared`, or `postpone_move` if it takes too long."""
+    """Effect: let the entities of a shard finish their open work, because the shard is to move.
+
+    Then call `on_prepared`, or `postpone_move` if it takes too long.
+    """
 
     shard: int
 
 
 class DrainShard(msgspec.Struct, frozen=True):
-    """Stop the entities of a shard. Then call `on_drained`."""
+    """Effect: stop the entities of a moving shard. Then call `on_drained`."""
 
     shard: int
 
 
 class ResumeShard(msgspec.Struct, frozen=True):
-    """The shard stays, although its move has started. Its entities continue."""
+    """Effect: let the entities of a shard continue on this node, because its move was cancelled."""
 
     shard: int
 
 
 class SendRemaining(msgspec.Struct, frozen=True):
-    """Send the messages that the entities have not handled to the new owner, and then `HandOffComplete`."""
+    """Effect: send the unhandled messages of a shard to its new owner ``uid``, and then `HandOffComplete`."""
 
     shard: int
     uid: int
@@ -132,9 +141,9 @@ class SendRemaining(msgspec.Struct, frozen=True):
 
 
 class ForgetShard(msgspec.Struct, frozen=True):
-    """Drop a shard that another node owns now.
+    """Effect: drop a shard that this node does not own any more, and stop any of its entities that still run.
 
-    After a hand-off, all messages of `SendRemaining` have arrived. Otherwise, stop its entities immediately.
+    ``is_handed_off`` is True after a planned move: the new owner has the unhandled messages. Otherwise, they fail.
     """
 
     shard: int
@@ -142,7 +151,7 @@ class ForgetShard(msgspec.Struct, frozen=True):
 
 
 class RegionRejected(msgspec.Struct, frozen=True):
-    """The other nodes have spawned the type with another configuration."""
+    """Effect: refuse all messages, because other nodes run the type with another number of shards or another role."""
 
     reason: str
 
@@ -190,12 +199,12 @@ class OwnedShard(msgspec.Struct):
 
     Attributes:
         epoch: the epoch by which this node owns the shard.
-        token: the fencing token: term and number of the epoch, or of the assignment by which a later term has confirmed it.
+        token: the fencing token for the store. It comes from the epoch, and rises when a new coordinator confirms the owner.
         stage: the progress of its hand-off.
         number: the number of the assignment MOVING; 0 when the shard does not move.
         target: the uid of the new owner.
-        refuses_move: whether the shard cannot leave now: its entities work, or the move was for an unused shard, and this
-            one is in use.
+        refuses_move: whether the shard cannot leave now: its entities still work, or the coordinator took it for empty, and
+            an entity has started in it.
         used: whether an entity of the shard has started here.
     """
 
@@ -209,7 +218,7 @@ class OwnedShard(msgspec.Struct):
 
 
 class RegionAssignments:
-    """One node's view of the assignments of a type's shards.
+    """The state machine that tracks, on one node, who owns each shard of a type. Its methods return effects to perform.
 
     Parameters:
         me: the uid of this node.
@@ -222,11 +231,11 @@ class RegionAssignments:
         me: the uid of this node; 0 while it is no member.
         hosts: whether this node may be given shards.
         routes: for each shard, the uid of the node that gets its messages; 0 while messages are held.
-        term: the highest term to which this region has reported.
+        term: identifies the latest coordinator, the only one that this region obeys.
         has_assignments: whether the current coordinator has sent assignments.
         has_hosts: whether any region may be given shards, according to the coordinator.
         is_rejected: whether the coordinator has another configuration.
-        settled: 0 while shards may move; later the up number of the youngest member that was taken into account.
+        settled: 0 while shards may move; then the highest `Member.up_number` that the finished rebalance has included.
     """
 
     def __init__(self, me: int, num_shards: int, role: str = "", *, hosts: bool = True, retry: float = 0.5) -> None:
@@ -262,21 +271,29 @@ class RegionAssignments:
     # --- State --------------------------------------------------------------------------------------------------------
 
     def is_here(self, shard: int) -> bool:
-        """Whether messages of this node for the shard go to entities here."""
+        """Whether this node hosts the shard, and messages of local senders go straight to its entities."""
         return self.routes[shard] == self.me != 0
 
     def accepts(self, shard: int) -> bool:
-        """Whether messages of other nodes for the shard go to entities here. Messages of this node follow `routes`."""
+        """Whether this node hosts the shard, and has not started to stop its entities for a move.
+
+        Early in a move, messages from other nodes are still delivered, while those of local senders are already buffered.
+        """
         own = self._owned.get(shard)
         return own is not None and own.stage <= ShardStage.FLUSHING
 
     def fencing_token(self, shard: int) -> tuple[int, int]:
-        """Term and number by which this node owns the shard; zeros if it does not."""
+        """The token that proves to the store that this node owns a shard; (0, 0) if it does not own it.
+
+        It consists of the coordinator's term number and the number of the assignment, so later owners have higher tokens.
+        """
         own = self._owned.get(shard)
         return own.token if own is not None else (0, 0)
 
     def may_be_overtaken(self, shard: int, uid: int) -> bool:
-        """Whether later messages may have reached the shard before those that wait here for a removed owner.
+        """Whether this node has routed a shard to another node since it queued messages for the removed owner ``uid``.
+
+        If so, sending those queued messages now would break their order.
 
         Call it before `set_members` removes the node.
         """
@@ -289,7 +306,7 @@ class RegionAssignments:
 
     @property
     def is_reported(self) -> bool:
-        """Whether the coordinator has the latest report of this node, or there is no coordinator."""
+        """Whether the coordinator has confirmed this node's latest report of its shards, or there is no coordinator."""
         return self._confirmed_report >= self._last_report or self.term[1] not in self._members
 
     @property
@@ -299,7 +316,7 @@ class RegionAssignments:
 
     @property
     def has_no_hosts(self) -> bool:
-        """Whether no region may be given shards."""
+        """Whether the coordinator has confirmed that no node can host shards of this type."""
         return self._is_up_to_date and not self.has_hosts
 
     def is_abandoned(self, shard: int) -> bool:
@@ -307,19 +324,22 @@ class RegionAssignments:
         return self.has_no_hosts and not self.routes[shard] and shard not in self._pending
 
     def is_settled(self, youngest: int) -> bool:
-        """Whether all shards have owners and stay there. All members up to the up number `youngest` are considered."""
+        """Whether rebalancing is finished, and has included all members whose `Member.up_number` is at most ``youngest``."""
         return self.has_no_hosts or (self.settled >= youngest and all(self.routes))
 
     @property
     def can_leave(self) -> bool:
-        """Whether this node has no shards and will get none, because the coordinator has its report that it takes none."""
+        """Whether this node owns no shards, and the coordinator has confirmed that it gets no new ones."""
         expected = any(self.me in (assignment.owner, assignment.target) for assignment in self._pending.values())
         return not self.hosts and self._is_up_to_date and not self._owned and not expected
 
     # --- Events -------------------------------------------------------------------------------------------------------
 
     def set_members(self, now: float, members: Iterable[int], coordinator: int) -> list[RegionEffect]:
-        """Set the uids of all members, and the one that coordinates the type, 0 for none. A removed uid never returns."""
+        """Update the uids of the members and of the coordinator (0 for none).
+
+        Messages for the shards of removed members are buffered from now on. The region registers with a new coordinator.
+        """
         self._members = dict.fromkeys(members)
         for shard, uid in enumerate(self.routes):
             if uid not in self._members:
@@ -339,7 +359,10 @@ class RegionAssignments:
         return self._take_effects(now)
 
     def close(self, now: float) -> list[RegionEffect]:
-        """Give up all shards, and report that the type has stopped on this node. The region still sends flush markers."""
+        """Give up all shards, and tell the coordinator that the type has stopped on this node.
+
+        The region still takes part in moves between other nodes, because they wait for a `FlushMarker` from every region.
+        """
         self._open = self.hosts = self._in_use = False
         self._stopped |= {shard: own.epoch for shard, own in self._owned.items()}
         self._owned.clear()
@@ -353,8 +376,8 @@ class RegionAssignments:
     def reopen(self, now: float, *, hosts: bool) -> list[RegionEffect]:
         """Register with the coordinator again, because the type was spawned again on this node.
 
-        Messages wait until the coordinator has sent all assignments again. The type may have stopped on other nodes, too,
-        which have not informed this one.
+        ``hosts`` tells whether this node may be given shards. The known owners may be outdated, so messages are buffered
+        until the coordinator has sent all assignments again.
         """
         self._open, self.hosts, self.has_assignments = True, hosts, False
         self._up_to = 0
@@ -402,7 +425,7 @@ class RegionAssignments:
             self._newly_used[shard] = None
 
     def on_prepared(self, now: float, shard: int) -> list[RegionEffect]:
-        """Report a shard as ready to move: its entities are at rest, or this node cannot wait for them any longer."""
+        """Tell the coordinator that a shard may move: its entities have finished their work, or their time is over."""
         own = self._owned.get(shard)
         if own is not None and own.stage == ShardStage.PREPARING:
             own.stage = ShardStage.READY
@@ -433,7 +456,7 @@ class RegionAssignments:
         return -math.inf if self._newly_used else self._retry_at
 
     def tick(self, now: float) -> list[RegionEffect]:
-        """Report shards that are newly in use, and repeat unacknowledged messages."""
+        """Tell the coordinator in which shards a first entity has started, and repeat unacknowledged messages."""
         if self._newly_used:
             self._acknowledge()
         if now >= self._retry_at:
@@ -456,7 +479,7 @@ class RegionAssignments:
 
     @property
     def _awaits_decision(self) -> bool:
-        """Whether a shard is ready to move or refuses to, and the coordinator has not sent its next assignment."""
+        """Whether this node has agreed to the move of a shard, or refused it, and waits for the coordinator's reaction."""
         return any(own.refuses_move or own.stage == ShardStage.READY for own in self._owned.values())
 
     # --- Terms and reports --------------------------------------------------------------------------------------------
@@ -483,7 +506,7 @@ class RegionAssignments:
         self._report()
 
     def _follow_term(self, term: Term) -> None:
-        """Obey a new coordinator. Routes stay as they are until it sends assignments."""
+        """Switch to a new coordinator, and cancel the moves of the previous one. Messages still go to the known owners."""
         self.term, self._up_to, self.has_assignments, self.settled = term, 0, False, 0
         self._last_report = self._confirmed_report = self._first_report = 0
         self._pending.clear()
@@ -575,7 +598,7 @@ class RegionAssignments:
                 pass
 
     def _renew_token(self, assignment: Assignment) -> None:
-        """Take a higher fencing token if a new term confirms that this node hosts a shard."""
+        """Take a higher fencing token if a new coordinator confirms that this node hosts a shard."""
         own, is_hosted = self._owned.get(assignment.shard), assignment.phase == AssignmentPhase.HOSTED
         if own is not None and is_hosted and own.token[0] < self.term[0]:
             own.token = self.term[0], assignment.number
@@ -611,7 +634,7 @@ class RegionAssignments:
             own.stage = ShardStage.FLUSHING
 
     def _drain_if_flushed(self, shard: int) -> None:
-        """Let the entities of a shard finish when all regions have sent their flush markers."""
+        """Start to stop the entities of a moving shard, once all other nodes have sent their last message for it."""
         own = self._owned.get(shard)
         if own is None or own.stage != ShardStage.FLUSHING or own.refuses_move:
             return
@@ -621,14 +644,20 @@ class RegionAssignments:
             self._effects.append(DrainShard(shard))
 
     def _cancel_move(self, shard: int, own: OwnedShard) -> None:
-        """End the move. A shard that was handed off stays so until RETURNING, because the target may run it already."""
+        """Cancel the move of a shard of this node, and let its entities continue.
+
+        If the shard was already handed off, the target may run it. Then it stays stopped until the coordinator returns it.
+        """
         own.number, own.refuses_move = 0, False
         if ShardStage.HOSTING < own.stage < ShardStage.HANDED_OFF:
             self._effects.append(ResumeShard(shard))
             own.stage = ShardStage.HOSTING
 
     def _take_back(self, shard: int, own: OwnedShard, assignment: Assignment) -> None:
-        """Host a shard again after a cancelled move. Its kept messages are delivered unless the target may have run them."""
+        """Host a shard again after a cancelled move.
+
+        The messages that its entities had left unhandled are delivered here, unless the move's target may have handled them.
+        """
         self._cancel_move(shard, own)
         if own.stage == ShardStage.HANDED_OFF:
             may_have_run = own.target == assignment.target  # RETURNING names the target only if it may have hosted the shard
@@ -650,12 +679,11 @@ class RegionAssignments:
             self._effects.append(RouteTo(shard, 0))
 
     def _open_routes(self) -> None:
-        """Send messages to new owners that are known as members, unless they could overtake messages for the last owner.
+        """Stop buffering the messages for shards that have a new owner, and send them there.
 
-        Messages may wait here for a connection to an owner that has crashed. The coordinator may remove this owner earlier
-        than this node does. Then the route stays closed until this node has removed the owner, too, and has got these
-        messages back. If the coordinator still has the last owner as a member, the route opens immediately. Messages that
-        come back later are lost, if they `may_be_overtaken`.
+        A shard keeps waiting until this node sees its owner as a member. It also waits if the coordinator has removed the
+        previous owner, but this node has not yet. Older messages may still be queued for that owner. They come back at its
+        removal, and must be sent first.
         """
         for assignment in [each for each in self._pending.values() if each.phase == AssignmentPhase.HOSTED]:
             shard, owner = assignment.shard, assignment.owner

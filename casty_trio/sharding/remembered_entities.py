@@ -69,7 +69,7 @@ class DelayedRestarts:
             self._runtime.watch_deadline(due)
 
     def forget(self, entity_id: str) -> None:
-        """Do not start an entity, and forget its failures."""
+        """Cancel the scheduled restart of an entity, and reset its backoff."""
         self._failures.forget(entity_id)
         self._cancel(entity_id)
 
@@ -86,7 +86,7 @@ class DelayedRestarts:
 
 
 class DaemonIds:
-    """The `EntityStore` of daemons: each shard has one worker, which is never forgotten."""
+    """An `EntityStore` that stores nothing, and returns one fixed id for each shard. So each daemon always restarts."""
 
     def __init__(self, count: int) -> None:
         self.unremembered: int = 0
@@ -147,7 +147,7 @@ class RememberedEntities:
 
     @property
     def unremembered(self) -> int:
-        """How often an entity could not be remembered here, since the type was spawned."""
+        """How often the id of a started entity was left out, because it is too long or invalid for the store."""
         return self._store.unremembered
 
     # --- Shards -------------------------------------------------------------------------------------------------------
@@ -167,7 +167,10 @@ class RememberedEntities:
         self._store.release(shard)
 
     def reload(self) -> None:
-        """Claim all shards again, because another cluster may have added or deleted ids."""
+        """Read and write the stored ids of this node's shards again, after two clusters have merged.
+
+        The other cluster may have added or deleted ids in the same store.
+        """
         for shard, ids in self._owned.items():
             ids.changes, ids.is_claimed = {**dict.fromkeys(ids.stored, True), **ids.changes}, False
             self._call_store(shard)
@@ -185,7 +188,7 @@ class RememberedEntities:
         return shard in self._owned and entity_id in self._owned[shard].stored
 
     def remember(self, shard: int, entity_id: str) -> None:
-        """Store the id of an entity. `LocalEntities.on_stored` follows."""
+        """Store the id of an entity in the background. `LocalEntities.on_stored` is called when that is done."""
         self._change(shard, entity_id, runs=True)
 
     def stopped(self, shard: int, entity_id: str) -> None:
@@ -210,7 +213,7 @@ class RememberedEntities:
         self._restarts.failed(entity_id)
 
     def revive(self, entity_id: str) -> bool:
-        """Start a remembered entity, if it may run here and does not. Returns whether it was started."""
+        """Start a remembered entity if its shard is here and it is not running. Returns whether it was started."""
         shard = self._router.shard_of(entity_id)
         may_run = self._runtime.running and self._router.assignments.accepts(shard) and self.is_stored(shard, entity_id)
         return may_run and self._entities.start_absent(entity_id)
@@ -238,7 +241,7 @@ class RememberedEntities:
             self._node.nursery.start_soon(partial(self._store_shard, shard), name)
 
     async def _store_shard(self, shard: int) -> None:
-        """Call the store until it has all changes of a shard."""
+        """Claim a shard in the store, and write its added and deleted entity ids until no change is left."""
         while (ids := self._next_call(shard)) is not None:
             try:
                 await (self._update if ids.is_claimed else self._claim)(ids)
@@ -255,7 +258,10 @@ class RememberedEntities:
             self._store.release(shard)
 
     def _next_call(self, shard: int) -> _StoredIds | None:
-        """Return the remembered ids of a shard that runs here if they are unclaimed or have unstored changes; else None."""
+        """The record of a shard's entity ids, if they still have to be loaded from the store or written to it.
+
+        None if there is nothing to do, or if the shard does not run here any more.
+        """
         ids = self._owned.get(shard)
         may_call = not self._closed and self._router.assignments.accepts(shard)
         return ids if may_call and ids is not None and (ids.changes or not ids.is_claimed) else None

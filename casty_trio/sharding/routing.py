@@ -102,10 +102,10 @@ class LocalEntities(Protocol):
         """Turn a message into a dead letter, and fail its ask with the error."""
 
     def bind_watches(self) -> None:
-        """Attach waiting watches to the actors of their entities. Called after held messages were sent."""
+        """Attach the watches that were made before their entity could start. Called after buffered messages were sent."""
 
     def start_absent(self, entity_id: str) -> bool:
-        """Start an entity without a message, unless it is there or has to stop. Returns whether it was started."""
+        """Start an entity without a message. Returns False if it runs already, or if its shard or type is stopping."""
         ...
 
     def on_stored(self, entity_ids: Iterable[str]) -> None:
@@ -140,7 +140,7 @@ class SentEntityAsk(msgspec.Struct):
         return self.since + REPEAT_FOR - self.router.node.runtime.env.now()
 
     def repeat(self, error: Exception) -> bool:
-        """Send the ask again soon, or fail it if its timeout would come first.
+        """Schedule another attempt of an ask that has failed with ``error``, or fail it if it would time out before.
 
         Returns False if the ask must not be repeated. Then the caller has to fail it with the error.
 
@@ -184,7 +184,7 @@ class SentEntityAsk(msgspec.Struct):
 
 
 class ShardRouter:
-    """Routes the messages of one type.
+    """Sends each message for one entity type to the owner of its shard, and buffers it while the owner is unknown.
 
     Parameters:
         node: members and connections.
@@ -236,7 +236,6 @@ class ShardRouter:
     # --- Shards -------------------------------------------------------------------------------------------------------
 
     def shard_of(self, entity_id: str) -> int:
-        """The shard of an entity id."""
         return shard_of(entity_id, self.num_shards)
 
     def has_shard(self, shard: int) -> bool:
@@ -267,10 +266,10 @@ class ShardRouter:
         return await attempt(token)
 
     def request_higher_token(self, shard: int, refused: tuple[int, int]) -> None:
-        """Ask the coordinator for a higher term, if a store has refused the token by which this node owns a shard.
+        """Ask the coordinator for new fencing tokens, because the store has refused this node's token for a shard.
 
-        Both sides of a partition may have continued, and the side that has ended may have had the higher terms. An old
-        owner gains nothing by this request: a term starts only when all members have reported to it.
+        This is needed after a split brain in which the other side had higher tokens. A removed owner cannot win its shard
+        back in this way: the coordinator first asks all members which shards they have.
         """
         term, coordinator = refused[0] + TERM_LEAP, self.assignments.term[1]
         if self.assignments.accepts(shard) and self.assignments.fencing_token(shard) == refused and term < LAST_TERM:
@@ -288,11 +287,11 @@ class ShardRouter:
     # --- Messages -----------------------------------------------------------------------------------------------------
 
     def route(self, message: EntityMessage, *, is_new: bool = True) -> bytes:
-        """Pass a message of this node to its entity or to the owner of the shard, or hold it.
+        """Deliver a message to its entity here, send it to the owner of its shard, or buffer it until there is one.
 
-        A new message is refused if the buffer or the connection has no room for it. `is_new` is False for a message that was
-        held before, or whose sender waits for room: the buffer always takes it, and if the connection has no room for it,
-        this method returns it, encoded.
+        A new message is refused if the buffer or the connection is full. Pass ``is_new=False`` for a message that was
+        accepted earlier, and must not be refused. If the connection is full, its encoded frame is returned, and the caller
+        tries again later. In all other cases, the result is empty.
 
         Raises:
             EncodeError: the entity is on another node, and the message cannot be encoded.
@@ -310,7 +309,7 @@ class ShardRouter:
         return b""
 
     def route_received(self, message: EntityMessage) -> None:
-        """Like `route`, for a message of a client: an encoding error becomes a dead letter."""
+        """Route a message whose sender cannot get an exception. If it cannot be encoded, it becomes a dead letter."""
         try:
             self.route(message)
         except EncodeError as error:
@@ -323,7 +322,7 @@ class ShardRouter:
         return SentEntityAsk(self, message, self.node.runtime.uid, 0, self.node.now())
 
     def route_again(self, message: EntityMessage) -> None:
-        """Route the repetition of an open ask. The type may have been spawned again since the first attempt."""
+        """Send an ask again, unless it has ended or is too old. If the type was spawned again, its new router does that."""
         slot = message[2]
         if slot is not None and (slot.closed or self._end_if_too_old(slot)):
             return
@@ -333,14 +332,14 @@ class ShardRouter:
             self.route_received(message)
 
     def route_returned(self, message: EntityMessage) -> None:
-        """Route an ask that the owner has returned, because its shard moves. It needs no room, because it was accepted."""
+        """Send an ask again that the owner has returned because its shard moves. Even a full buffer takes it."""
         if self.successor is not None:
             self.successor.route_returned(message)
         else:
             self.hold_again([message])
 
     async def send(self, entity_id: str, message: object) -> bool:
-        """Wait for room on the way to another node, and send the message there.
+        """Send a message to the node that owns the entity. Wait while the buffer or the connection is full.
 
         Returns False if the entity is on this node, or its owner is still unknown. Then the caller has to deliver it.
 
@@ -372,7 +371,7 @@ class ShardRouter:
         return False
 
     def receive_from_node(self, message: EntityMessage) -> None:
-        """Deliver a message of another node, which takes this one for the owner."""
+        """Deliver a message from another node to its entity here. If the shard is not here, it becomes a dead letter."""
         if self.assignments.accepts(self.shard_of(message[0])):
             self._deliver(message, is_new=True)
         else:  # the type has stopped here since; if the message was forwarded, it could be out of order
@@ -381,7 +380,10 @@ class ShardRouter:
             self.entities.lose(*message, error)
 
     def _deliver(self, message: EntityMessage, *, is_new: bool) -> None:
-        """Deliver a message here. It may still be encoded if it came from a client, and was to be forwarded."""
+        """Pass a message to its entity on this node, and decode it first if necessary.
+
+        With ``is_new``, it is dropped if it must wait until the entity's id is stored, and the buffer is full.
+        """
         entity_id, content, slot = message
         if slot is not None and slot.repeated and self._end_if_too_old(slot):
             return
@@ -398,7 +400,7 @@ class ShardRouter:
             self.repeat_or_lose(message, RequestRefusedError(str(error)))
 
     def _end_if_too_old(self, slot: ReplySlot) -> bool:
-        """Fail an ask whose time for repetitions is over, as after a suspend of this machine. Returns whether it did."""
+        """Fail a repeated ask if it is so old that the entity may not recognize the duplicate. Returns True if so."""
         sent: SentEntityAsk | None = getattr(slot, "sent", None)
         if sent is None or sent.time_left > 0:
             return False
@@ -406,7 +408,11 @@ class ShardRouter:
         return True
 
     def _send(self, uid: int, message: EntityMessage, *, is_new: bool) -> bytes:
-        """Send a message to the owner of its shard, or hold it if the owner is lost. For `is_new`, see `route`."""
+        """Send a message to the node ``uid``, which owns its shard. Buffer it if that node is gone.
+
+        If the connection is full, a new message is refused. Without ``is_new``, its encoded frame is returned instead, and
+        the caller tries again later. In all other cases, the result is empty.
+        """
         entity_id, content, slot = message
         peer = self.node.cluster.connections.peer_of(uid)
         if peer is None or uid in self.lost_owners or peer.is_gone(uid):  # the shard will have another owner
@@ -452,7 +458,10 @@ class ShardRouter:
     # --- Held messages ------------------------------------------------------------------------------------------------
 
     def _hold(self, message: EntityMessage, *, is_new: bool = False) -> None:
-        """Hold a message. Only a new one needs room in the buffer. Queries leave nine tenths of it to other messages."""
+        """Buffer a message until its shard has an owner. A full buffer drops it only if it ``is_new``.
+
+        Read-only queries, which their senders repeat, are refused as soon as a tenth of the buffer is used.
+        """
         if fail_if_not_joined(self.node.cluster, message):
             return
         if message[2] is not None and _is_query(message[1]) and self.held.count > self.node.settings.buffer // 10:
@@ -483,7 +492,10 @@ class ShardRouter:
         self.repeat_or_lose(message, MailboxFullError(f"{len(self.held)} messages wait for {reason}: there is no room"))
 
     def hold_returned(self, messages: Iterable[tuple[int, EntityMessage]]) -> None:
-        """Hold messages that waited for a connection to a removed owner, ahead of later ones. Each comes with the owner."""
+        """Route again the messages that were still queued for a removed node. Each is paired with that node's uid.
+
+        They go ahead of buffered messages. A message fails if later ones may have reached the new owner already.
+        """
         returned = list[EntityMessage]()
         for uid, message in messages:
             if self.assignments.may_be_overtaken(self.shard_of(message[0]), uid):
@@ -493,7 +505,7 @@ class ShardRouter:
         self.hold_again([*returned, *self.held.take_all()])
 
     def hold_again(self, messages: Iterable[EntityMessage]) -> None:
-        """Hold messages that were held before, and release all whose owner is known."""
+        """Add messages to the buffer, even if it is full. Then send all buffered messages whose shard has an owner."""
         for message in messages:
             self._hold(message)
         for shard in self.held:
@@ -522,7 +534,7 @@ class ShardRouter:
             self.node.notify()
 
     def lose_held(self, error: AskError | ShardCountError, until: float = math.inf) -> None:
-        """Turn the held messages into dead letters, except later ones than `until`."""
+        """Fail the messages that were buffered up to the time ``until`` with ``error``, except asks that can be repeated."""
         for message in self.held.take_all(until):
             self.repeat_or_lose(message, error)
 
@@ -535,9 +547,9 @@ class ShardRouter:
                     slot.fail(error)
 
     def check_hosts(self, now: float) -> None:
-        """Log one warning if messages are held because no member hosts the type. The messages keep waiting.
+        """Log a warning if messages are buffered because no member hosts the type. They keep waiting.
 
-        But if no program has spawned the type here (`forwards`), refuse those that have waited for `UNKNOWN_TYPE_TIMEOUT`.
+        If the type was not spawned on this node either, they are refused after `UNKNOWN_TYPE_TIMEOUT` seconds instead.
         """
         no_hosts = self.assignments.has_no_hosts
         self.check_hosts_at = math.inf

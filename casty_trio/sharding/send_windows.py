@@ -39,7 +39,10 @@ EntityKey: TypeAlias = tuple[str, str]
 
 
 class _Window(msgspec.Struct):
-    """The credit for one entity, the number of tasks that wait for more, and the lock that keeps them in order."""
+    """The messages and bytes that may still be sent to one entity.
+
+    ``waiting`` counts the tasks that wait for more, and the lock ``line`` keeps them in order.
+    """
 
     messages: int = FIRST_CREDIT
     bytes: int = CREDIT_BYTES
@@ -52,26 +55,26 @@ class _Window(msgspec.Struct):
 
 
 class SendWindows:
-    """The credit of one node or client for the entities to which it sends."""
+    """Tracks the credit of a node or client: how much it may `send` to each entity before it must ask for room again."""
 
     def __init__(self) -> None:
         self._windows: OrderedDict[EntityKey, _Window] = OrderedDict()
 
     def has_waiting(self, key: EntityKey) -> bool:
-        """Whether tasks wait for credit for an entity."""
+        """Whether tasks wait in `send` for room in the mailbox of an entity."""
         return key in self._windows and self._windows[key].waiting > 0
 
     def revoke(self, key: EntityKey) -> None:
-        """Give up the credit for an entity whose mailbox is known to be full."""
+        """Make the next `send` to an entity ask for room first, because its mailbox is full."""
         self._window(key).messages = 0
 
     async def spend(self, key: EntityKey, size: int, query: Callable[[], Awaitable[int]]) -> None:
-        """Take the credit for one message, and wait for it if necessary. Tasks are served in order.
+        """Wait until the entity's mailbox has granted room for a message, and use that room up. Tasks go in order.
 
         Parameters:
             key: the entity.
             size: the bytes of the message.
-            query: asks the entity with a `RoomQuery`.
+            query: asks the mailbox for more room, and returns the number of messages that it grants.
 
         Raises:
             CircularAskError: the mailbox is full, and the entity waits for the caller.
@@ -105,7 +108,7 @@ class SendWindows:
 
 
 async def _request_credit(query: Callable[[], Awaitable[int]]) -> int:
-    """The number of messages that may be sent now; 0 if the query has to be repeated."""
+    """Ask an entity's mailbox for room by calling ``query``. Returns how many messages may be sent; 0 to ask again."""
     try:
         return await query()
     except (MailboxFullError, OverloadedError):

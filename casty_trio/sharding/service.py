@@ -216,7 +216,10 @@ class ShardingService:
         return EntityRef(region.delivery, entity_id)
 
     def resolve_stored(self, shard_type: str, entity_id: str) -> ActorRef[Any]:
-        """Like `resolve_entity`, for a ref in a store. While its type is unknown, the ref refuses messages."""
+        """Create the ref to an entity while stored data is decoded.
+
+        This succeeds even if the type is unknown here. The ref then refuses messages until the type is known.
+        """
         ref = self.resolve_entity(shard_type, entity_id)
         if ref is not None:
             return ref
@@ -233,7 +236,10 @@ class ShardingService:
         return True
 
     def forget_entity(self, shard_type: str, entity_id: str, has_new_state: bool) -> bool:
-        """Stop an entity that an operator has deleted. Returns False if this node does not own its shard."""
+        """Stop an entity that an operator has deleted. Returns False if this node does not own its shard.
+
+        ``has_new_state`` means that the entity has stored a state again since the deletion. Then it keeps running.
+        """
         region = self.spawned_region(shard_type)
         if region is None or not is_entity_id(entity_id) or not region.delivery.is_here(entity_id):
             return False

@@ -87,7 +87,10 @@ class SingletonRef(LocalRef[M], LastingRef[M]):
         return self.manager.router.instance()
 
     def subscriber(self) -> ActorRef[Any]:
-        """The ref for subscriptions: the actor if it runs on this node, and otherwise this ref, with which they end."""
+        """The ref that receives the messages when the singleton is subscribed to something.
+
+        If the actor runs on this node, the result reaches only its current incarnation. Otherwise, it is this ref.
+        """
         instance = self.instance()
         return bound_to(instance) if isinstance(instance, LocalRef) else self
 
@@ -108,7 +111,10 @@ class SingletonRef(LocalRef[M], LastingRef[M]):
 
 
 class SingletonParentPolicy(ActorPolicy):
-    """The policy of the parent of a singleton's actor, on every node that has spawned it. The parent handles no messages."""
+    """The life-cycle hooks of a singleton's parent actor. Before the parent ends, they move the singleton away.
+
+    Every node that has spawned the singleton has such a parent. It handles no messages.
+    """
 
     __slots__ = ("manager",)
     type_kind: ClassVar[ActorKind] = "singleton"
@@ -124,7 +130,7 @@ class SingletonParentPolicy(ActorPolicy):
 
 
 class RemainingMessagesRef(SingletonRef[M]):
-    """Receives the messages that the actor has left on another node."""
+    """The ref to which the previous host of a singleton forwards unhandled messages. They go ahead of newer ones."""
 
     __slots__ = ()
 
@@ -147,7 +153,7 @@ class SingletonContext(Context[Any]):
 
 
 class SingletonInstanceRef(LocalRef[M]):
-    """The ref to one actor of a singleton."""
+    """The ref to one incarnation of a singleton. Messages that arrive after it has moved go to the next one."""
 
     __slots__ = ()
 
@@ -190,7 +196,10 @@ class SingletonInstance(HostedActor):
         return load_state()
 
     def recovers_lost_changes(self, error: AskError) -> bool:
-        """Restart with the stored state. Unlike an entity, a singleton does not start again with the next message."""
+        """Restart the actor from its stored state after a failed commit. Always returns True: the actor need not stop.
+
+        A stopped entity would start again with its next message, but a singleton would not.
+        """
         self.cell.signal(RestartOrder(error, RELOAD_DELAY))
         return True
 
@@ -208,7 +217,7 @@ class SingletonInstance(HostedActor):
 
 
 async def stop_in_steps(instance: SingletonInstance, patience: float) -> None:
-    """Limit the time of a planned stop until the actor gets its stop message. `HostedActor` limits the time after that.
+    """Enforce the time limits for a singleton's actor that was asked to stop.
 
     1. The actor has some time to handle its queued messages.
     2. After that, it leaves them, and stops after the current message, or after the stop message.
@@ -294,7 +303,7 @@ class SingletonManager:
 
     @property
     def runs_current_task(self) -> bool:
-        """Whether the caller is the actor, or a task or actor in it."""
+        """Whether the calling code runs in the singleton's actor, or in one of its tasks or children."""
         return (task := running_task()) is not None and self.cell.ensure_children().does_open_work(task)
 
     @property
@@ -341,7 +350,10 @@ class SingletonManager:
                 await self._changed.wait()
 
     def set_members(self, members: Iterable[Member], unreachable: Iterable[int], margin: float) -> None:
-        """Pass the current members to the state machine. If this node has joined again, it gets a new state machine."""
+        """Pass the current members to the state machine. If this node has joined again, it gets a new state machine.
+
+        ``unreachable`` has uids. ``margin`` is the seconds for which a member that has left may still run the actor.
+        """
         if self._runtime.uid != self._state.me:
             self._state = self._new_state()
         self._review_store()
@@ -360,7 +372,6 @@ class SingletonManager:
         self._perform(self._state.set_lacks_store(current_time(), lacks_store=self._lacks_store))
 
     def receive(self, sender: int, message: SingletonMessage) -> None:
-        """Handle a message of another node."""
         self._perform(self._state.receive(current_time(), sender, message))
 
     def node_removed(self, reason: str | None = None) -> None:
@@ -387,13 +398,13 @@ class SingletonManager:
     # --- Phases -------------------------------------------------------------------------------------------------------
 
     def _perform(self, messages: Iterable[SendToMember]) -> None:
-        """Send the messages of the state machine after an event, and do what its phase requires."""
+        """Send the control messages that the state machine has returned. Then start or stop the actor if necessary."""
         for each in messages:
             self._send(each.uid, each.message)
         self.update()
 
     def update(self) -> None:
-        """Start or stop the actor, or release the singleton, as the phase requires. Then send held messages.
+        """Start the actor, stop it, or pass the singleton on, as the state machine has decided. Send buffered messages.
 
         Called after each event of the state machine, the actor or the lease.
         """
@@ -452,7 +463,7 @@ class SingletonManager:
             self._nursery.start_soon(partial(stop_in_steps, instance, patience), f"stops {self.name}")
 
     def _release(self) -> None:
-        """The actor has stopped: send the messages that wait here to the successor, and then release the singleton."""
+        """Send the unhandled messages of the stopped actor to the next host, and then allow that node to start it."""
         if self.router.send_remaining(self._state.successor):
             self._perform(self._state.stopped(current_time()))
 
@@ -463,7 +474,7 @@ class SingletonManager:
         return self.cluster.is_unconfirmed() or (self._lease is not None and not self._lease.is_held)
 
     async def wait_confirmed(self) -> None:
-        """Wait until the actor may continue, or has to stop."""
+        """Wait until this node is sure again that it is a member and has the lease, or until the actor has to stop."""
         await self.cluster.wait_confirmed()
         while self.is_unconfirmed() and self._instance is not None and not self._instance.cell.stopping:
             if not self.cluster.is_unconfirmed():  # else a second check has started: `_changed` does not announce its end
@@ -500,7 +511,7 @@ class SingletonManager:
         self._end_if_unused()
 
     def _stop_without_lease(self) -> None:
-        """Stop the actor immediately. The singleton moves, to this node again if there is no other."""
+        """Stop the actor immediately, because the lease is lost. It restarts on another node, or here if there is none."""
         assert self._instance is not None  # the lease was lost while it ran
         if not self._instance.cell.has_to_stop:  # else it ends by itself, or the singleton moves already
             self._instance.keeps_messages = True

@@ -65,9 +65,9 @@ class LeaseHolder:
         return self._now() < self._held_until
 
     def release(self) -> None:
-        """The actor has ended: release the lease. This takes a limited time.
+        """Start to release the lease in the background. `closed` becomes True within ``lease_timeout``.
 
-        The release waits for a renewal that is under way. If it were cancelled, the store could complete it later.
+        A running renewal finishes first. If it were cancelled, it could still take effect after the release.
         """
         if not self._released.is_set():
             self._held_until = -math.inf
@@ -107,9 +107,9 @@ class LeaseHolder:
                 self._on_changed()
 
     async def _call(self, done: str, function: Callable[[], Awaitable[object]]) -> bool | None:
-        """Call a function of the program. Returns None if it fails or takes too long.
+        """Call `Lease.acquire` or `Lease.release`, and return its result as a bool; None after an error or a timeout.
 
-        ``done`` is the participle for the log: "acquired" for `Lease.acquire`, "released" for `Lease.release`.
+        ``done`` names the operation in the log: "acquired" or "released".
         """
         with catch_failures(lambda error: self._report(done, f"it could not be {done}: {describe_error(error)}")):
             with anyio.move_on_after(self._settings.lease_timeout):

@@ -69,9 +69,9 @@ class ClaimSingleton(msgspec.Struct, array_like=True, frozen=True, tag="c"):
 
 
 class SingletonReleased(msgspec.Struct, array_like=True, frozen=True, tag="d"):
-    """The reply to a claim: the sender does not host the singleton, and will not without a claim of its own.
+    """The reply that lets the sender of a `ClaimSingleton` host the singleton. ``number`` is that of the request.
 
-    `epoch` is the highest epoch that the sender has seen.
+    The replying node does not host it, and will not without asking first. ``epoch`` is the highest one that it has seen.
     """
 
     name: Name
@@ -87,14 +87,14 @@ class SingletonHosted(msgspec.Struct, array_like=True, frozen=True, tag="h"):
 
 
 class HoldSingletonMessages(msgspec.Struct, array_like=True, frozen=True, tag="o"):
-    """The receiver must not send messages for the singleton to the sender any more."""
+    """Tells a node to buffer its messages for the singleton, because the sender does not host it any more."""
 
     name: Name
     epoch: Natural
 
 
 class SingletonFlushed(msgspec.Struct, array_like=True, frozen=True, tag="f"):
-    """The reply to `HoldSingletonMessages`. It follows all messages that were sent before."""
+    """The reply to `HoldSingletonMessages`. It tells the old host that all messages of the sender have arrived."""
 
     name: Name
     epoch: Natural
@@ -153,14 +153,15 @@ class SendToMember(msgspec.Struct, frozen=True):
 
 
 class SingletonState:
-    """One node's view of a singleton. Each event returns the messages to send, in order.
+    """The state machine that decides whether this node hosts a singleton. Its methods return the messages to send.
 
     Parameters:
         name: the name of the singleton.
         me: the uid of this node.
         role: the role of the members that may host it; every member if it is None.
         retry: the seconds after which an unacknowledged message is repeated.
-        number: higher than that of all claims of earlier objects on this node, whose replies may still arrive.
+        number: the start of the numbers for `ClaimSingleton`. It must exceed all that this node has used, whose replies may
+            still arrive.
 
     Attributes:
         me: the uid of this node.
@@ -207,19 +208,19 @@ class SingletonState:
 
     @property
     def awaited(self) -> list[int]:
-        """The members that may run the singleton, because they have not replied to the claim of this node."""
+        """The uids of the members whose consent this node still needs before it may host the singleton."""
         if self.phase is not SingletonPhase.CLAIMING:
             return []
         return [uid for uid in self._waiting if uid not in self._unreachable or self._has_role(self.members[uid])]
 
     @property
     def may_release(self) -> bool:
-        """Whether the singleton moves, and all earlier messages of reachable members have arrived."""
+        """Whether this node is giving up the singleton, and no reachable member has messages for it on the way here."""
         return self.phase is SingletonPhase.STOPPING and self._unreachable.issuperset(self._waiting)
 
     @property
     def successor(self) -> int:
-        """The oldest node that has claimed the singleton while its actor stops here; 0 if there is none."""
+        """The uid of the next host: the oldest node that has asked for the singleton while it stops here; 0 for none."""
         return min(self._claims, key=lambda uid: self.members[uid].age, default=0)
 
     # --- Events -------------------------------------------------------------------------------------------------------
@@ -292,7 +293,10 @@ class SingletonState:
         return self._advance(now)
 
     def stopped(self, now: float) -> list[SendToMember]:
-        """Release the singleton to the nodes that wait for it, after its actor has ended and its messages were sent on."""
+        """Allow the nodes that have asked for the singleton to host it.
+
+        Call this after the actor has ended here, and its unhandled messages were forwarded.
+        """
         if self.phase is SingletonPhase.STOPPING:
             self.phase = SingletonPhase.IDLE
             claims, self._claims = self._claims, {}
@@ -301,7 +305,11 @@ class SingletonState:
         return self._advance(now)
 
     def tick(self, now: float) -> list[SendToMember]:
-        """Repeat a claim, look for the host or check it, or stop waiting for messages."""
+        """Handle the timeout of the current phase, and return the messages to send.
+
+        A node that wants to host the singleton repeats its request. An idle node asks who the host is. A stopping host gives
+        up waiting for the last messages of other nodes.
+        """
         if now >= self.next_wakeup:
             self._asked_at = now
             match self.phase:
@@ -389,7 +397,7 @@ class SingletonState:
     # --- Transitions --------------------------------------------------------------------------------------------------
 
     def _advance(self, now: float) -> list[SendToMember]:
-        """Go to the next phases whose conditions are met. Return the messages since the last call."""
+        """Make all transitions whose conditions are met. Returns the control messages that the caller has to send."""
         may_claim = self._eligible and not self.host
         if self.phase is SingletonPhase.IDLE and may_claim:
             self.phase = SingletonPhase.CLAIMING
@@ -430,7 +438,10 @@ class SingletonState:
 def reply_without_singleton(
     me: int, members: Iterable[Member], sender: int, message: SingletonMessage
 ) -> list[SendToMember]:
-    """The replies of a node that has not spawned the singleton: the same as from a node that must not host it."""
+    """Return the replies to a control message about a singleton that this node has not spawned.
+
+    The node agrees that any other one hosts it. ``me`` and ``sender`` are the uids of this node and of the sending one.
+    """
     state = SingletonState(message.name, me)
     state.retire(0.0)
     state.set_members(0.0, members)

@@ -89,7 +89,7 @@ class SingletonRouter:
 
     @property
     def _direct_target(self) -> LocalRef[Any] | None:
-        """The actor, if it runs on this node and gets all messages immediately."""
+        """The ref of the singleton's actor if it runs on this node, and no earlier messages are buffered; otherwise None."""
         is_here = self._is_routed and self.host == self._runtime.uid
         return self.actor.cell.ref if self.actor is not None and is_here else None
 
@@ -127,7 +127,7 @@ class SingletonRouter:
             self.deliver(message, None)
 
     def keep(self, message: object, slot: ReplySlot | None) -> None:
-        """Take a message that an actor has left, here or on another node. It goes ahead of those that were sent since."""
+        """Queue a message that the singleton's previous actor has not handled, for the next one, ahead of newer messages."""
         if self._refusal is not None:
             self._refuse(message, slot, self._refusal)
         elif type(message) is AdaptedMessage:  # only the actor that has created the adapter can use it
@@ -144,7 +144,7 @@ class SingletonRouter:
         self.host = 0 if is_gone or self._refusal is not None else host
 
     def take_back(self, uid: int, encoded: EncodedMessage, slot: ReplySlot | None) -> None:
-        """Hold a message that was not sent to a removed node, ahead of later ones."""
+        """Queue a message for the next host, ahead of newer ones. It was still unsent when the host ``uid`` was removed."""
         if self.host == uid:
             self.host = 0
         try:
@@ -174,10 +174,10 @@ class SingletonRouter:
 
     @property
     def _takes_messages(self) -> bool:
-        """Whether messages need no room in the buffer of this node.
+        """Whether a sender can continue even if the buffer is full.
 
-        While the actor moves away from here, the buffer takes all messages, like the mailbox before: other nodes have sent
-        some of them earlier, and the actor itself may send others, and must not wait for its own end.
+        This is so if messages go straight to the host, or are all refused. It is also so while the actor stops here: it may
+        send to itself, and must not wait for its own end.
         """
         return self._state().phase is SingletonPhase.STOPPING or self._is_routed or self._refusal is not None
 
@@ -213,7 +213,10 @@ class SingletonRouter:
             self._send_all(self.host, self._path, self._held)
 
     def send_remaining(self, successor: int) -> bool:
-        """Send all waiting messages to the next host, unless its uid is 0. Returns False if its connection is full."""
+        """Forward all buffered messages to the next host, whose uid is ``successor``. With 0, they stay here.
+
+        Returns False if some have to wait because the connection is full.
+        """
         for message in self._held.take(0):  # all earlier messages of other nodes have arrived
             self._remaining.put(0, message)
         return not successor or self._send_all(successor, f"{self._path}/{REMAINING}", self._remaining)
@@ -227,9 +230,9 @@ class SingletonRouter:
         return not self._waits_for_room
 
     def _write(self, uid: int, path: str, message: object, slot: ReplySlot | None) -> bytes:
-        """Send a message to the actor on this node, or to one on another node.
+        """Send a message to the actor at ``path`` on the node ``uid``, which may be this one.
 
-        If the connection has no room, return the encoded message.
+        Returns the encoded frame if the connection is full, so that the caller can wait for room; otherwise empty bytes.
 
         Raises:
             EncodeError: the message cannot be encoded.
@@ -268,7 +271,10 @@ class SingletonRouter:
     # --- Watches ------------------------------------------------------------------------------------------------------
 
     def instance(self) -> WatchableRef[Any]:
-        """The running actor, or the singleton's ref on the node that runs it. While messages are held, a watch waits."""
+        """A ref for watching the singleton's current actor, on this or another node.
+
+        While the host is unknown, it is a placeholder that attaches to the next actor.
+        """
         if self._expected is None:
             instance = self._running_instance()
             if instance is not None:

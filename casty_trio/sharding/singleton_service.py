@@ -115,7 +115,7 @@ class SingletonService:
                 nursery.start_soon(manager.hand_over)
 
     async def release_leases(self) -> None:
-        """Release the leases of this node, also if its block is cancelled. Other nodes wait for them."""
+        """Release the leases of all singletons at shutdown, even if cancelled. Otherwise, the next hosts would wait."""
         timeout = self.cluster.runtime.all_settings.singletons.lease_timeout
         # Shielded, because the next host would otherwise wait until the lease expires. The deadline limits the delay.
         with anyio.CancelScope(shield=True, deadline=current_time() + timeout):
@@ -132,7 +132,10 @@ class SingletonService:
         )
 
     def take_back(self, peer: Peer, lost: list[BufferedMessage]) -> list[BufferedMessage]:
-        """Hold messages that were not sent to a removed node. Returns those that are not for singletons."""
+        """Route again the messages for singletons that were still queued for ``peer`` when that node was removed.
+
+        ``lost`` has all its unsent messages. Returns the ones that this method has not taken.
+        """
         for each in self._managers.values():
             each.router.find_host()
         rest = list[BufferedMessage]()
