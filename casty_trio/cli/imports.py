@@ -31,7 +31,10 @@ def import_object(name: str) -> Any:
         if not f"{module}.".startswith(f"{error.name}."):  # the module exists, and imports one that is missing
             raise
     if not hasattr(found, inner):
-        sys.stderr.write(f"{name} does not exist: write MODULE:NAME, with a module that is installed or in this folder\n")
+        sys.stderr.write(
+            f"{name} names no class or function: write MODULE:NAME, as in shop:Cart for Cart in shop.py. "
+            "The module has to be installed, or in this folder\n"
+        )
         raise SystemExit(2)
     return getattr(found, inner)
 

@@ -400,18 +400,20 @@ class WorkflowContext:
         return self._calls.expect_await("self.ctx.sleep", partial(anyio.sleep_until, deadline))
 
     @overload
-    async def receive(self, cls: type[T], /, *, where: Where = None) -> T: ...
+    def receive(self, cls: type[T], /, *, where: Where = None) -> Coroutine[None, None, T]: ...
     @overload
-    async def receive(self, cls: type[T], /, *, timeout: Timeout, where: Where = None) -> T | None: ...
+    def receive(self, cls: type[T], /, *, timeout: Timeout, where: Where = None) -> Coroutine[None, None, T | None]: ...
     @overload
-    async def receive(self, cls: type[T], other: type[U], /, *, where: Where = None) -> T | U: ...
+    def receive(self, cls: type[T], other: type[U], /, *, where: Where = None) -> Coroutine[None, None, T | U]: ...
     @overload
-    async def receive(self, cls: type[T], other: type[U], /, *, timeout: Timeout, where: Where = None) -> T | U | None: ...
+    def receive(
+        self, cls: type[T], other: type[U], /, *, timeout: Timeout, where: Where = None
+    ) -> Coroutine[None, None, T | U | None]: ...
     @overload
-    async def receive(
+    def receive(
         self, cls: type, other: type, third: type, /, *more: type, timeout: Timeout = None, where: Where = None
-    ) -> Any: ...
-    async def receive(self, *classes: type, timeout: Timeout = None, where: Where = None) -> Any:
+    ) -> Coroutine[None, None, Any]: ...
+    def receive(self, *classes: type, timeout: Timeout = None, where: Where = None) -> Coroutine[None, None, Any]:
         """Return the oldest message of some classes that was sent to this workflow, or wait for one.
 
         Parameters:
@@ -451,7 +453,8 @@ class WorkflowContext:
             return all(getattr(message, attribute, _REQUIRED) == value for attribute, value in wanted.items())
 
         request = Request("receive", name, arguments, fits)
-        return await self._execution.perform(request, f"the message of {name}", decode, deadline)
+        wait = partial(self._execution.perform, request, f"the message of {name}", decode, deadline)
+        return self._calls.expect_await("self.ctx.receive", wait)
 
     @overload
     async def gather(self, first: Awaitable[T], second: Awaitable[U], /) -> tuple[T, U]: ...

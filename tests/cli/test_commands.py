@@ -391,7 +391,7 @@ def test_mistyped_function_or_class_is_explained_in_one_line(
         main([*command.split(), name, "--system", "shop"])
     assert caught.value.code == 2
     [line] = capsys.readouterr().err.splitlines()
-    assert line.startswith(f"{name} does not exist: write MODULE:NAME")
+    assert line.startswith(f"{name} names no class or function: write MODULE:NAME")
 
 
 @pytest.mark.parametrize(
