@@ -14,10 +14,10 @@ from weakref import WeakValueDictionary
 from casty_trio.actors.dead_letters import DeadLetterRef, DeadLetterReporter
 from casty_trio.actors.deadline_task import Deadlines
 from casty_trio.actors.fairness_gate import FairnessGate
+from casty_trio.actors.handler_timeouts_and_warnings import SlowActors
 from casty_trio.actors.meters import Meters
 from casty_trio.actors.recent_problems import RecentProblems
 from casty_trio.actors.refs import ReplySlot
-from casty_trio.actors.slow_actors import SlowActors
 from casty_trio.env import Env, default_env, running_thread
 from casty_trio.errors import SystemClosedError, UsageError
 from casty_trio.event_loop import EventLoop, current_time

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from casty_trio.actors.base_runtime import BaseRuntime
     from casty_trio.actors.mailbox_channel import MailboxChannel
     from casty_trio.actors.policy import ActorPolicy
-    from casty_trio.actors.signals import RestartOrder, Signal
+    from casty_trio.actors.supervision_signals import RestartOrder, Signal
     from casty_trio.model.context import ActorContext, Behavior
 
 R = TypeVar("R", bound=MailboxRef[Any])

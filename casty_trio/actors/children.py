@@ -20,7 +20,7 @@ import msgspec
 
 from casty_trio.actors.actor_task import ActorTask
 from casty_trio.actors.life_cycle import ENDED
-from casty_trio.actors.signals import Signal, UndecidedFailure
+from casty_trio.actors.supervision_signals import Signal, UndecidedFailure
 from casty_trio.errors import NameInUseError, SystemClosedError
 from casty_trio.event_loop import EventLoop, Nursery, StopScope, current_time, delay_ctrl_c, open_nursery
 from casty_trio.failure_guards import catch_task_failures

@@ -31,7 +31,7 @@ from opentelemetry.trace import Link, NonRecordingSpan, Span, SpanContext, SpanK
 
 from casty_trio.actors.baggage import MAX_ENTRIES, encode_baggage, with_baggage
 from casty_trio.actors.current_message import CurrentMessage
-from casty_trio.actors.signals import UndecidedFailure
+from casty_trio.actors.supervision_signals import UndecidedFailure
 from casty_trio.errors import ApplicationError
 from casty_trio.logs import Log, library_logger
 from casty_trio.model.entity import ShardEnvelope

@@ -31,7 +31,13 @@ import anyio
 
 from casty_trio.actors.life_cycle import RESTARTING, LifeCycle
 from casty_trio.actors.refs import repeat_or_fail
-from casty_trio.actors.signals import OverdueHandler, RestartOrder, Signal, StoredMessageFailure, UndecidedFailure
+from casty_trio.actors.supervision_signals import (
+    OverdueHandler,
+    RestartOrder,
+    Signal,
+    StoredMessageFailure,
+    UndecidedFailure,
+)
 from casty_trio.errors import NotWatchableError, OutcomeUnknownError, StaleOwnerError
 from casty_trio.event_loop import StopScope, current_time
 from casty_trio.failure_guards import as_failure, limit_hooks

@@ -9,6 +9,7 @@ import msgspec
 
 from casty_trio.cli.offline_gateway import offline_gateway
 from casty_trio.cli.state import BATCH
+from casty_trio.cli.state_messages import visit_messages
 from casty_trio.entities.messages import Call, stored_reply
 from casty_trio.env import Env
 from casty_trio.errors import CastyError, SettingsError, UnknownWorkflowError
@@ -80,10 +81,13 @@ class NotifyingDeletion:
         Their requests to start or watch it are still among its stored messages, for example because no node serves its type.
         """
         callers = list[Caller]()
-        for stored in await self._store.list_messages((kind, entity_id), 0, BATCH):
+
+        def add_caller(stored: StoredMessage) -> None:
             with suppress(CastyError, KeyError, msgspec.MsgspecError):  # it is any other message
                 if isinstance(call := self._gateway.codec.decode(stored.message), Call):
                     callers.append(msgspec.msgpack.decode(call.arguments[CALLER_ARGUMENTS[call.method]], type=Caller))
+
+        await visit_messages(self._store, (kind, entity_id), add_caller)
         return callers
 
     async def _post(self, calls: list[tuple[str, str, Call]]) -> None:

@@ -27,6 +27,7 @@ from msgspec.structs import astuple
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster import failure_detector, messages
+from casty_trio.cluster.effects_and_timer import EffectQueue, WakeupTimer
 from casty_trio.cluster.failure_detector import FailureDetector
 from casty_trio.cluster.gossip import (
     Gossip,
@@ -52,8 +53,7 @@ from casty_trio.cluster.messages import (
 )
 from casty_trio.cluster.split_brain_resolver import SplitBrainResolver
 from casty_trio.cluster.split_brain_strategies import DowningStrategy
-from casty_trio.cluster.state_machines import EffectQueue, WakeupTimer
-from casty_trio.cluster.store_contact import StoreContact
+from casty_trio.cluster.store_reachability import StoreContact
 from casty_trio.errors import ProtocolError
 from casty_trio.model.events import ClusterState
 from casty_trio.model.member import Member, MemberStatus

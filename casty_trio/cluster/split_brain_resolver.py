@@ -24,11 +24,11 @@ from casty_trio.cluster import split_brain_strategies as downing
 from casty_trio.cluster.downing_lease import probe_lease, request_lease
 from casty_trio.cluster.failure_detector import FailureDetector
 from casty_trio.cluster.gossip import Gossip
+from casty_trio.cluster.member_table_rules import Suspects
 from casty_trio.cluster.membership_check import MIN_REPLY_VALIDITY, MembershipCheck
 from casty_trio.cluster.membership_view import MembershipView, unreachable_pairs, unreachable_uids
 from casty_trio.cluster.split_brain_strategies import Downing, DowningStrategy, KeepLease, Situation, StoreDecides
-from casty_trio.cluster.store_contact import StoreContact
-from casty_trio.cluster.table_watcher import Suspects
+from casty_trio.cluster.store_reachability import StoreContact
 from casty_trio.model.events import ClusterState
 from casty_trio.model.lease import Lease
 from casty_trio.model.member import Member, MemberStatus

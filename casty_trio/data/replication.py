@@ -15,8 +15,8 @@ from typing import Final
 import anyio
 
 from casty_trio.actors.service_nursery import ServiceNursery
+from casty_trio.cluster.effects_and_timer import WakeupTimer
 from casty_trio.cluster.service import ClusterService
-from casty_trio.cluster.state_machines import WakeupTimer
 from casty_trio.data import crdt_replica as protocol
 from casty_trio.data.crdt_replica import Edit, Message, Replica, VersionMap, Versions
 from casty_trio.data.storage import DataStorage, Request

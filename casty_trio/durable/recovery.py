@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from casty_trio.durable.durable_actor import DurableActor
-from casty_trio.durable.snapshot_cache import origin_of
+from casty_trio.durable.snapshots import origin_of
 from casty_trio.durable.store_calls import (
     EVENT_BATCH,
     BatchedCalls,

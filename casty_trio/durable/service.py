@@ -21,11 +21,12 @@ from casty_trio.durable.behavior_runner import BehaviorRunner
 from casty_trio.durable.claim_release import EndedClaims
 from casty_trio.durable.cleanup import Cleanup
 from casty_trio.durable.committer import Committer
+from casty_trio.durable.deduplicating_handler import MessageHandler
 from casty_trio.durable.durable_actor import DurableActor
 from casty_trio.durable.event_service import EventService
 from casty_trio.durable.inbox import ActorInbox
 from casty_trio.durable.index_backfill import IndexBackfill
-from casty_trio.durable.message_handler import MessageHandler
+from casty_trio.durable.message_and_outbox_delivery import StoredMessageDelivery
 from casty_trio.durable.pending_commits import PendingCommits
 from casty_trio.durable.poison_messages import Attempts
 from casty_trio.durable.recovery import StateRecovery
@@ -38,7 +39,6 @@ from casty_trio.durable.store_calls import (
     checked_list,
 )
 from casty_trio.durable.store_outage import fail_asks_during_outages
-from casty_trio.durable.stored_messages import StoredMessageDelivery
 from casty_trio.durable.transaction import ActorStorage, Key
 from casty_trio.errors import (
     StaleOwnerError,

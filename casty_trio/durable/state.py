@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from casty_trio.durable.outcome import Outcome
-from casty_trio.durable.snapshot_cache import encode_snapshot, is_outdated, origin_of
+from casty_trio.durable.snapshots import encode_snapshot, is_outdated, origin_of
 from casty_trio.errors import DecodeError, EncodeError, UsageError
 from casty_trio.model.behavior import Durable
 from casty_trio.serialization.encoding_errors import name_of

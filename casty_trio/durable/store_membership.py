@@ -17,10 +17,10 @@ import anyio
 
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster.gossip import new_cluster_id
+from casty_trio.cluster.member_table_rules import INTERVAL, LATE_AFTER, TableWatcher
 from casty_trio.cluster.membership_view import MembershipView
 from casty_trio.cluster.messages import Address
 from casty_trio.cluster.service import ClusterService
-from casty_trio.cluster.table_watcher import INTERVAL, LATE_AFTER, TableWatcher
 from casty_trio.durable.store_calls import StoreCalls
 from casty_trio.errors import StoreUnavailableError
 from casty_trio.event_loop import StopScope, current_time

@@ -9,8 +9,8 @@ from casty_trio.actors.idempotency_keys import AskKey
 from casty_trio.actors.mailbox_items import MESSAGES_WAITING, MessagesWaiting, StoredItem
 from casty_trio.actors.refs import AskId, ReplySlot
 from casty_trio.durable.outcome import Outcome
+from casty_trio.durable.reply_encoding import keyed_reply
 from casty_trio.durable.state import DurableState, NewState
-from casty_trio.durable.stored_replies import keyed_reply
 from casty_trio.errors import UsageError
 from casty_trio.held_calls import HeldCall, HeldMessage, HeldTimer, drop_calls, held_reply
 from casty_trio.serialization.state_codec import StateCodec

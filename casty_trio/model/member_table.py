@@ -1,6 +1,6 @@
 """The table of members in a store, through which nodes find each other and agree on who is down.
 
-`casty_trio.cluster.table_watcher` has the rules for changing it. The design follows the membership table of Orleans.
+`casty_trio.cluster.member_table_rules` has the rules for changing it. The design follows the membership table of Orleans.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from casty_trio.durable.stored_messages import MAX_COUNTED
+from casty_trio.durable.message_and_outbox_delivery import MAX_COUNTED
 from casty_trio.monitoring.actor_activity import STUCK_AFTER
 from casty_trio.monitoring.formatting import count, duration_text, number
 from casty_trio.monitoring.inspector_results import Activity, ClusterDetail, Top

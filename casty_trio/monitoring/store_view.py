@@ -34,7 +34,7 @@ from casty_trio.monitoring.inspector_results import (
     Workflows,
 )
 from casty_trio.monitoring.requests import GetFailedMessages, GetSchedules, GetWorkflows
-from casty_trio.monitoring.stored_jobs import StoredJobs
+from casty_trio.monitoring.stored_queues_and_schedules import StoredJobs
 from casty_trio.monitoring.stored_values import MAX_STATE_LENGTH, bounded_value, message_detail
 from casty_trio.monitoring.stored_workflows import StoredWorkflows
 from casty_trio.queues.records import Limits

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from casty_trio.actors.local_receptionist import next_report
+from casty_trio.cluster.effects_and_timer import WakeupTimer
 from casty_trio.cluster.service import ClusterService
-from casty_trio.cluster.state_machines import WakeupTimer
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.member import Member, MemberStatus
 from casty_trio.registry import registry as protocol

@@ -13,8 +13,8 @@ import anyio
 from casty_trio.actors.actor_task import ActorTask
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.service_nursery import ServiceNursery
+from casty_trio.cluster.effects_and_timer import EffectQueue, WakeupTimer
 from casty_trio.cluster.service import ClusterService
-from casty_trio.cluster.state_machines import EffectQueue, WakeupTimer
 from casty_trio.logs import PrefixedLog, ThrottledLogger
 from casty_trio.model.member import Member
 from casty_trio.remote.node import Node

@@ -29,7 +29,7 @@ from typing import Any, ClassVar, Final, cast
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.deferred_messages import Mode
 from casty_trio.actors.policy import ActorPolicy
-from casty_trio.cluster.state_machines import EffectQueue
+from casty_trio.cluster.effects_and_timer import EffectQueue
 from casty_trio.errors import ActorStoppedError, AskError, OutcomeUnknownError, ShardCountError
 from casty_trio.event_loop import current_time
 from casty_trio.model.behavior import Daemons, Sharded
@@ -49,7 +49,7 @@ from casty_trio.sharding.messages import (
     RegionMessage,
     SendToNode,
 )
-from casty_trio.sharding.move_schedule import MoveSchedule
+from casty_trio.sharding.move_timeouts import MoveSchedule
 from casty_trio.sharding.node_context import NodeContext
 from casty_trio.sharding.region_assignments import (
     DrainShard,

@@ -32,7 +32,7 @@ from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.policy import ActorPolicy
 from casty_trio.actors.refs import LastingRef, ReplySlot, WatchableRef, bound_to
 from casty_trio.actors.service_nursery import ServiceNursery
-from casty_trio.actors.signals import RestartOrder
+from casty_trio.actors.supervision_signals import RestartOrder
 from casty_trio.cluster.service import ClusterService
 from casty_trio.errors import (
     AskError,

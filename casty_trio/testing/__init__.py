@@ -7,7 +7,6 @@ cancels a workflow at every point. See docs/how-to/test-actors.md.
 """
 
 from casty_trio.testing import faults as faults
-from casty_trio.testing.bench import Bench as Bench, Report as Report, Setup as Setup, run_plan as run_plan
 from casty_trio.testing.crashing_system import CrashingSystem as CrashingSystem, ScenarioSystem as ScenarioSystem
 from casty_trio.testing.event_loops import virtual_time as virtual_time, wait_all_tasks_blocked as wait_all_tasks_blocked
 from casty_trio.testing.failures import (
@@ -29,7 +28,7 @@ from casty_trio.testing.network import (
     SimulatedListener as SimulatedListener,
     SimulatedStream as SimulatedStream,
 )
-from casty_trio.testing.observer import (
+from casty_trio.testing.nodes_and_invariants import (
     Ending as Ending,
     Invariant as Invariant,
     Life as Life,
@@ -37,6 +36,7 @@ from casty_trio.testing.observer import (
     Observer as Observer,
 )
 from casty_trio.testing.plan import Knobs as Knobs, Plan as Plan, Swarm as Swarm
+from casty_trio.testing.plan_runner import Bench as Bench, Report as Report, Setup as Setup, run_plan as run_plan
 from casty_trio.testing.probe import TestProbe as TestProbe
 from casty_trio.testing.shrinking import shrink as shrink
 from casty_trio.testing.simulation import (

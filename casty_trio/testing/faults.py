@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 from casty_trio.testing.network import Conditions, Network, Undo, Way, do_nothing, stall
 
 if TYPE_CHECKING:
-    from casty_trio.testing.observer import Nodes
+    from casty_trio.testing.nodes_and_invariants import Nodes
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,9 +12,9 @@ from math import inf
 from typing import Any
 
 from casty_trio.errors import UsageError
-from casty_trio.testing.bench import Setup, run_plan
 from casty_trio.testing.failures import InvariantError
 from casty_trio.testing.plan import Knobs, Plan
+from casty_trio.testing.plan_runner import Setup, run_plan
 
 TRIES = 200
 """Default number of attempts."""

@@ -10,8 +10,8 @@ from casty_trio.model.ref import ActorRef
 from casty_trio.workflows.execution_factory import ExecutionFactory
 from casty_trio.workflows.queue_place import QueuePlaces
 from casty_trio.workflows.result_queries import WorkflowResults
+from casty_trio.workflows.set_aside_calls import SetAsideCalls
 from casty_trio.workflows.step_limits import NodeLimits
-from casty_trio.workflows.stuck_calls import SetAsideCalls
 from casty_trio.workflows.workflow_type import WorkflowType
 
 

@@ -23,8 +23,8 @@ from casty_trio.workflows.queue_place import QueuePlaces, uses_ticket
 from casty_trio.workflows.rate_waiters import NodeRates
 from casty_trio.workflows.result_queries import ReadWorkflow, WorkflowResults
 from casty_trio.workflows.served_type import ServedType
+from casty_trio.workflows.set_aside_calls import SetAsideCalls
 from casty_trio.workflows.step_limits import NodeLimits
-from casty_trio.workflows.stuck_calls import SetAsideCalls
 from casty_trio.workflows.workflow_entity import INTERNAL_METHODS
 from casty_trio.workflows.workflow_type import WorkflowType
 

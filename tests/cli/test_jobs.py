@@ -12,9 +12,11 @@ import pytest
 
 from casty_trio import ClusteredActorSystem, Every
 from casty_trio.cli.commands import main
+from casty_trio.cli.state import BATCH
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.monitoring import store_view
 from casty_trio.settings import AccessSettings
+from casty_trio.stores import SqliteStore, StoredMessage
 from tests.monitoring.jobs import Binder, Nightly, Scan
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
@@ -102,8 +104,15 @@ async def test_deleted_workflow_gives_its_place_back_and_its_parent_gets_an_erro
         assert await system.workflow(Binder, "b").result() == "an operator has deleted the workflow Scan/child"
 
 
-async def test_parent_gets_an_error_if_the_start_of_its_child_is_deleted(run: Run, store: str) -> None:
+@pytest.mark.parametrize("earlier_messages", [0, BATCH])
+async def test_parent_gets_an_error_if_the_start_of_its_child_is_deleted(
+    run: Run, store: str, earlier_messages: int
+) -> None:
     async with office(store, Binder) as system:
+        database = SqliteStore(store)
+        await database.open()
+        await database.post([StoredMessage("Scan", "child", b"")] * earlier_messages)
+        await database.close()
         await system.workflow(Binder, "b").start("child")
         assert await run("state", "delete", store, "Scan", "--all") == (0, "")
         assert await system.workflow(Binder, "b").result() == "an operator has deleted the workflow Scan/child"

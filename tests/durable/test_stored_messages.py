@@ -27,7 +27,7 @@ from casty_trio import (
     ShardEnvelope,
     UsageError,
 )
-from casty_trio.durable import inbox, stored_messages, transaction
+from casty_trio.durable import inbox, message_and_outbox_delivery, transaction
 from casty_trio.monitoring.stored_values import plain_value
 from casty_trio.serialization import type_names
 from casty_trio.serialization.state_codec import encode
@@ -168,7 +168,7 @@ def test_timer_fires_after_a_crash() -> None:
 
 
 def test_timers_that_are_due_together_do_not_start_all_entities_concurrently(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stored_messages, "BATCH", 100)
+    monkeypatch.setattr(message_and_outbox_delivery, "BATCH", 100)
     started, handled, starting = 0, 0, 0
 
     def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
@@ -197,7 +197,7 @@ def test_timers_that_are_due_together_do_not_start_all_entities_concurrently(mon
 
 def test_handler_that_tells_many_entities_does_not_start_them_all_concurrently(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transaction, "MAX_STARTED", 100)
-    monkeypatch.setattr(stored_messages, "BATCH", 100)
+    monkeypatch.setattr(message_and_outbox_delivery, "BATCH", 100)
     handled, starting = 0, set[str]()
     max_starting = 0
 
@@ -1059,8 +1059,8 @@ def test_stashed_message_is_not_read_again_while_it_waits() -> None:
 def test_recipients_that_cannot_start_delay_the_messages_of_others_by_a_second_per_batch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(stored_messages, "BATCH", 20)
-    monkeypatch.setattr(stored_messages, "FULL_SEARCH_INTERVAL", 3.0)  # shorter than the search
+    monkeypatch.setattr(message_and_outbox_delivery, "BATCH", 20)
+    monkeypatch.setattr(message_and_outbox_delivery, "FULL_SEARCH_INTERVAL", 3.0)  # shorter than the search
     received_at: list[float] = []
 
     def entity(entity_id: str) -> Behavior[str]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack
 from copy import deepcopy
 from dataclasses import dataclass, field, make_dataclass
@@ -408,3 +408,33 @@ def test_generated_programs_agree_with_the_model() -> None:
     """E2, E6, E7."""
     without_shrinking = settings(stateful_step_count=20, phases=[Phase.generate])  # it would take minutes
     run_state_machine_as_test(EntityPrograms, settings=without_shrinking)
+
+
+@pytest.fixture
+def machine() -> Iterator[EntityPrograms]:
+    """The comparison without Hypothesis, for cases that a few random examples may miss."""
+    machine = EntityPrograms()
+    machine.start(frozenset(), seats=1)
+    yield machine
+    machine.teardown()
+
+
+def test_retry_reads_again_if_no_effect_has_followed(machine: EntityPrograms) -> None:
+    """E2."""
+    machine.call_with_key("ann", [Instruction("look"), Instruction("use", "bank")], [frozenset({"bank"}), frozenset()])
+    assert machine.requests[0].reply == ["2"]
+
+
+def test_retry_fails_after_an_awaited_call_has_undone_its_work(machine: EntityPrograms) -> None:
+    """E2."""
+    program = [Instruction("reserve"), Instruction("use or give back", "bank")]
+    machine.call_with_key("ann", program, [frozenset({"bank"}), frozenset()])
+    assert machine.requests[0].reply is None
+
+
+def test_generated_value_that_was_only_read_survives_passivation(machine: EntityPrograms) -> None:
+    """E6."""
+    ann = machine.system.entity(machine.clerk, "ann")
+    token = machine.wait(ann.token())
+    machine.passivate()
+    assert machine.wait(ann.token()) == token

@@ -20,6 +20,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 
 from casty_trio import ActorFailedError, ApplicationError, ClusterClient, ClusteredActorSystem, MemoryStore
 from casty_trio.settings import Settings, TraceSettings
+from casty_trio.stores import StatePage, StateQuery
 from casty_trio.testing import Simulation, TestSystem
 from tests.cluster.simulated_clusters import NAME, PORT, cluster, run
 from tests.monitoring.traces import Hook, Till, Traces
@@ -224,6 +225,22 @@ async def test_queries_of_the_store_make_no_spans() -> None:
         instrumentor.uninstrument()
     others = [span for span in traces.spans if not span.name.endswith("Till.run")]
     assert list(map(traces.lineage, others)) == [["send Till.run", "process Till.run", "SELECT"]]
+
+
+async def test_store_with_an_instrumented_driver_makes_no_spans() -> None:
+    """M2: unlike `PostgresStore`, the store of a program may send its statements through such a driver."""
+    traces = Traces()
+
+    class InstrumentedStore(MemoryStore):
+        async def find(self, query: StateQuery) -> StatePage | None:
+            with traces.provider.get_tracer("driver").start_as_current_span("SELECT"):
+                return await super().find(query)
+
+    async with TestSystem(store=InstrumentedStore(), settings=traces.settings) as system:
+        system.serve(Till)
+        await system.entity(Till, "ann").add(1)
+        assert [name async for name, _ in system.find(Till)] == ["ann"]
+    assert "SELECT" not in [span.name for span in traces.spans]
 
 
 @pytest.mark.parametrize("enabled", [True, False])

@@ -1004,13 +1004,13 @@ MUTANTS = [
     _mutant(
         "E2-stale",
         "a retry gets the reads and refusals of the failed attempt",
-        "entities/test_programs.py::test_generated_programs_agree_with_the_model",
+        "entities/test_programs.py::test_retry_reads_again_if_no_effect_has_followed",
         ("NestedCalls._key_of", "record.attempts + self._outer_round", "0"),
     ),
     _mutant(
         "E2-undone",
         "a retry builds on a call that the failed attempt has undone",
-        "entities/test_programs.py::test_generated_programs_agree_with_the_model",
+        "entities/test_programs.py::test_retry_fails_after_an_awaited_call_has_undone_its_work",
         ("NestedCalls.record_failure", "_find_unsafe_clean_up(work, clean_up)", "''"),
     ),
     _mutant(
@@ -1038,7 +1038,7 @@ MUTANTS = [
     _mutant(
         "E6-generated",
         "a generated value that a caller has seen is not stored",
-        "entities/test_programs.py::test_generated_programs_agree_with_the_model",
+        "entities/test_programs.py::test_generated_value_that_was_only_read_survives_passivation",
         ("MethodRunner._store_changes", "state.generated and run.has_used_state", "False"),
     ),
     _mutant(
@@ -1222,7 +1222,7 @@ MUTANTS = [
     _mutant(
         "M2-store",
         "the queries of the store make traces",
-        "monitoring/test_traces_of_entities.py::test_queries_of_the_store_make_no_spans",
+        "monitoring/test_traces_of_entities.py::test_store_with_an_instrumented_driver_makes_no_spans",
         ("untraced", "not _is_imported()", "True"),
     ),
     _mutant(

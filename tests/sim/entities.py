@@ -21,14 +21,14 @@ from casty_trio.model.member import Member
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.services import Listing, ServiceKey, Subscribe
 from casty_trio.system import ClusteredActorSystem
-from casty_trio.testing.observer import Invariant, Life
+from casty_trio.testing.nodes_and_invariants import Invariant, Life
 from tests.internals import member_of
 from tests.sim.hand_offs import first_fault
 from tests.sim.invariants import MessageOrder
 from tests.sim.memberships import system_of
 
 if TYPE_CHECKING:
-    from casty_trio.testing.bench import Bench
+    from casty_trio.testing.plan_runner import Bench
 
 __all__ = ["AllHandled", "EntityTraffic", "HealthyStart", "Item", "OneInstance", "SettledShards", "Tally"]
 

@@ -25,7 +25,7 @@ from casty_trio.model.events import (
 from casty_trio.testing import Bench, Plan
 from casty_trio.testing.faults import Crash, Kill, Leave, Pause, Stage, Step
 from casty_trio.testing.network import Undo
-from casty_trio.testing.observer import Invariant, Life
+from casty_trio.testing.nodes_and_invariants import Invariant, Life
 from casty_trio.testing.plan import FORMING
 
 STEPS: Final = ("initiated", "held", "flushed", "stopped", "started", "released")

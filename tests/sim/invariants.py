@@ -15,7 +15,7 @@ import trio
 
 from casty_trio.model.events import DeadLetter, Event, LinkLost, NodeGone
 from casty_trio.system import ClusteredActorSystem
-from casty_trio.testing.observer import Change, Invariant, Life
+from casty_trio.testing.nodes_and_invariants import Change, Invariant, Life
 from tests.internals import message_counts, node_of, runtime_of
 
 __all__ = [

@@ -20,10 +20,10 @@ from casty_trio import ClusteredActorSystem
 from casty_trio.errors import NotEnoughNodesError
 from casty_trio.model.shared_data import Level, SharedData
 from casty_trio.testing import faults
-from casty_trio.testing.observer import Invariant, Life
+from casty_trio.testing.nodes_and_invariants import Invariant, Life
 
 if TYPE_CHECKING:
-    from casty_trio.testing.bench import Bench
+    from casty_trio.testing.plan_runner import Bench
 
 KINDS: Final = ("register", "flag", "set", "map", "counter")
 TURN: Final = 4.0

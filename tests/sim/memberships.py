@@ -13,7 +13,7 @@ import trio
 from casty_trio.model.events import Event, NodeGone
 from casty_trio.model.member import MemberStatus
 from casty_trio.system import ClusteredActorSystem
-from casty_trio.testing.observer import Change, Invariant, Life
+from casty_trio.testing.nodes_and_invariants import Change, Invariant, Life
 
 __all__ = ["Convergence", "MembershipInvariant", "ObservedView", "Suspicions", "Views", "system_of"]
 

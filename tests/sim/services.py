@@ -16,7 +16,7 @@ from casty_trio.model.behavior import Behaviors
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.services import Listing, ServiceKey
 from casty_trio.system import ActorSystem
-from casty_trio.testing.observer import Invariant
+from casty_trio.testing.nodes_and_invariants import Invariant
 from casty_trio.testing.simulation import SimulatedEnv
 from tests.internals import event_subscribers_of, runtime_of
 

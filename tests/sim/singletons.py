@@ -16,12 +16,12 @@ from casty_trio.model.behavior import Behaviors
 from casty_trio.model.context import ActorContext, Behavior
 from casty_trio.model.ref import ActorRef
 from casty_trio.system import ClusteredActorSystem
-from casty_trio.testing.observer import Invariant, Life
+from casty_trio.testing.nodes_and_invariants import Invariant, Life
 from tests.sim.entities import AllHandled, HealthyStart, Item, OneInstance, Tally
 from tests.sim.invariants import MessageOrder
 
 if TYPE_CHECKING:
-    from casty_trio.testing.bench import Bench
+    from casty_trio.testing.plan_runner import Bench
 
 __all__ = ["OneSingleton", "SingletonComplete", "SingletonOnce", "SingletonReplies", "SingletonTraffic"]
 

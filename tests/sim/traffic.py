@@ -20,7 +20,7 @@ from casty_trio.model.context import ActorContext, Behavior
 from casty_trio.model.events import Terminated
 from casty_trio.model.ref import ActorRef
 from casty_trio.system import ClusteredActorSystem
-from casty_trio.testing.observer import Invariant, Life
+from casty_trio.testing.nodes_and_invariants import Invariant, Life
 from tests.internals import node_of
 from tests.sim.invariants import (
     PROMPT,
@@ -35,7 +35,7 @@ from tests.sim.invariants import (
 )
 
 if TYPE_CHECKING:
-    from casty_trio.testing.bench import Bench
+    from casty_trio.testing.plan_runner import Bench
 
 __all__ = ["MESSAGES", "Traffic", "TrafficNote", "TrafficQuestion", "TrafficResult"]
 

@@ -16,12 +16,12 @@ from typing import Any, Final, TypeAlias
 from casty_trio.actors.idempotency_keys import keyed_ask_id
 from casty_trio.actors.mailbox_items import InDoubtMessage, MessagesWaiting, StoredItem
 from casty_trio.actors.refs import AskId, ReplySlot, format_ask_id, repeat_or_fail
-from casty_trio.actors.signals import StoredMessageFailure
+from casty_trio.actors.supervision_signals import StoredMessageFailure
 from casty_trio.durable.durable_actor import HARMED_NODE, IN_DOUBT, DurableActor
 from casty_trio.durable.outcome import Outcome
 from casty_trio.durable.poison_messages import Attempt, current_attempt
+from casty_trio.durable.reply_encoding import encode_reply, repeat_reply
 from casty_trio.durable.store_calls import REPLY_BATCH, StoreCalls
-from casty_trio.durable.stored_replies import encode_reply, repeat_reply
 from casty_trio.durable.transaction import Transaction
 from casty_trio.errors import AskError, CastyError, PoisonMessageError
 from casty_trio.failure_guards import as_failure

@@ -18,7 +18,7 @@ import trio
 from casty_trio.testing.failures import InvariantError
 from casty_trio.testing.faults import Heal, Stage, Step
 from casty_trio.testing.network import Undo
-from casty_trio.testing.observer import Ending, Nodes, Observer
+from casty_trio.testing.nodes_and_invariants import Ending, Nodes, Observer
 from casty_trio.testing.plan import Plan
 from casty_trio.testing.simulation import NodeProgram, Simulation, all_tasks, run_scenario
 

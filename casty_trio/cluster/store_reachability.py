@@ -6,9 +6,9 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
+from casty_trio.cluster.member_table_rules import INTERVAL, LATE_AFTER, Suspects
 from casty_trio.cluster.membership_view import MAX_MEMBERS
 from casty_trio.cluster.messages import Address, CounterStandsStill, Replaced
-from casty_trio.cluster.table_watcher import INTERVAL, LATE_AFTER, Suspects
 from casty_trio.model.events import ClusterState
 from casty_trio.model.member import Member, MemberStatus
 from casty_trio.model.member_table import MemberRow
