@@ -19,11 +19,11 @@ from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.mailbox_items import InDoubtMessage, StoredItem
 from casty_trio.actors.refs import ReplySlot, repeat_or_fail
 from casty_trio.durable.actor_handle import ActorHandle
-from casty_trio.durable.cleanup import kept_seconds
 from casty_trio.durable.inbox import RETRY_ADVICE, ActorInbox
 from casty_trio.durable.outcome import Outcome
 from casty_trio.durable.pending_commits import PendingCommits
 from casty_trio.durable.poison_messages import Attempt, Attempts
+from casty_trio.durable.reply_and_row_cleanup import kept_seconds
 from casty_trio.durable.runner import Runner
 from casty_trio.durable.state import DurableState
 from casty_trio.durable.store_calls import StoreCalls

@@ -19,7 +19,6 @@ from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.durable.actor_handle import ActorHandle
 from casty_trio.durable.behavior_runner import BehaviorRunner
 from casty_trio.durable.claim_release import EndedClaims
-from casty_trio.durable.cleanup import Cleanup
 from casty_trio.durable.committer import Committer
 from casty_trio.durable.deduplicating_handler import MessageHandler
 from casty_trio.durable.durable_actor import DurableActor
@@ -30,6 +29,7 @@ from casty_trio.durable.message_and_outbox_delivery import StoredMessageDelivery
 from casty_trio.durable.pending_commits import PendingCommits
 from casty_trio.durable.poison_messages import Attempts
 from casty_trio.durable.recovery import StateRecovery
+from casty_trio.durable.reply_and_row_cleanup import Cleanup
 from casty_trio.durable.runner import DurableMethods, Runner
 from casty_trio.durable.state import DurableState
 from casty_trio.durable.store_calls import (

@@ -21,7 +21,7 @@ from casty_trio.serialization.state_codec import encode, stored_name
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.stores.state_index import StatePage, StateQuery
 from casty_trio.stores.state_store import StateStore, is_storable
-from casty_trio.workflows.execution import REMEDY
+from casty_trio.workflows.execution_and_replay import REMEDY
 from casty_trio.workflows.records import (
     MAX_CHARACTERS,
     PLAIN_START,

@@ -14,7 +14,7 @@ from casty_trio.entities.proxy import EntityTarget, RemoteMethod
 from casty_trio.errors import UsageError
 from casty_trio.queues.queue_options import Queue
 from casty_trio.serialization.state_codec import encode
-from casty_trio.workflows.execution import Execution, Request
+from casty_trio.workflows.execution_and_replay import Execution, Request
 from casty_trio.workflows.queue_place import start_options
 from casty_trio.workflows.records import PLAIN_START, StartOptions
 from casty_trio.workflows.replay_matching import Arguments

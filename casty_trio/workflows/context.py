@@ -33,7 +33,7 @@ from casty_trio.serialization.state_codec import encode, stored_name
 from casty_trio.serialization.type_inspection import subclasses
 from casty_trio.validation import check_awaitable, check_callable, check_text
 from casty_trio.workflows.child_and_entity_calls import WorkflowCalls
-from casty_trio.workflows.execution import Execution, Request
+from casty_trio.workflows.execution_and_replay import Execution, Request
 from casty_trio.workflows.replay_matching import Arguments
 from casty_trio.workflows.step_attempts import StepWork, current_step
 from casty_trio.workflows.step_decorator import StepCodecs, StepDefinition, StepKeywords, StepOptions, is_async, step_caller

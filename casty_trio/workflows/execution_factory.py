@@ -12,7 +12,7 @@ from casty_trio.errors import CastyError
 from casty_trio.model.context import System
 from casty_trio.model.workflow_handle import WorkflowHandle
 from casty_trio.workflows.context import ContextDependencies, WorkflowContext
-from casty_trio.workflows.execution import Execution
+from casty_trio.workflows.execution_and_replay import Execution
 from casty_trio.workflows.journal import Journal
 from casty_trio.workflows.step_decorator import encode_result
 from casty_trio.workflows.workflow import Workflow

@@ -10,7 +10,7 @@ from casty_trio.actors.meters import WorkflowMeter
 from casty_trio.errors import CastyError, WorkflowPausedError
 from casty_trio.model.failures import notify_failure_observers
 from casty_trio.serialization.state_codec import StateCodec
-from casty_trio.workflows.execution import PauseReason
+from casty_trio.workflows.execution_and_replay import PauseReason
 from casty_trio.workflows.records import WorkflowState
 from casty_trio.workflows.step_attempts import Attempt
 

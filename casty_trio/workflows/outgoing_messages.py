@@ -12,7 +12,7 @@ from casty_trio.entities.messages import Call, Reply, stored_reply
 from casty_trio.queues.records import Ticket
 from casty_trio.serialization.state_codec import encode
 from casty_trio.workflows.child_and_entity_calls import CallWork
-from casty_trio.workflows.execution import Request
+from casty_trio.workflows.execution_and_replay import Request
 from casty_trio.workflows.journal import Journal
 from casty_trio.workflows.queue_place import new_ticket
 from casty_trio.workflows.records import Caller, Operation, WorkflowState

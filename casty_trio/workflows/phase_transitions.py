@@ -8,7 +8,7 @@ from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.hosted_actor import HostedActor
 from casty_trio.entities.messages import Returned
 from casty_trio.held_calls import hold
-from casty_trio.workflows.execution import ENDED, End, PauseReason
+from casty_trio.workflows.execution_and_replay import ENDED, End, PauseReason
 from casty_trio.workflows.failure_reports import WorkflowFailureReporter
 from casty_trio.workflows.outgoing_messages import WorkflowMessenger
 from casty_trio.workflows.records import Phase, WorkflowState, short_text

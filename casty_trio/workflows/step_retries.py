@@ -12,7 +12,7 @@ from typing import Final
 from casty_trio.errors import NonRetryableError, RetryAfter, StepFailedError
 from casty_trio.held_calls import hold
 from casty_trio.model.failures import describe_error, leaf_errors
-from casty_trio.workflows.execution import PauseReason
+from casty_trio.workflows.execution_and_replay import PauseReason
 from casty_trio.workflows.failure_reports import WorkflowFailureReporter
 from casty_trio.workflows.records import StepFailure, WorkflowState, short_text
 from casty_trio.workflows.step_attempts import Attempt, Failed

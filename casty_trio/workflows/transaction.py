@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from casty_trio.entities.application_errors import ErrorCodec
 from casty_trio.entities.messages import Raised, Returned
 from casty_trio.held_calls import hold
-from casty_trio.workflows.execution import ENDED, RUNNING, Execution, PauseReason, Request
+from casty_trio.workflows.execution_and_replay import ENDED, RUNNING, Execution, PauseReason, Request
 from casty_trio.workflows.failure_reports import WorkflowFailureReporter
 from casty_trio.workflows.journal import REPLIED, Journal
 from casty_trio.workflows.outgoing_messages import WorkflowMessenger

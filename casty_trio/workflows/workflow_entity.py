@@ -21,10 +21,10 @@ from casty_trio.errors import WorkflowExistsError, WorkflowInboxFullError
 from casty_trio.held_calls import hold
 from casty_trio.model.workflow_handle import UNDER_WAY, WorkflowInfo
 from casty_trio.queues.records import Ticket, end_of_delay
-from casty_trio.workflows.execution import End, PauseReason
+from casty_trio.workflows.execution_and_replay import End, PauseReason
 from casty_trio.workflows.failure_reports import WorkflowFailureReporter
 from casty_trio.workflows.journal import Journal, call_prefix
-from casty_trio.workflows.loading_and_replay import RunLoader
+from casty_trio.workflows.loading import RunLoader
 from casty_trio.workflows.outgoing_messages import WorkflowMessenger
 from casty_trio.workflows.phase_transitions import PhaseTransitions, set_aside_reason
 from casty_trio.workflows.records import (

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from casty_trio import ActorSystem, Behavior, Behaviors, ClusteredActorSystem, Env, MemoryStore, OutcomeUnknownError
-from casty_trio.durable import cleanup
+from casty_trio.durable import reply_and_row_cleanup
 from casty_trio.serialization.state_codec import encode
 from casty_trio.settings import EntitySettings
 from casty_trio.stores import StateClaim, StateCommit, StoredMessage
@@ -415,7 +415,7 @@ def test_number_of_rows_stops_growing_under_constant_load(
     person: Person, deletion: str, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """D15: with asks of a client, timers, and messages between entities."""
-    monkeypatch.setattr(cleanup, "MAX_REPLY_AGE", KEEP)
+    monkeypatch.setattr(reply_and_row_cleanup, "MAX_REPLY_AGE", KEEP)
 
     async def program(office: Office) -> None:
         counts: list[dict[str, int]] = []

@@ -28,7 +28,7 @@ from casty_trio import (
 )
 from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.refs import ReplySlot
-from casty_trio.durable import cleanup
+from casty_trio.durable import reply_and_row_cleanup
 from casty_trio.errors import ReplyNotSentError
 from casty_trio.serialization.state_codec import encode
 from casty_trio.settings import ClientSettings
@@ -433,7 +433,7 @@ def test_ask_of_an_id_that_the_factory_refuses_fails_immediately() -> None:
 
 def shorten_times(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep replies for 40 seconds instead of 10 minutes, and repeat asks for 20 seconds instead of 8 minutes."""
-    monkeypatch.setattr(cleanup, "MAX_REPLY_AGE", 40.0)
+    monkeypatch.setattr(reply_and_row_cleanup, "MAX_REPLY_AGE", 40.0)
     monkeypatch.setattr("casty_trio.client.asks.REPEAT_FOR", 20.0)
     monkeypatch.setattr(routing, "REPEAT_FOR", 20.0)
 

@@ -15,7 +15,7 @@ from casty_trio.entities.application_errors import ErrorCodec
 from casty_trio.event_loop.workflow_loop import wait_for_all
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.state_codec import StateCodec, encode
-from casty_trio.workflows.execution import RUNNING, Execution, Request
+from casty_trio.workflows.execution_and_replay import RUNNING, Execution, Request
 from casty_trio.workflows.journal import Journal
 from casty_trio.workflows.records import EntryKind, JournalEntry, OperationKind
 from casty_trio.workflows.replay_matching import Arguments

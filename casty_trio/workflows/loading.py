@@ -19,7 +19,7 @@ from casty_trio.errors import CastyError
 from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.workflow_handle import UNDER_WAY, WorkflowStatus
-from casty_trio.workflows.execution import Execution
+from casty_trio.workflows.execution_and_replay import Execution
 from casty_trio.workflows.journal import Journal, call_prefix
 from casty_trio.workflows.phase_transitions import CRASHED
 from casty_trio.workflows.records import JournalEntry, PendingStart, Phase, WorkflowState
