@@ -46,7 +46,7 @@ PATIENCE: Final = 5.0
 """Seconds without a contact after which all refusals are logged."""
 
 LASTING_REFUSALS: Final = PERMANENT | UNTRUSTED
-"""Refusals that the same contact point will repeat. Another one may belong to the right cluster."""
+"""Codes of refusals that a contact point will repeat at each dial. A different contact point may still accept the client."""
 
 
 def accepting_members(topology: TopologySnapshot, role: str) -> list[Member]:
@@ -93,7 +93,10 @@ class ContactFinder:
         return tuple(dict.fromkeys((*working, *(contact for contact in self._failed if contact in points))))
 
     def learn(self, members: Iterable[Member]) -> None:
-        """Keep a few members that accept clients as contact points. If none of them is up, keep the previous ones."""
+        """Choose up to ``ClientSettings.contacts`` of ``members`` as contact points, in place of the members chosen before.
+
+        Only members that are up or weakly up are chosen. If ``members`` has no such member, nothing changes.
+        """
         serving = [member.address for member in members if member.status in SERVING]
         if serving:
             before = self.points
@@ -176,11 +179,12 @@ class ContactFinder:
 
     @property
     def can_do_without_node(self) -> bool:
-        """Whether the client may start although no node replies. It may if its cluster has used the store before.
+        """Whether the client may start although no node replies.
 
-        That is the only evidence against a wrong name or database.
+        The client needs a store that nodes of its cluster have used before. The setting ``needs_node`` must be off.
         """
         directory = self._runtime.directory
+        # Without a node, only the store can show that the cluster's name and the database are right.
         return directory is not None and directory.has_cluster and not self._settings.needs_node
 
     def connect_error(self, timeout: float) -> Exception:
@@ -214,8 +218,8 @@ class ContactFinder:
     async def _dial_all(self, errors: dict[str, Exception], *, is_first: bool) -> tuple[Contact, Link] | None:
         """Dial each contact point once, and return the first that accepts, with its connection; None if none does.
 
-        A slow dial goes on while the next ones start. Failures are put into ``errors`` by address. During the client's first
-        connect (``is_first``), they are only logged after some seconds.
+        The next dial starts after a failure, or after `NEXT_DIAL` seconds, so dials may overlap. Failures are put into
+        ``errors`` by address. ``is_first`` marks the client's first connect, which logs no failures for `PATIENCE` seconds.
         """
         links: list[tuple[Contact, Link]] = []
 

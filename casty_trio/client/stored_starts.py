@@ -33,10 +33,13 @@ A = TypeVar("A")
 R = TypeVar("R")
 
 RECONNECT_TIME: Final = 1.0
-"""Seconds after the loss of its contact in which a client usually has the next one. Starts wait so long."""
+"""Seconds after the loss of the contact for which the start of a workflow waits for a new contact, before it is stored."""
 
 RETENTION_MARGIN: Final = 600.0
-"""Seconds by which the retention has to exceed the timeout, so that the workflow still exists at a second start."""
+"""Seconds by which a workflow's retention must exceed the timeout of its start, for the start to be safe to repeat.
+
+With a shorter retention, the workflow could end and be deleted before the repetition, and so run twice.
+"""
 
 
 class Start(NamedTuple):

@@ -408,9 +408,10 @@ class ContactStream(Stream):
         self._runtime.events.publish(Connected, link.peer_name, *self._contact)
 
     def on_removed(self) -> None:
-        """Fail the asks of entities, and look for another contact, because this one is no member any more.
+        """Handle the removal of the contact from the cluster: start to switch to another contact.
 
-        Actors of the old contact that are no entities may still reply.
+        Asks to entities that were sent on this connection get `OutcomeUnknownError`. Asks to plain actors stay open,
+        because these actors may still reply.
         """
         error = OutcomeUnknownError("the contact was removed from the cluster")
         self._asks.fail_all(error, lambda ask: hasattr(ask.target, "shard_type") and self._has_written(ask))
@@ -552,15 +553,19 @@ class StreamPin(msgspec.Struct, eq=False):
     last_ask: int = 0
 
     def on_reply(self, ask: int) -> None:
-        """Record the reply to the ask with this number.
+        """Record the reply to the ask with the number ``ask``.
 
-        If no message was sent after it, all have arrived. So the next one may use another connection without overtaking any.
+        If that ask was the last message sent to this shard or node, all messages to it count as delivered. The next message
+        may therefore use another connection without breaking the order.
         """
         if ask == self.last_ask:
             self.sent_at = -math.inf
 
     def may_change(self, now: float) -> bool:
-        """Whether all earlier messages count as delivered, so that the next one may take another stream."""
+        """Whether the next message to this shard or node can use another connection without overtaking a message.
+
+        All messages sent on ``self.stream`` must count as delivered: because of a reply, or after `SETTLED` seconds.
+        """
         stream = self.stream
         if now - self.sent_at < SETTLED or now - stream.flushed_at < SETTLED or stream.buffered:
             return False
@@ -666,10 +671,13 @@ class StreamRouter:
         return self._pinned(("", uid), self._members.get(uid), ask)
 
     def _pinned(self, key: tuple[str, int], member: Member | None, ask: ClientAsk | None) -> Stream:
-        """Choose the connection to ``member``, but keep the previous one for ``key`` while messages may be in flight there.
+        """Return the connection for the next message to the destination ``key``, so that its messages stay in order.
 
-        This preserves their order. ``key`` is a sharded type and a shard, or "" and the uid of a node. Without a member, the
-        contact is used. The reply to ``ask`` will show that the earlier messages have arrived.
+        ``key`` is ``(shard type, shard)`` or ``("", node uid)``. While messages to ``key`` may be in flight, the result is
+        the connection that carries them. Otherwise, it is the connection to ``member``, or to the contact if ``member`` is
+        None.
+
+        ``ask`` is None for a tell. A reply to ``ask`` proves that the messages sent to ``key`` before it have arrived.
         """
         now, pin = self._runtime.actors.clock(), self._pins.get(key)
         if pin is None:
@@ -718,9 +726,9 @@ class StreamRouter:
                 self._to_member(self._members[uid])
 
     def unpin(self, stream: NodeStream) -> None:
-        """Route the messages for all shards that have used this direct connection through the contact.
+        """Route through the contact all shards whose messages have used the direct connection ``stream``.
 
-        Its unsent messages go there too, so the order is kept. Messages for plain actors switch only when it has ended.
+        Messages for plain actors keep using ``stream`` as long as it is connected.
         """
         for (shard_type, _), pin in self._pins.items():
             if pin.stream is stream and (shard_type or stream.link is None):

@@ -132,8 +132,8 @@ class SyncClient:
     ) -> SyncEntity[E]:
         """Return the handle of an entity. This sends nothing. The parameters are those of `ClusterClient.entity`.
 
-        A call that has to connect first waits for at most ``timeout`` seconds for that, too, and then raises
-        `NotConnectedError`.
+        If the client is not connected, a call through the handle first waits up to ``timeout`` seconds for a connection. It
+        raises `NotConnectedError` if that wait times out.
 
         Examples:
             >>> client.entity(Account, "ann", idempotency_key="payment-17").call(Account.deposit, 100)

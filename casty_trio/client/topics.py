@@ -85,7 +85,7 @@ class SharedSubscription(msgspec.Struct, eq=False):
     in_gap: bool = False
 
     def admit(self, follower: Follower) -> None:
-        """Wake a caller that waits to enter ``client.follow(...)``. It first gets `Lagged` if messages are being lost."""
+        """Let ``follower`` enter its ``follow`` block. If the subscription is losing messages, it first gets `Lagged`."""
         if not follower.decided.is_set():
             follower.decided.set()
             if self.in_gap:
@@ -94,7 +94,8 @@ class SharedSubscription(msgspec.Struct, eq=False):
     def confirm(self, missed: int | None) -> None:
         """Record that the contact has confirmed the subscription, and let waiting ``follow`` blocks start.
 
-        Unless ``missed`` is 0, their iterators get a `Lagged` for that many lost messages. None is an unknown number.
+        ``missed`` is the number of lost messages, or None if that is unknown. If it is not 0, each ``follow`` iterator gets
+        a `Lagged`.
         """
         if self.state is not State.CONFIRMED:
             self.state = State.CONFIRMED

@@ -40,7 +40,7 @@ from casty_trio.cluster.messages import (
 from casty_trio.model.member import Member
 
 SURVEY_INTERVAL: Final = 1.0
-"""Seconds between two surveys."""
+"""Seconds between two surveys. In a survey, a node without a cluster asks each seed which cluster it is in."""
 
 FIRST_SURVEY_INTERVAL: Final = 0.1
 """Seconds between two surveys during the first `FIRST_SURVEYS_FOR` seconds."""
@@ -51,10 +51,10 @@ REPLY_VALID_FOR: Final = 2.5
 """Seconds for which the reply to a survey counts."""
 
 CLAIM_TIMEOUT: Final = 1.0
-"""Seconds after which a node gives up its claim. Shorter than `GRANT_VALID_FOR`."""
+"""Seconds after which a node gives up its request to found a cluster. Shorter than `GRANT_VALID_FOR`."""
 
 GRANT_VALID_FOR: Final = 1.5
-"""Seconds for which a node that has granted a claim grants no other one."""
+"""Seconds for which a node that has allowed another node to found a cluster refuses all further candidates."""
 
 JOIN_TIMEOUT: Final = 3.0
 """Seconds without a reply to a `Join` after which the node selects a contact again."""
@@ -162,9 +162,10 @@ class Bootstrap:
         return messages
 
     def receive(self, now: float, sender: Address, message: Message) -> list[SendToAddress]:
-        """Handle another node's query for a cluster, its request to found one, or a reply to either.
+        """Handle a message about finding or founding a cluster, and return the messages to send.
 
-        Returns the messages to send. Other kinds of messages are ignored.
+        ``sender`` may ask which cluster this node is in, request the right to found a cluster, or reply to such a message.
+        Other kinds of messages are ignored.
         """
         match message:
             case Survey(0):
@@ -262,7 +263,8 @@ class Bootstrap:
     def _counts_itself(self) -> bool:
         """Whether this node's own vote counts towards founding a cluster.
 
-        It does if this node or another one lists it as a seed, if there are no seeds, or if the quorum is a fixed number.
+        It always counts with ``required_quorum``, and without seeds. Otherwise, this node must be a seed: in its own list
+        of seeds, or in the list of a node that has replied.
         """
         if self._required is not None or not self._seeds or self._is_seed:
             return True
@@ -273,7 +275,7 @@ class Bootstrap:
         return self._required or (len(self._seeds) + self._counts_itself) // 2 + 1
 
     def _are_enough(self, others: int) -> bool:
-        """Whether this node and a number of ``others`` are enough to found a cluster."""
+        """Whether there are enough votes to found a cluster. ``others`` is the number of votes from other nodes."""
         return self._seeds_known and others + self._counts_itself >= self._needed
 
     def _seeds_in_no_cluster(self, now: float) -> list[tuple[Address, SurveyReply]]:

@@ -46,7 +46,10 @@ class ClientFeed:
         self.version: int = 1
 
     def subscribed(self, connection: PeerConnection) -> None:
-        """Send a snapshot to a new client. One that would fill over half of its queue is sent gradually by a task."""
+        """Send a full snapshot to a new client, and subscribe the client to changes.
+
+        A snapshot that would fill over half of the connection's queue is sent gradually, by a background task.
+        """
         self._versions[connection] = 0
         frames = self.all_frames()
         # Other data needs room in the queue, too.
@@ -133,7 +136,7 @@ class ClientTopology:
         self.clients.subscribed(connection)
 
     def changed(self) -> None:
-        """Send the state to the clients, if it has changed."""
+        """Send the members and the homes of shards to the clients, if they have changed since they were last sent."""
         state, role = self._cluster.state, self._cluster.runtime.all_settings.receptionist.role
         members = state.members or (self._cluster.self_node,)  # a node accepts clients before it has joined a cluster
         unreachable = {member.uid for member in state.unreachable}

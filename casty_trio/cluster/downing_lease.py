@@ -14,10 +14,10 @@ from casty_trio.remote.node import Node
 from casty_trio.validation import check_flag
 
 LEASE_TIMEOUT: Final = 3.0
-"""Seconds after which the lease of `KeepLease` counts as refused if it could not be requested.
+"""Seconds after which the lease of `KeepLease` counts as refused if its server cannot be reached.
 
-Not longer than `KeepLease.minority_delay`, so that a larger side without access ends before the other one takes over. Not
-shorter, because a `Lease` needs up to 2.5 seconds if its first server is silent.
+It must not exceed `KeepLease.minority_delay`: a larger side without access to the lease has to stop before the smaller side
+takes over. It must exceed the 2.5 seconds that a `Lease` needs if its first server is silent.
 """
 
 LEASE_RETRY: Final = 0.5

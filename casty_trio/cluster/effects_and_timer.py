@@ -89,7 +89,7 @@ class WakeupTimer:
             self._do()
 
     def wake(self) -> None:
-        """Read the time of the next work again, and shorten the timer's sleep if that time is earlier now."""
+        """Recompute when the timer is due. If that is before the end of its current sleep, shorten the sleep."""
         if self._sleep is not None and self._sleep.deadline > current_time():  # else the task is already waking up
             wakeup = self._wakeup()
             if wakeup < self._sleep.deadline:  # only then, because setting a deadline is slow

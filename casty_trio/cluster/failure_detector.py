@@ -55,7 +55,10 @@ MIN_SPREAD: Final = 0.1
 """The smallest standard deviation of the intervals, in seconds. It prevents false suspicions after very regular replies."""
 
 WORST_HEALTH: Final = 7
-"""The highest health score. A node with this score waits eight times ``pause`` and ``probe_timeout``."""
+"""The limit of the score that grows while this node itself seems slow.
+
+With this score, the node waits eight times ``pause`` and ``probe_timeout`` before it suspects a member.
+"""
 
 
 class PhiDetector:
@@ -378,9 +381,10 @@ class FailureDetector:
         return [SendHeartbeat(target, Ping(self._last_ping))]
 
     def _on_probe_reply(self, now: float, sender: int, reply: ProbeReply) -> list[DetectorEffect]:
-        """Handle the result of a member that was asked to ping a silent member for this node.
+        """Handle the reply of ``sender``, which this node has asked to ping a silent member.
 
-        A success restarts the silent member's timeout. If all asked members have failed, it becomes suspected.
+        A successful ping restarts the silent member's timeout. The silent member is suspected when all members that were
+        asked have reported a failure.
         """
         member = self._monitored.get(reply.target)
         probe = member.probe if member is not None else None
@@ -405,9 +409,9 @@ class FailureDetector:
     # --- Refuted suspicions -------------------------------------------------------------------------------------------
 
     def on_refuted(self, now: float, uid: int) -> None:
-        """Stop suspecting a member, because it has announced by gossip that it is alive.
+        """Stop suspecting the member ``uid``, because it has announced by gossip that it is alive.
 
-        If ``uid`` is this node, others have suspected it. It may be slow itself, so it extends its timeouts for them.
+        If ``uid`` is this node, it was wrongly suspected and may be slow. So it waits longer for replies to its pings.
         """
         if uid == self._uid:
             self._change_health_score(1)
@@ -418,7 +422,7 @@ class FailureDetector:
             member.excuse(now)
 
     def monitor_all(self, now: float, *, wanted: bool) -> None:
-        """With ``wanted``, monitor all members and ping them immediately. Otherwise, monitor only the usual few again."""
+        """With ``wanted``, monitor all members and ping them now. Otherwise, return to the successors on the hash ring."""
         self._monitors_all = wanted
         self._select_monitored(now)
         if wanted and self._monitored:
@@ -432,8 +436,8 @@ class FailureDetector:
     def out_of_touch(self, now: float, within: float) -> bool:
         """Whether half or more of the monitored members have replied to no ping of the last ``within`` seconds.
 
-        Then this node may be cut off, and the others may be about to remove it. Members that helpers have reached count as
-        reachable. Those that never had the chance to reply do not count.
+        True means that this node may be cut off, and about to be removed. A reply to an indirect ping, sent through another
+        member, also counts. A member that has had no time for its first reply is left out.
         """
         silent = sum(member.reached_at < now - within for member in self._monitored.values())
         reached = sum(member.has_replied and member.reached_at >= now - within for member in self._monitored.values())
@@ -528,7 +532,8 @@ class FailureDetector:
     def _suspect(self, now: float, member: MonitoredMember) -> list[DetectorEffect]:
         """Mark a member as suspected after direct and indirect pings have failed, and return the effect that reports it.
 
-        If responsive members have not reported on their indirect pings, this node may be slow, so it extends its timeouts.
+        Healthy members that were asked to ping ``member`` should have sent a result. Each missing result suggests that this
+        node is slow, and extends the time that it waits for replies.
         """
         pending = member.probe.pending if member.probe is not None else []
         missing = sum(map(self._is_responsive, pending))

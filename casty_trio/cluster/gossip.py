@@ -53,8 +53,10 @@ from casty_trio.settings import ClusterSettings
 UID_BITS: Final = 48
 
 MOVE_TIMEOUT: Final = 15.0
-"""Seconds, in addition to ``contact_interval``, for which a node founds no cluster after its own has yielded. If the other
-cluster has none of its seeds, the node has to wait until that cluster dials it again."""
+"""Seconds for which a node founds no cluster after its cluster has dissolved to join a larger cluster.
+
+``contact_interval`` is added: a node with no seed in the larger cluster has to wait until that cluster dials it.
+"""
 
 CHANGING_FOR: Final = 5.0
 """Seconds after a change for which a node gossips at ``gossip_interval_changing``."""
@@ -221,7 +223,8 @@ class Gossip:
     def _contacts(self) -> tuple[Address, ...]:
         """The addresses that this node polls, and counts as voters, while it looks for a cluster.
 
-        These are the seeds, and the members in the store or, without a store, those of this node's previous cluster.
+        The seeds are always included. With a store, so are the members in its table. Without a store, so are the members of
+        this node's previous cluster.
         """
         return (*self._seeds, *(self._previous_members if self.table is None else self._listed))
 
@@ -237,11 +240,12 @@ class Gossip:
     def set_seeds(self, now: float, seeds: Iterable[Address]) -> list[GossipEffect]:
         """Replace the seeds with the result of a discovery. A member asks the seeds outside its view for their cluster.
 
-        It asks only now, because a node of another deployment may have such an address later.
+        If this node is a member, the effects ask each seed that is no member which cluster it is in.
         """
         self._seeds = tuple(seeds)
         if self._seeds:  # an empty result does not mean that this node may found a cluster alone
             self._bootstrap.set_seeds(now, self._contacts)
+        # Ask only directly after a discovery: later, a node of another deployment may have such an address.
         return self._survey_absent(now, self.view) if self.view is not None and not self.ended else []
 
     def survey_progress(self, now: float) -> SurveyProgress:
@@ -263,7 +267,9 @@ class Gossip:
         return effects
 
     def set_table(self, now: float, table: MemberTable, started: float, known: Collection[int]) -> list[GossipEffect]:
-        """Apply the store's member table. The table has to contain this node and, if the node is a member, its cluster.
+        """Update the membership from ``table``, which was just read from the store.
+
+        ``table`` must have a row for this node. If this node is a member, ``table`` must also have the id of its cluster.
 
         Parameters:
             now: the time in seconds.
@@ -312,7 +318,10 @@ class Gossip:
         return self._update(now, view, why)
 
     def leave(self, now: float, *, wait: bool = True) -> list[GossipEffect]:
-        """Leave the cluster. `MembershipEnded` follows when the others have agreed, or immediately without ``wait``."""
+        """Start to leave the cluster.
+
+        With ``wait``, the effect `MembershipEnded` follows when the other members have agreed. Otherwise, it follows now.
+        """
         if self.ended:
             return []
         self._leaving = True
@@ -421,25 +430,25 @@ class Gossip:
     def _follow_table(
         self, now: float, view: MembershipView, table: MemberTable, known: Collection[int]
     ) -> list[GossipEffect]:
-        """Align the view with the store's table of members: declare members without a row down, and add missing ones.
+        """Align ``view`` with the store's member table, and return the effects of the change.
 
-        Only the uids in ``known`` can go down: they were members before the table was read.
-
-        Without the additions, two nodes that have never met could both continue when the members that admitted them crash.
+        A joined node that is only in ``table`` is added. A member without a row is declared down if it is in ``known``: the
+        uids of the members at the start of the read.
         """
         for member in view.members:
             if member.uid in known and member.status < MemberStatus.EXITING and table.row(member.uid) is None:
                 view = view.with_status(member.uid, MemberStatus.DOWN)
+        # Without this, two nodes that have never met could both continue when the members that admitted them crash.
         for row in table.rows:
             if row.joined and view.member(row.uid) is None and not view.was_removed(row.uid):
                 view = view.with_member(Member(row.uid, row.host, row.port, row.node_id, tuple(sorted(set(row.roles)))))
         return self._update(now, view) if view is not self.view else []
 
     def _handle_unlisted_joins(self, now: float, started: float) -> list[GossipEffect]:
-        """Handle the join requests that have waited for the member table: admit nodes with a row, and refuse the others.
+        """Handle the join requests that have waited for a read of the store's member table.
 
-        ``started`` is the time at which the read of the table started. A later request without a row waits for the next
-        read.
+        A node with a row is admitted. A node without a row is refused if its request arrived by ``started``, the time at
+        which the read started. All remaining requests wait for the next read.
         """
         effects: list[GossipEffect] = []
         for uid, (at, sender, request) in list(self._unlisted_joins.items()):
@@ -458,9 +467,10 @@ class Gossip:
     def _compare_clusters(
         self, now: float, sender: Sender, view: MembershipView, cluster: int, size: int
     ) -> list[GossipEffect]:
-        """Compare this cluster with the sender's. If they differ and this one is smaller, it dissolves to join the other.
+        """Dissolve this node's cluster if ``sender`` is in a different, larger cluster, which the members will join.
 
-        ``cluster`` and ``size`` are the id and the number of members of the sender's cluster.
+        ``cluster`` is the id of the sender's cluster, and ``size`` its number of members. A cluster with a store never
+        dissolves.
         """
         if cluster == view.cluster and view.member(sender.uid) is None:  # the sender may have removed this node
             return [send_to(sender, GossipStatus(view.cluster, membership_view.fingerprint(view)))]
@@ -473,9 +483,10 @@ class Gossip:
         return self._update(now, replace(view, yields_to=cluster))
 
     def _join_instead(self, now: float, contact: Address, cluster: int, size: int) -> list[GossipEffect]:
-        """Give up this node's cluster of one, and ask ``contact`` to join its cluster, which has this id and size.
+        """Give up the cluster in which this node is the only member, and ask to join the cluster of ``contact``.
 
-        This node hosts nothing yet, so it keeps its uid and stops no actors.
+        ``cluster`` and ``size`` are the id and the number of members of the cluster to join. This node hosts nothing yet,
+        so it keeps its uid and stops no actors.
         """
         self.view = None
         self._leader_actions = LeaderActions(self.me.uid, self._settings)
@@ -499,9 +510,12 @@ class Gossip:
     ) -> list[GossipEffect]:
         """Decide which side continues when two sides of a healed partition meet, and have no live member in common.
 
-        A merge of their views would remove the members of both. If only one side has removed members of the other, it wins.
-        Otherwise, the larger side wins. The losers join it as new members, or go down if they were only paused or cut off.
+        ``view`` describes this node's side, and ``theirs`` the sender's side. If exactly one side has removed members of
+        the opposite side, the removing side wins. Otherwise, the larger side wins.
+
+        The losers join the winners as new members. But a node that was removed while it was paused or cut off goes down.
         """
+        # The views are not merged, because that would remove the members of both sides.
         we_are_out = any(_is_removed_or_down(theirs, uid) for uid in _live_uids(view))
         they_are_out = any(_is_removed_or_down(view, uid) for uid in _live_uids(theirs))
         is_behind = we_are_out and not they_are_out
@@ -583,9 +597,10 @@ class Gossip:
         self._next_gossip = min(self._next_gossip, now + NEWS_DELAY)
 
     def _refute(self, view: MembershipView) -> tuple[MembershipView, list[GossipEffect]]:
-        """Return the view with this node marked as alive if others suspect it, and a `MemberRefuted` for each refutation.
+        """Return ``view`` without disproved suspicions, and a `MemberRefuted` for each member that is cleared.
 
-        The new view also lacks this node's suspicions of members that have announced since that they are alive.
+        If this node is suspected, it announces that it is alive by increasing its ``Member.counter``. It also withdraws its
+        suspicion of each member that has made such an announcement.
         """
         effects: list[GossipEffect] = []
         me, suspicions = view.member(self.me.uid), [pair for each in view.observations for pair in each.unreachable]
@@ -615,8 +630,8 @@ class Gossip:
     def _end_if_out(self, view: MembershipView, why: str) -> list[GossipEffect]:
         """End this node's membership if the view requires it; otherwise return no effects.
 
-        It ends if the cluster dissolves to join another one, if this node is removed or down, or if it leaves and no other
-        member stays. ``why`` is the reason for the log if this node is down.
+        The membership ends if ``view`` shows this node as removed or down, or the cluster as dissolving. A leaving node
+        also ends it when no other member stays. ``why`` is the reason for the log if this node is down.
         """
         me = view.member(self.me.uid)
         if view.yields_to:

@@ -140,7 +140,7 @@ class MemberConnections:
         self._managed = managed
 
     def forget_previous_members(self, view: MembershipView) -> None:
-        """Drop the messages and watches for members of the last cluster that are not in the new one."""
+        """After this node has joined again, drop the messages and watches for previous members that are not in ``view``."""
         previous, self.previous_members = self.previous_members, ()
         for member in previous:
             if view.member(member.uid) is None:

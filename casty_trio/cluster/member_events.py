@@ -99,10 +99,10 @@ FIRST_REPORT_AFTER: Final = 1.0
 """Seconds without a cluster after which the node logs the missing seeds."""
 
 REPORT_INTERVAL: Final = 5.0
-"""Seconds before it logs them again, if the seeds or their replies have changed by then."""
+"""The minimum seconds between two log messages about missing seeds. Only a change of seeds or replies is logged."""
 
 WARNING_INTERVAL: Final = 60.0
-"""Seconds without a cluster after which it logs a warning, and repeats it."""
+"""Seconds without a cluster after which the node logs a warning. The warning is repeated at this interval."""
 
 
 class MemberLog:

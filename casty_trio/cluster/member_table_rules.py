@@ -30,7 +30,7 @@ from casty_trio.model.member import Member
 from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
 
 INTERVAL: Final = 1.0
-"""Seconds between two increments of a node's counter."""
+"""Seconds between two heartbeats in the store. In each, a node increases the counter in its row of the member table."""
 
 STILL_AFTER: Final = 6
 """The number of this node's heartbeats in the store after which another node with an unchanged counter seems dead."""
@@ -39,16 +39,21 @@ MAJORITY_WAIT: Final = 8
 """Heartbeats for which a minority waits at least before it downs others. A majority may notice a split 6 seconds later."""
 
 SIZE_WAIT: Final = 8
-"""Additional heartbeats for which the smallest side waits. They fall with a side's size, to 0 for half of the members."""
+"""The maximum number of heartbeats that a minority waits in addition to `MAJORITY_WAIT`.
+
+A larger minority waits for fewer of them, and a side with half of the members for none.
+"""
 
 AGE_WAIT: Final = 2
 """Additional heartbeats for which a side without the oldest member waits."""
 
 LATE_AFTER: Final = 2.5
-"""Seconds after which a read of the table confirms no membership any more, and after which the next increment is late.
+"""Seconds for which a read of the member table confirms that this node is still a member.
 
-It is less than the shortest `removal_margin`: the store does not protect entities without a stored state, so a node has to
-suspend them before the others remove it.
+A longer gap between two heartbeats of this node also resets its counts of how long other nodes have been silent.
+
+The value is less than the shortest `removal_margin`. The store does not fence entities without a stored state, so a node
+has to suspend them before it is removed.
 """
 
 

@@ -26,11 +26,13 @@ from casty_trio.cluster.split_brain_strategies import (
 )
 
 MIN_REPLY_VALIDITY: Final = 3.0
-"""A reply counts for at least this many seconds after its ping, also if the failure detector is less patient."""
+"""The minimum seconds for which a reply to a ping helps to confirm this node's membership, counted from the ping."""
 
 MAX_DURATION_FACTOR: Final = 2.0
-"""A check lasts at most this many times as long as it takes to suspect a member and to decide on it. By then, unreachable
-members are down, or other nodes reach them. In neither case may this node stay suspended for ever."""
+"""The time limit of a `MembershipCheck`, as a multiple of the time that it takes to suspect a member and to down it.
+
+The limit keeps this node from staying suspended for ever.
+"""
 
 
 class MembershipCheck:
@@ -66,7 +68,8 @@ class MembershipCheck:
     def confirmed(self, now: float, others: Mapping[int, float]) -> bool:
         """Whether a majority has replied to heartbeats since the check started, so that this node is still a member.
 
-        If most members are about to be declared down, a majority of the remaining ones is enough.
+        This node counts as having replied. If the ``pending`` downing decision covers half of the members or more, a
+        majority of the members that it keeps is enough.
 
         Parameters:
             now: the time in seconds.

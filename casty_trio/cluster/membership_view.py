@@ -106,10 +106,8 @@ class MembershipView(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def generation(self) -> int:
-        """A number that grows whenever a member comes up or is removed.
-
-        A removal counts twice, because it also lowers the number of members by one.
-        """
+        """A number that grows whenever a member comes up or is removed."""
+        # A removal counts twice, because it also lowers the number of members by one.
         return 2 * self.removals + sum(member.up_number > 0 for member in self.members)
 
     def member(self, uid: int) -> Member | None:
@@ -126,16 +124,20 @@ class MembershipView(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.structs.replace(self, members=_with(self.members, member))
 
     def with_status(self, uid: int, status: MemberStatus) -> MembershipView:
-        """Return a view in which a member has advanced to ``status``. An earlier status in its life cycle is ignored."""
+        """Return a view in which the member ``uid`` has ``status``.
+
+        Statuses only advance: the view is unchanged if the member has already reached or passed ``status``.
+        """
         member = self.member(uid)
         if member is None or status <= member.status:
             return self
         return self.with_member(msgspec.structs.replace(member, status=status))
 
     def with_observation(self, uid: int, unreachable: Iterable[tuple[int, int]]) -> MembershipView:
-        """Return a view with a new list of the members that the member ``uid`` cannot reach; this view if it is the same.
+        """Return a view in which ``unreachable`` replaces the list of members that the member ``uid`` cannot reach.
 
-        Each pair is the uid of such a member and its ``counter``, which SWIM calls the incarnation number.
+        Each pair is the uid of such a member and its ``counter``, which SWIM calls the incarnation number. Returns ``self``
+        if the list is unchanged.
         """
         old, new = self.observation(uid), tuple(sorted(unreachable))
         if old.unreachable == new:
@@ -144,7 +146,10 @@ class MembershipView(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.structs.replace(self, observations=_with(self.observations, observation))
 
     def with_seen(self, uid: int, view_digest: int) -> MembershipView:
-        """Return a view which records that the member ``uid`` has seen the view with this hash; this view if it does."""
+        """Return a view which records that the member ``uid`` has seen the view with the hash ``view_digest``.
+
+        Returns ``self`` if that is recorded already.
+        """
         old = _find(self.seen, uid) or SeenView(uid, 0, 0)
         if old.digest == view_digest:
             return self
@@ -220,9 +225,9 @@ def _hash(value: object) -> int:
 
 
 def unreachable_pairs(view: MembershipView) -> tuple[tuple[int, int], ...]:
-    """Return sorted pairs of uids: a member, and another member that it cannot reach.
+    """Return sorted pairs of uids ``(observer, subject)``, in which the observer cannot reach the subject.
 
-    A pair is left out if the first member is down, or if the second one has announced since that it is alive.
+    Observers that are down are left out. So are subjects that have refuted the report by announcing that they are alive.
     """
     members = {member.uid: member for member in view.members}
     found: list[tuple[int, int]] = []
@@ -240,9 +245,10 @@ def unreachable_uids(view: MembershipView) -> tuple[int, ...]:
 
 
 def leader(view: MembershipView, own_uid: int) -> Member | None:
-    """The reachable member with the lowest address, as the member ``own_uid`` sees it.
+    """Return the leader: the reachable member with the lowest address among those that are up or leaving.
 
-    Members that are up or leaving come first. If there is none, a joining or exiting member leads.
+    If there is no such member, all reachable members that are not down are candidates. None means that there is no
+    candidate. ``own_uid`` is the calling node, which always counts as reachable.
     """
     unreachable = unreachable_uids(view)
     candidates = [
@@ -260,7 +266,10 @@ def informed_uids(view: MembershipView) -> set[int]:
 
 
 def converged(view: MembershipView) -> bool:
-    """Whether all members that are up or leaving have seen this view, and none of the others is unreachable."""
+    """Whether the members agree on ``view``, so that the leader may act on it.
+
+    Each member that is up or leaving must have seen ``view``. Only exiting and down members may be unreachable.
+    """
     unreachable, informed = unreachable_uids(view), informed_uids(view)
     return all(
         (member.uid in informed or member.status not in MUST_AGREE)

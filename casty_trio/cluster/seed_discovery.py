@@ -86,14 +86,15 @@ class SeedDiscovery:
     async def _pause(self, minimum: float) -> None:
         """Sleep until the next look-up of seeds, for at least ``minimum`` seconds. Larger clusters wait longer.
 
-        The wait ends early if this node has lost its membership, or connects to a seed that is no member. That seed may be
-        in another cluster, and is only asked about it directly after a look-up.
+        After ``minimum``, two events end the wait early: this node loses its membership, or it connects to a seed that is
+        no member.
         """
         members = len(self._cluster.members)
         interval = min(LOOKUP_INTERVAL * members, MAX_LOOKUP_INTERVAL)
         until = current_time() + interval
         await anyio.sleep(minimum)
         with anyio.CancelScope(deadline=until):
+            # A new seed may be in another cluster, and is asked about that only directly after a look-up.
             await self._is_due.wait()
 
     async def withdraw(self) -> None:

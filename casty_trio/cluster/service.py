@@ -245,9 +245,10 @@ class ClusterService:
         self.connections.update(self.state, self.gossip.addresses)
 
     def connected(self, peer: Peer) -> None:
-        """Record that a node's process is alive, because there is a new connection to it.
+        """Record that the process of ``peer`` is alive, because there is a new connection to it.
 
-        If it is a seed that is no member, run the seed discovery soon, which then asks it whether it is in another cluster.
+        If ``peer`` is a seed but no member, the seed discovery runs soon. After that, ``peer`` is asked which cluster it is
+        in.
         """
         self._detector.refusing.discard(peer.uid)
         is_dialled = peer.connection is not None and peer.connection.link.session.dial.number
@@ -266,17 +267,18 @@ class ClusterService:
     def refused_as_gone(self, host: str, port: int) -> None:
         """Record that the member at this address has refused a connection, because it regards this node as removed.
 
-        When half of the members have done so, this node declares itself down. Half is enough, because in a cluster of two,
-        only one member is left to refuse this node.
+        When at least half of the members have refused it, this node declares itself down.
         """
         self._reported_removed_by.update(member.uid for member in self.members if member.address == (host, port))
+        # Half is enough: in a cluster of two, only one member is left to refuse this node.
         if 2 * len(self._reported_removed_by & self.by_uid.keys()) >= len(self.members):
             self.down([self.runtime.uid], "half of the members or more report that it was removed")
 
     async def exchange_views(self, link: Link) -> None:
-        """Exchange membership views over a short connection, after the usual connection to a node was refused.
+        """Send this node's membership view over ``link``, handle the peer's view, and close ``link``.
 
-        One of the two has declared the other one gone. If both have, they are in two parts of a split cluster.
+        Nodes open such a link when a normal connection was refused because of a quarantine. The views show whether a node
+        was removed, or whether the cluster has split.
         """
         gossip, sender = self.gossip, Sender(link.peer.uid, (link.peer.host, link.peer.port))
 
@@ -293,7 +295,10 @@ class ClusterService:
         await link.run(on_frame)
 
     def leave(self, *, wait: bool = True) -> None:
-        """Leave the cluster; ``on_ended`` is called when the others have agreed, or immediately without ``wait``."""
+        """Start to leave the cluster.
+
+        With ``wait``, ``on_ended`` is called when the other members have agreed. Otherwise, it is called immediately.
+        """
         self._perform_all(self.gossip.leave(self._now(), wait=wait))
 
     def down(self, uids: Sequence[int], why: str) -> None:
@@ -359,16 +364,17 @@ class ClusterService:
     # --- Membership check ---------------------------------------------------------------------------------------------
 
     def is_unconfirmed(self) -> bool:
-        """Whether this node may have been removed without noticing. Then its shards and singletons are suspended.
+        """Whether this node is checking that it is still a member. Its shards and singletons are suspended meanwhile.
 
-        The call itself detects a pause of this process, because actors may run before the membership's timer does.
+        The call starts such a check if it finds that this process was paused.
         """
+        # After a pause, actors may run before the membership's timer does.
         if self.resolver.check is None and self._now() > self._timer.due_at + self._late_after and not self.gossip.ended:
             self._perform_all(self._detector.check_lateness(self._now()))
         return self.resolver.check is not None
 
     async def wait_confirmed(self) -> None:
-        """Wait while this node checks whether the others have removed it. Return immediately if no check runs."""
+        """Wait until this node has finished checking that it is still a member. Return immediately if no check runs."""
         while self.resolver.check is not None:
             await self.changed.wait()
 

@@ -136,9 +136,9 @@ class SplitBrainResolver:
     # --- Membership check ---------------------------------------------------------------------------------------------
 
     def expire_check(self, now: float) -> None:
-        """Give up the check whether this node is still a member, if its time is over. Shards and singletons then resume.
+        """End the check that this node is still a member, if it has timed out. This resumes shards and singletons.
 
-        Also log a warning once if the check has suspended them for a second.
+        If the check has lasted for `SHORT_CHECK` seconds, one warning is logged.
         """
         if self.check is not None:
             self._log_pause(now, self.check)
@@ -148,7 +148,7 @@ class SplitBrainResolver:
     def _start_check(self, now: float) -> None:
         """Suspend this node's shards and singletons until heartbeats or the store confirm that it is still a member.
 
-        A running check gets its full time again. No check starts if no other node could have removed this one.
+        If this check runs already, its timeout restarts. Nothing happens if no other node can have removed this node.
         """
         may_be_removed = self._state().members if self._store_decides else self._strategy is not None and self._others_up()
         if self.check is None and may_be_removed and not self._gossip.ended:
@@ -175,7 +175,8 @@ class SplitBrainResolver:
     def _check_if_out_of_touch(self, now: float) -> None:
         """Start to check that this node is still a member, if at least half of the members that it pings are silent.
 
-        After a check has timed out, the next one starts only when they have replied in between.
+        If the store decides about downing, a recent read of its member table makes the check unnecessary. With other
+        strategies, a check that has timed out is not repeated until most of the pinged members have replied again.
         """
         is_out_of_touch = self._detector.out_of_touch(now, self._reply_valid_for + self._detector_settings.heartbeat)
         if self._store_decides:
@@ -233,7 +234,7 @@ class SplitBrainResolver:
     # --- Downing ------------------------------------------------------------------------------------------------------
 
     def suspects(self) -> Suspects:
-        """The unreachable members whose rows this node would delete in the store, and the members on its own side."""
+        """Return the unreachable members that this node wants to delete from the store, and its side of the partition."""
         return self._store.suspects(self._detector.acked_ping_sent_at, self._reply_valid_for)
 
     def _drop_outdated_suspects(self, now: float) -> None:

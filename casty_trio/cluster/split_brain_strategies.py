@@ -33,8 +33,11 @@ STABLE_AFTER: Final = ((10, 3.0), (20, 5.0), (50, 8.0), (100, 12.0), (1000, 20.0
 PARTLY_CONNECTED: Final = "some members reach each other only in part"
 
 MIN_EXTRA_TIME: Final = 4.0
-"""A node that may lose waits for a stable view at most this many seconds longer than `stable_after`, or three quarters of
-`stable_after` longer if that is more."""
+"""The minimum of the extra seconds, beyond `stable_after`, for which a node waits for a changing view to settle.
+
+The extra time is three quarters of `stable_after` if that is more. It limits the wait of a node that may be on the losing
+side of a partition.
+"""
 
 LEASE_MARGIN: Final = 13.0
 """Seconds by which one side of a partition may request the lease later than the other, in addition to `minority_delay`: it
@@ -157,11 +160,11 @@ class Sides:
 
 
 def _split(situation: Situation) -> tuple[frozenset[int], frozenset[int]]:
-    """The uids of the other side, and of the members of this side that are only partly connected.
+    """Return two sets of uids: the members beyond the partition, and the partly connected members of this node's side.
 
-    An unreachable member is usually on the other side. It is on this side if it reports unreachable members itself, and if
-    each member that reports it is also reported as unreachable. Then it counts as partly connected if a member of this side
-    reports it.
+    Call a member "mixed" if it is reported as unreachable, and also reports some member as unreachable. A mixed member that
+    only mixed members report is on this node's side. It is partly connected if a member of this side reports it. All
+    remaining unreachable members are beyond the partition.
     """
     pairs = situation.observations
     partly = {observer for observer, _ in pairs} & {subject for _, subject in pairs}
@@ -192,8 +195,8 @@ class DowningStrategy(ABC):
     def decide(self, situation: Situation) -> Decision:
         """Return a `Decision` with the uids of the members to declare down. It must not block.
 
-        The decision applies when the situation is stable. The method is also called at each change before, because this
-        node decides earlier if it would go down.
+        The method is called at each change of the situation, to see whether this node would go down. The decision is
+        normally carried out only when the situation is stable. A node that would go down does not wait as long.
         """
 
 

@@ -93,7 +93,10 @@ class StoreContact:
         return now < self.recent_until
 
     def has_lost_store(self, role: str) -> bool:
-        """Whether this node does not reach the store, while another member with a role does. "" stands for any role."""
+        """Whether this node has lost the store, while another member that is up and has ``role`` still reaches it.
+
+        An empty ``role`` matches every member.
+        """
         others = (self._members[uid] for uid in self._members_with_store if uid in self._members)
         return any(member.status == MemberStatus.UP and role in ("", *member.roles) for member in others)
 
@@ -134,18 +137,19 @@ class StoreContact:
 
     @property
     def may_be_replaced(self) -> bool:
-        """Whether a new cluster may have replaced this node's cluster in the store: only if this node cannot read it.
+        """Whether this node is a member that has not managed to read the store's member table recently.
 
-        Otherwise, this node ignores a `Replaced` message, because its sender may use a copy of the store.
+        Only such a node believes a `Replaced` message, which says that a new cluster has taken over the store.
         """
+        # A node that can read the table trusts the table: the sender of `Replaced` may use a copy of the store.
         return self.has_store and bool(self._members) and not self.has_recent_table(self._now())
 
     # --- Unreachable members ------------------------------------------------------------------------------------------
 
     def propose(self, down: tuple[int, ...]) -> None:
-        """Record the uids that this node wants to declare down, and request a read of the store's member table.
+        """Record ``down``, the uids that this node wants to declare down, and request a read of the store's member table.
 
-        They are down only when this node has deleted their rows there.
+        These members count as down only after this node has deleted their rows from that table.
         """
         self.pending = PendingDecision(self._now(), down)
         self.request_table()
@@ -159,7 +163,7 @@ class StoreContact:
             self.request_table()
 
     def suspects(self, replied_at: Callable[[int], float], valid_for: float) -> Suspects:
-        """The unreachable members whose rows this node would delete in the store, and the members on its own side.
+        """Return the unreachable members that this node wants to delete from the store, and its side of the partition.
 
         Parameters:
             replied_at: returns when this node sent the last ping to which a member has replied.
@@ -185,7 +189,10 @@ class StoreContact:
                 self.request_table()  # the sender may have added its row, or founded the cluster
 
     def is_running(self, seed: Address) -> bool:
-        """Whether a process runs at a seed's address: it has recently reported its cluster, or has another secret."""
+        """Whether a process runs at the address ``seed``.
+
+        The evidence is a recent report of its cluster id, or a handshake that has failed because the secrets differ.
+        """
         survey = self.surveys.get(seed)
         has_replied = survey is not None and survey.at > self._now() - LATE_AFTER
         return has_replied or self._node.peers.at(*seed).has_other_secret

@@ -74,7 +74,8 @@ class ClientSubscriptions:
     async def drain(self) -> None:
         """Ask clients to send messages for entities to other nodes, and wait until they have confirmed it.
 
-        A confirmation arrives after the client's earlier messages, so it may take long while bytes still arrive.
+        The wait also ends when no bytes have come from the remaining clients for ``close_timeout`` seconds. Nothing happens
+        if no other member accepts clients.
         """
         others = [member for member in self._cluster.members if member.uid != self._runtime.uid]
         if not any(map(self.takes_clients, others)):
@@ -84,6 +85,7 @@ class ClientSubscriptions:
             with suppress(LinkClosedError):
                 connection.link.write_always(FrameKind.LEAVING, b"")
                 self._draining.add(connection)
+        # A confirmation comes after all messages that the client has queued, so wait while bytes still arrive.
         before = -1
         while before != (received := sum(each.link.statistics().bytes_in for each in self._draining)):
             before = received

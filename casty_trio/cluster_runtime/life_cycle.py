@@ -44,8 +44,10 @@ REJOIN_TIMEOUT: Final = 5.0
 """Seconds that a node which joins again waits for its previous shards and singletons to stop."""
 
 RELAY_TIMEOUT: Final = 5.0
-"""Seconds that a leaving node waits for messages and replies that pass through it to others; and again for the parties of
-barriers that it has released."""
+"""Seconds that a leaving node allows for forwarding the last messages and replies to other nodes.
+
+It is also the limit of a second wait: until the callers of barriers that this node has released have continued.
+"""
 
 
 class MemberLifeCycle:
@@ -110,8 +112,8 @@ class MemberLifeCycle:
     async def wait_for_start(self, required_quorum: int | None) -> None:
         """Delay the entry into the system's ``async with`` block until ``required_quorum`` members are up.
 
-        Without a quorum, a node with seeds does not wait. One without seeds waits until it has joined, or reports that it
-        cannot.
+        If ``required_quorum`` is None, only a node without seeds waits. That wait ends when the node is in a cluster, or
+        has reported that it cannot join.
         """
         if required_quorum:
             await self.wait_for(required_quorum)
@@ -280,7 +282,8 @@ class MemberLifeCycle:
         raise error
 
     async def _join_when_stopped(self) -> None:
-        """Join again when the old shards and singletons have stopped: others start them when they see the new member."""
+        """Wait until this node's shards and singletons have stopped, at most `REJOIN_TIMEOUT`, and join as a new member."""
+        # Other nodes start these shards and singletons as soon as they see the new member.
         await wait_until(lambda: self._cluster.hosts_nothing, REJOIN_TIMEOUT)
         self._join_again()
 

@@ -85,10 +85,10 @@ class CircularAskDetector:
             self._follow(slot, query)
 
     def _follow(self, slot: ReplySlot, query: wire.WaitQuery) -> None:
-        """Search for a deadlock: go from the ask ``slot`` to the actor that has it, to the asks of that actor, and so on.
+        """Search for a deadlock: go from the ask ``slot`` to the asked actor, to the asks of that actor, and so on.
 
-        If this leads back to the ask that started ``query``, that ask fails. Where the chain leaves this node, the query is
-        sent on. With ``query.urgent``, the asks on the way are marked as urgent instead.
+        If this leads back to the ask that started ``query``, that ask fails. If an asked actor is on another node,
+        ``query`` is sent to that node. With ``query.urgent``, each visited ask is marked as urgent.
         """
         first = self._runtime.find_ask(query.number) if query.uid == self._runtime.uid else None
         visited = self._visited.setdefault((query.uid, query.number), set())

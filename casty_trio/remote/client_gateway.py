@@ -124,7 +124,7 @@ class ClientActorRef(WatchableRef[Any]):
         return connection
 
     def client_address(self, connection: PeerConnection) -> ActorAddress:
-        """The actor's address inside its client, for a ref that is sent back there. Nodes use an address on this node."""
+        """Return the address by which the client knows this actor. It is for refs sent to that client on ``connection``."""
         peer = connection.link.peer
         return ActorAddress(peer.system, self.client_path, peer.host, peer.port, peer.uid, self._incarnation)
 
@@ -206,7 +206,8 @@ class ClientGateway:
     def disconnected(self, connection: PeerConnection) -> None:
         """Forget a client's connection, and turn its unsent messages into dead letters.
 
-        After the last one, the watchers of the client's actors get `Terminated`, unless a lost client reconnects in time.
+        If the client has no connection left, the watchers of its actors get `Terminated`. A client that has not said
+        goodbye first gets `ABSENT_FOR` seconds to reconnect.
         """
         uid = connection.link.peer.uid
         client = self.clients[uid]

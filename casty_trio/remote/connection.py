@@ -73,7 +73,7 @@ The report has to arrive before the timeout, and the deadline on this node is al
 
 
 TIMEOUT_MARGIN: Final = 0.05
-"""Seconds before its deadline from which the cancellation of an ask counts as a timeout. Frames take different times."""
+"""An ask that is cancelled within this many seconds of its deadline counts as timed out. This allows for network jitter."""
 
 
 class RemoteReplyRef(ReplySlot):
@@ -403,11 +403,12 @@ class PeerConnection:
         return slot
 
     def fail_ask(self, number: int, error: Exception) -> None:
-        """Send the error of an ask to its asker. If the queue has no room for it, end the connection and all its asks.
+        """Send ``error`` to the asker of the ask ``number``, after the messages that are already queued.
 
-        The error is sent after the queued messages, because a reply of another actor may be among them.
+        If the write queue is full, the connection is aborted, which ends all its asks.
         """
         try:
+            # Not a control frame: it must not overtake a queued reply of another actor to this ask.
             self.link.write(FrameKind.NACK, messages.nack(number, error))
         except LinkClosedError:
             pass  # the ask ends with the connection

@@ -19,7 +19,7 @@ from casty_trio.transport.handshake_and_session import PERMANENT, UNTRUSTED, Dia
 from casty_trio.transport.link import Link
 
 FINAL_REFUSALS: Final = PERMANENT | UNTRUSTED | {"address", "gone"}
-"""Handshake errors after which nothing waits any longer for a node that is no member. Members are dialled again."""
+"""Handshake errors after which the messages and watches for a non-member are dropped. Members are dialled again."""
 
 
 class Dialer:
@@ -120,9 +120,10 @@ class Dialer:
         await self._peers.cluster.exchange_views(link)
 
     def _on_failure(self, error: Exception, uid: int) -> None:
-        """Record a failed dial, and delay the next one. After a permanent refusal by a non-member, drop its messages.
+        """Record a failed dial, and delay the next dial. After a permanent refusal by a non-member, drop its messages.
 
-        ``uid`` is the uid that this node had when it dialled. It has another one if it has joined again since.
+        ``uid`` is this node's uid at the start of the dial. A refusal as "gone" is reported to the cluster only if this
+        node still has that uid.
         """
         peer = self._peer
         code = error.code if isinstance(error, HandshakeError) else ""

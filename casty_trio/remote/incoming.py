@@ -127,8 +127,8 @@ class IncomingFrames:
     ) -> None:
         """Handle a received ACTOR frame that has no ``target`` actor, or that carries an error instead of a message.
 
-        Without a target, a built-in handler in `endpoints` gets the ask, or the message becomes a dead letter. An error
-        fails the ask that it names. ``slot`` is the reply ref if the frame itself is an ask.
+        An ask to a built-in path in `endpoints` goes to the handler of that path. A frame with an error fails the ask that
+        it names. Any other frame becomes a dead letter. ``slot`` is the reply ref if ``frame`` is an ask.
         """
         if slot is not None and frame.path in self.endpoints:
             connection.queries.add(slot.number)  # so it is not counted among the asks of the program

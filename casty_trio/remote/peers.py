@@ -263,9 +263,8 @@ class Peer:
     def write(self, kind: int, body: bytes, uid: int, ask: int = 0) -> None:
         """Queue an encoded message for the other node, or buffer it until there is a connection.
 
-        ``kind`` is a `FrameKind`. ``uid`` selects one start of that node; with 0, a restarted node may get the message, too.
-
-        If this fails, the ``ask`` with this number is removed from `asks`.
+        ``kind`` is a `FrameKind`. ``uid`` is the receiving process; 0 stands for any process at the node's address. ``ask``
+        is the number of the message's ask, or 0 for a tell. If the call raises, that ask is removed from `asks`.
 
         Raises:
             LinkFullError: there is no room.
@@ -838,8 +837,8 @@ class Peers:
     def remove(self, member: Member, reason: str, *, left: bool) -> None:
         """Quarantine a member that the cluster has removed, whether or not this node was ever connected to it.
 
-        The actors of a member that has ``left`` may still finish their messages. So it is quarantined when it has closed the
-        connection. Until then, the services of the cluster ignore its messages, because it is no longer a member.
+        ``left`` means that ``member`` has left voluntarily. Its actors may still finish their messages, so the quarantine
+        waits until it has closed its connection.
         """
         connection = self.connection_to(member.address, member.uid)
         if left and connection is not None:

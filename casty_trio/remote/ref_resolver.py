@@ -79,9 +79,10 @@ class RefResolver:
     def read_back(
         self, peer: Peer, frame: wire.EntityFrame | wire.ActorFrame
     ) -> tuple[EncodedMessage, ReplySlot | None] | None:
-        """Recover the message and the reply ref from an unsent frame, to send them to another node. None if that fails.
+        """Recover the message and the reply ref from a ``frame`` that was not sent to ``peer``, to route them again.
 
-        From then on, the peer no longer keeps the ask.
+        The ask is removed from ``peer.asks``. The reply ref is None for a tell or an ended ask. The whole result is None if
+        the frame cannot be decoded.
         """
 
         def read_ref(code: int, payload: memoryview) -> ActorRef[Any]:

@@ -220,9 +220,10 @@ class RemoteWatches:
     # --- Connections --------------------------------------------------------------------------------------------------
 
     def attach(self, link: Link) -> None:
-        """Use a new connection, and send all watches of remote actors again.
+        """Use the new connection ``link``, and send all watches of remote actors again.
 
-        The other node does the same. Until it has repeated a watch, the end of that local actor is recorded but not sent.
+        The other node also sends its watches again. The end of a local actor is reported only after the watch of that actor
+        has arrived on ``link``.
         """
         self._link = link
         for watch in self._previous.values():

@@ -37,8 +37,8 @@ class CrossingDials:
     def dial(self, number: int) -> Dial:
         """Return the handshake fields for this node's connection attempt ``number``.
 
-        They also name the last attempt of the other node that this one has accepted, so that it can detect simultaneous
-        dials.
+        The fields include the uid and the number of the last dial that this node has accepted from the peer. The peer uses
+        them to detect simultaneous dials.
         """
         return Dial(number, *self._last_accepted)
 

@@ -98,8 +98,10 @@ LATE: Final = 0.1
 BLOCKED: Final = 1.0
 """If a connection is lost when the check is so many seconds late, the reason says that this process was blocked."""
 READ_FIRST: Final = 0.05
-"""Seconds to wait before a write if the last one was more than ``dead_after`` seconds ago: the peer may have closed the
-connection. If the reader notices this first, no message is lost."""
+"""Seconds for which the writer pauses after this process was blocked for more than ``dead_after`` seconds.
+
+The peer may have closed the connection. The pause lets the reader notice that before messages are written and lost.
+"""
 ABORT_TIMEOUT: Final = 0.05
 """Seconds to close a stream by force. With 0, the streams of anyio on asyncio would not abort."""
 
@@ -428,11 +430,9 @@ class Link:
     async def _keep_alive(self) -> None:
         """Send a PING to a peer that is silent or has unconfirmed bytes, and end the connection if nothing comes from it.
 
-        A PING contains the number of message bytes written so far, and the PONG returns it: the peer has read them. A peer
-        that sends too fast also gets PINGs, because its own ones are not read in time.
-
-        If this check runs too late, because the process was paused or blocked, the lost time does not count: the reply may
-        have arrived, and was not read yet.
+        The peer's PONG confirms the bytes that were written before the PING. PINGs are also sent while a rate limit pauses
+        the reading, so that the peer sees that this end is alive. Time in which this process was blocked does not count as
+        silence of the peer.
         """
         settings = self.session.limits
         bytes_in, silent_since, pinged_at = self._bytes_in, anyio.current_time(), inf

@@ -83,10 +83,7 @@ FOLLOW_TIME: Final = 30.0
 
 
 ACCEPTED: Final = 0
-"""The ``budget`` that marks an `EntityFrame` without an ask as sent with credit, so that a full mailbox accepts it.
-
-It needs no further field, so `send` and `tell` have the same size limit.
-"""
+"""A special ``budget`` in the `EntityFrame` of a tell: `send` has reserved room, so even a full mailbox accepts it."""
 
 
 class Deliver(msgspec.Struct, frozen=True, array_like=True):

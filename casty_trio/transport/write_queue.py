@@ -41,10 +41,12 @@ SLICE: Final = 256 * 1024
 CONTROL_FRAMES: Final = 4
 """The room for control frames, as a multiple of the largest frame."""
 REPLIES: Final = 4
-"""The room for replies, as a multiple of the queue's limit: an actor that replies cannot wait, and its asker does."""
+"""Replies may fill the queue up to this multiple of its limit, because an actor that replies cannot wait for room."""
 RESERVED: Final = REPLIES + 1
-"""The room for messages that others depend on, as a multiple of the queue's limit: some is left when replies have used
-theirs."""
+"""Essential messages, such as failures of asks, may fill the queue up to this multiple of its limit.
+
+It exceeds `REPLIES`, so they still fit when replies have filled the queue.
+"""
 ROOM: Final = {
     FrameKind.REPLY: REPLIES,
     FrameKind.NACK: RESERVED,
@@ -168,8 +170,7 @@ class WriteQueue:
     def write_reserved(self, kind: int, body: bytes) -> None:
         """Queue an important message, such as the failure of an ask. It may exceed the queue's usual limit.
 
-        Its own limit is above those of messages and replies, so it fits when these have filled the queue. See `write` for
-        errors.
+        The queue may grow to `RESERVED` times that limit, which is more than for replies. The errors are those of `write`.
         """
         self._write_slowly(kind, body, RESERVED)
 
