@@ -49,7 +49,10 @@ class ActorEntries(Generic[K, T, V]):
         return self._by_key.get(key, {})
 
     def add(self, key: K, entry: T, value: V, ref: ActorRef[Any]) -> bool:
-        """Add an entry of the actor behind a ref, or replace its value. Returns False if the actor has already ended."""
+        """Store ``entry`` with ``value`` under ``key``, until the actor behind ``ref`` ends.
+
+        An existing entry gets the new value. Returns False if the actor has already ended.
+        """
         actor = owner_of(ref)
         self._by_key.setdefault(key, {})[entry] = value
         is_new = actor not in self._by_actor
@@ -59,7 +62,7 @@ class ActorEntries(Generic[K, T, V]):
         return actor in self._by_actor
 
     def remove(self, key: K, entry: T, ref: ActorRef[Any]) -> None:
-        """Remove an entry of the actor behind a ref, if there is one."""
+        """Remove ``entry``, which was added for ``ref``, from the entries under ``key``. No effect if it is missing."""
         actor = owner_of(ref)
         entries = self._by_actor.get(actor, {})
         if (key, entry) not in entries:

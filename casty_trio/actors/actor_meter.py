@@ -77,7 +77,7 @@ class ActorMeter:
         return len(self._mailbox.items)
 
     def stamp(self) -> None:
-        """Record the current time as the arrival time of all items that enter the mailbox until the next call."""
+        """Record the current time as the arrival time of all items that enter the mailbox until the next `stamp`."""
         mailbox = self._mailbox
         if not mailbox.items:
             self._first_stamp, self._later_stamps = self._clock(), None
@@ -113,9 +113,10 @@ class ActorMeter:
             self.type.backlog.pop(self, None)
 
     def end_untimed(self) -> None:
-        """Record a new arrival time for future messages, after the actor has handled a batch without timing each one.
+        """Update the data for the waiting-time metrics, after the actor has handled a batch of messages without timing them.
 
-        If the mailbox is empty, only remove the actor from its type's list of actors with waiting messages.
+        If the mailbox still has items, the messages that arrive from now on get the current time as their arrival time. If
+        it is empty, the actor is removed from `TypeMeter.backlog`, the actors with waiting messages.
         """
         if self._mailbox.items:
             self.stamp()
@@ -135,11 +136,11 @@ class ActorMeter:
             self._arrived = self._started_at
 
     def start_again(self) -> None:
-        """Restart the timing of the current call. The time so far counts as waiting, and not as handling."""
+        """Restart the timing of the running handler. The time so far counts as waiting, and not as handling."""
         self._started_at = self._clock()
 
     def end(self) -> None:
-        """Record the waiting time, the handling time and the outcome of the current call, if it is timed."""
+        """Record the waiting time, the handling time and the outcome of the message that was passed to `start`, if any."""
         method = self.method
         if method is not None:
             self.method = None

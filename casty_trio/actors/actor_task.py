@@ -22,7 +22,7 @@ M = TypeVar("M")
 S = TypeVar("S")
 
 _owner: ContextVar[tuple[ActorTask, int] | None] = ContextVar("casty_trio.actor_task", default=None)
-"""The `ActorTask` from which the running task descends, and the number of its step at that time."""
+"""The `ActorTask` from which the running task descends, and the number of the handler run that has started the task."""
 
 
 class TaskOwner(Protocol):
@@ -66,9 +66,10 @@ class ActorTask:
         return f"{self.cell.path} ({self._label})" if self._label else self.cell.path
 
     def start_step(self) -> None:
-        """Mark the start of an async handler, a setup or the stop. Tasks that it starts belong to this actor.
+        """Mark that the actor starts an async handler, its setup or its stop.
 
-        In those tasks, `running_task` returns this object until `end_step`. So deadlock detection sees their asks, too.
+        Tasks that this code starts belong to the actor until `end_step`: in them, `running_task` returns this object. So
+        deadlock detection sees their asks, too.
         """
         self._step += 1
         _owner.set((self, self._step))
@@ -83,7 +84,7 @@ class ActorTask:
         _owner.set(None)
 
     def call(self, function: Callable[[M, S], R], message: M, slot: S) -> R:
-        """Call the handler of an ask in the asker's task, with the context variables of the actor's own task."""
+        """Call ``function(message, slot)`` in the asker's task, with the context variables of the asked actor's task."""
         self.is_in_call = True
         try:
             return self.context.run(function, message, slot)

@@ -39,10 +39,10 @@ if TYPE_CHECKING:
 
 
 TURN: Final = 0.001
-"""The longest time without a task switch while asks get their replies directly, in seconds."""
+"""Seconds after which an asker lets other tasks run, if its asks get their replies without ever waiting."""
 
 ASKS_PER_TURN: Final = 1000
-"""The largest number of asks without a task switch, in case the clock is coarse or does not advance."""
+"""The number of asks after which an asker lets other tasks run, even if the clock has not advanced by `TURN`."""
 
 
 def budget_of(slot: ReplySlot, now: float) -> float | None:
@@ -199,13 +199,11 @@ class AskSlot(ReplySlot):
 
         ``message`` is kept for retries and for the timeout error. ``is_handled`` is whether its handler has already
         finished.
-
-        The deadline of the caller's scopes is looked up only if a handler of this system may still read it. On Trio, that
-        takes a fifth of the time of an ask over the network.
         """
         self.message = message
         is_sent_away = self.carrier is not None and self.callee is None
         if not is_handled and not is_sent_away:
+            # Only if a local handler may still read it: on Trio, this takes a fifth of the time of an ask over the network.
             self._caller_deadline = self._runtime.loop.effective_deadline()
         self.asker = running_task()
         if self.asker is not None:
@@ -216,9 +214,9 @@ class AskSlot(ReplySlot):
     def give_up(self) -> None:
         """Count the ask as cancelled by its caller, and let the connection or actor that tracks it forget it.
 
-        The task of the caller does this when it runs again, and not in `_abort`: Trio aborts the waits of a scope in no
-        fixed order, and the order of the notices must be reproducible.
+        The asking task calls this after `park` has raised.
         """
+        # Not done in `_abort`: Trio aborts the waits of a scope in no fixed order, and this order must be reproducible.
         if not self.closed:  # Ctrl-C, just before the wait
             self._abort()
         self.counts["cancelled"] += 1
@@ -226,10 +224,10 @@ class AskSlot(ReplySlot):
             self.carrier.ask_ended(self)
 
     def result(self) -> Any:
-        """The reply.
+        """Return the reply of the ask, which has ended.
 
         Raises:
-            AskError: there is none; the subclass says why.
+            AskError: the ask has got no reply; the subclass says why.
         """
         error = self.error
         if error is None:

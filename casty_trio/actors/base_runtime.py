@@ -187,7 +187,7 @@ class BaseRuntime(ABC):
         return None if slot is None or slot.closed else slot
 
     def watch_deadline(self, entry: Expiring) -> None:
-        """Call ``entry.expire`` when its deadline has come."""
+        """Schedule a call of ``entry.expire()`` for the time ``entry.deadline``."""
         if entry.deadline < math.inf:
             self.deadlines.add(entry)
 
@@ -218,8 +218,8 @@ class BaseRuntime(ABC):
     ) -> None:
         """Count, log and publish a message that no actor will handle.
 
-        ``sent`` means that it was sent to a local actor and reached no handler, so `MessageCounts` includes it. ``late``
-        marks a late or second reply, which is logged only at debug level.
+        With ``sent``, `MessageCounts` counts the message as sent and as dead: it was for a local actor, and reached no
+        handler. ``late`` marks a late or second reply, which is logged only at debug level.
         """
         self._dead_letters.add(message, recipient, reason, sent=sent, late=late)
 
@@ -255,7 +255,7 @@ class BaseRuntime(ABC):
 
     @abstractmethod
     def check_services(self, ref: ActorRef[Any], behavior: Behavior[Any], keys: Iterable[ServiceKey[Any]]) -> None:
-        """Raise if a local actor with this behaviour cannot be registered under these keys."""
+        """Raise if the local actor ``ref``, which runs ``behavior``, cannot be registered under the service ``keys``."""
 
     @abstractmethod
     def offer_services(self, ref: ActorRef[Any], keys: Iterable[ServiceKey[Any]]) -> None:

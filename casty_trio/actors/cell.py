@@ -57,10 +57,10 @@ if TYPE_CHECKING:
 R = TypeVar("R", bound=MailboxRef[Any])
 
 FIRST_BATCH: Final = 8
-"""The limit of an actor's first batch. It doubles after each full batch, up to `ActorSettings.batch`."""
+"""The number of messages that a new actor may handle in a row before it lets other tasks run; see `Batch.adapt_limit`."""
 
 LONG_BATCH: Final = 0.005
-"""The duration in seconds after which a full batch was too long for the other tasks, so that the next ones are shorter."""
+"""Seconds for which an actor should handle messages in a row at most. After a longer batch, its batches get smaller."""
 
 
 class Batch:
@@ -86,7 +86,11 @@ class Batch:
         self.left, self._started_at = 0, None
 
     def adapt_limit(self, now: float, max_size: int) -> None:
-        """Shrink the size of the next batch if the current one was slow; otherwise, double it up to ``max_size``."""
+        """Set the number of messages in the next batch, from the duration of the batch that ends at ``now``.
+
+        If that has taken more than `LONG_BATCH` seconds, the limit drops to a quarter. Otherwise it doubles, up to
+        ``max_size``.
+        """
         # With a fixed size, 64 messages of 4 ms each would delay the timers of all other actors by a quarter of a second, or
         # more, because a timer needs several task switches.
         if self._started_at is not None:
@@ -241,7 +245,10 @@ class ActorCell(Generic[R]):
 
     @property
     def expected_duration(self) -> float:
-        """The seconds that a handler may take without a warning: half the time limit of an entity's methods, else 0."""
+        """The seconds for which a handler of this actor is expected to run, so that it is not logged as slow.
+
+        For an entity whose methods have a time limit, it is half of that limit. For all other actors, it is 0.
+        """
         runner = None if self.extras.durable is None else self.extras.durable.runner
         return 0.0 if runner is None or runner.time_limit == math.inf else runner.time_limit / 2
 
@@ -308,10 +315,11 @@ class ActorCell(Generic[R]):
 
     @delay_ctrl_c
     async def _wait(self) -> Pending:
-        """Wait for a message or a signal, and start a batch. If one is already there, only let other tasks run.
+        """Wait for a message or a signal, and start a batch. If either is queued already, only let other tasks run.
 
-        Usually returns None. If an asker has run the handler in its own task meanwhile, this raises the handler's
-        exception, or returns its unfinished result, such as a coroutine.
+        Usually returns None. But during the wait, an asker may run this actor's handler by `handle_directly`. If that
+        handler has raised, this raises its exception. If it has left work, such as a coroutine to await, this returns that
+        work.
         """
         if self.mailbox.items or self.supervision.signals:
             await self.runtime.loop.checkpoint()
@@ -401,10 +409,10 @@ class ActorCell(Generic[R]):
         return pending
 
     def _apply_untimed(self, message: object, result: Any) -> Pending:
-        """Apply a handler's result as `_apply` does, and count the message in the metrics.
+        """Switch to the behaviour ``result`` that a handler has returned, and count ``message`` in the metrics.
 
-        It is for the fast path of `_handle_batch`, which calls handlers without reading the clock. If the result is a
-        coroutine, its timing starts now.
+        It is for handlers that were called without reading the clock. If ``result`` is a coroutine, its timing starts now.
+        Returns something to await, `STOPPED`, or None if the actor is ready for its next message.
         """
         if self.mailbox.meter is None:
             return self._apply(result)
@@ -467,10 +475,12 @@ class ActorCell(Generic[R]):
 
     @delay_ctrl_c
     def handle_directly(self, slot: ReplySlot) -> bool:
-        """Handle the message of an ask in the asker's task, while the actor's own task waits. This saves two task switches.
+        """Run the handler for the ask ``slot`` in the asker's task, while the actor is idle. This saves two task switches.
 
-        The actor's task continues only if there is more to do. It then gets the exception of the handler, or the result if
-        that has to be awaited. Returns whether the handler is done with the message.
+        If the handler raises or returns a coroutine, the actor's task is woken to deal with that. If the handler must not
+        run now, the message is put at the front of the mailbox.
+
+        Returns True if the message is completely handled. Returns False in the cases above, and if it was stashed.
         """
         task, gate = self.task, self.runtime.gate
         assert task is not None  # it waits
@@ -644,9 +654,8 @@ class ActorCell(Generic[R]):
     def stop_by(self, stop_at: float) -> Children[ActorCell[Any]] | None:
         """Request a stop; the current handler is cancelled at ``stop_at``, in scheduler time.
 
-        Returns:
-            The children, if the actor already waits for their end and the time is earlier than before: the caller has to
-            pass the new time to them. Else None.
+        Usually returns None. If the actor's children are stopping already, and ``stop_at`` shortens the actor's deadline, it
+        returns these children. The caller then has to pass ``stop_at`` on to them.
         """
         if self.ended:
             return None

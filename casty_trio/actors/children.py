@@ -126,7 +126,8 @@ class Children(Generic[C]):
         return self._closing.is_set()
 
     def descendants(self) -> Iterator[C]:
-        """All actors below the parent. No recursion: trees may be deeper than Python's stack."""
+        """Yield all actors below the parent."""
+        # No recursion: trees may be deeper than Python's stack.
         remaining: list[Children[C]] = [self]
         while remaining:
             for cell in list(remaining.pop().cells.values()):  # another thread may ask for the statistics
@@ -187,9 +188,10 @@ class Children(Generic[C]):
         return group is self
 
     def does_open_work(self, task: ActorTask | None) -> bool:
-        """Whether a passivation or move of the parent would wait for this task.
+        """Whether a passivation or move of the parent would wait for ``task``.
 
-        It waits for the tasks of descendants, and for background tasks, except those of ``start_soon`` in the setup.
+        It waits for the tasks of the parent's descendants, and for the parent's background tasks. It does not wait for a
+        task that the parent's setup has started with ``ctx.start_soon``.
         """
         own = None if task is None else next((each for each in self._tasks if each.task is task), None)
         return self.contain(task) if own is None else own.patience > 0
@@ -224,10 +226,10 @@ class Children(Generic[C]):
             raise SystemClosedError(f"{self.path or 'the system'} is stopping: nothing can be started in it") from error
 
     def escalate(self, failure: Exception) -> None:
-        """Pass the failure of a child to the nearest ancestor with a strategy, or raise it from the system's block.
+        """Pass the failure of a child to its nearest ancestor that has a supervision strategy.
 
-        Ancestors without a strategy are skipped. But an entity, a singleton or a broadcasted actor always gets the failure,
-        and never passes it on.
+        The search also ends at an entity, a singleton or a broadcasted actor, even without a strategy. If it finds no such
+        ancestor, the ``async with`` block of the system raises ``failure``.
         """
         children = self
         while (owner := children._owner) is not None and not owner.policy.stops_escalation:
@@ -277,8 +279,9 @@ class Children(Generic[C]):
     def tell_stop(self, stop_at: float) -> None:
         """Request all children to stop, cancel the background tasks, and accept no new ones. This does not wait.
 
-        Running handlers are cancelled at ``stop_at``, in scheduler time. No recursion: trees may be deeper than the stack.
+        Running handlers are cancelled at ``stop_at``, in scheduler time.
         """
+        # No recursion: trees may be deeper than Python's stack.
         remaining: list[Children[C]] = [self]
         while remaining:
             children = remaining.pop()

@@ -206,7 +206,10 @@ class CurrentBehavior:
                     observer.tell(event)
 
     async def run_start_hooks(self) -> None:
-        """Run one hook of each ``with_lifecycle`` wrapper: `pre_start` until it has succeeded once, then `post_restart`."""
+        """Run the start hook of each ``with_lifecycle`` wrapper with which the actor was spawned.
+
+        That is ``post_restart`` if the wrapper's ``pre_start`` has succeeded before, and otherwise ``pre_start``.
+        """
         self.blueprint = restarted_blueprint(self.blueprint)
         await self._run_new_hooks(0)
 

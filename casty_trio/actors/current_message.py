@@ -38,10 +38,11 @@ class CurrentMessage:
         self.loaded: tuple[float, float] | None = None
 
     def ask_of(self, message: object) -> ReplySlot | None:
-        """The ask that belongs to a message which the actor is about to stash; None if there is none.
+        """Return the ask to keep with ``message``, which the actor is about to stash; None if there is none.
 
-        A handler may stash a changed copy of the current message, so any message gets the current ask. In a task behaviour,
-        only the message that was received last gets it.
+        This is the ask that is being handled, even if ``message`` is a changed copy of its message. But a `Behaviors.task`
+        may stash a message from a previous ``receive``. So it gets the ask only for the very object that it has received
+        last.
         """
         return None if self.has_earlier and message is not self.message else self.slot
 
@@ -53,7 +54,8 @@ class CurrentMessage:
     def fail_ask(self, error: Exception, what: str) -> None:
         """Fail the ask of the current message, if there is one, with the message ``"<path> <what>: <error>"``.
 
-        If a change of the entity's owner has caused the error, the ask is retried instead where that is safe.
+        If ``error`` only means that the entity moves to another node, the ask is retried instead. If such an ask cannot be
+        retried, it fails with `OutcomeUnknownError`.
         """
         if self.slot is None:
             return

@@ -37,10 +37,13 @@ from casty_trio.actors.timers import Timer
 from casty_trio.event_loop import current_time
 
 ASK_RESERVE: Final = 2.5
-"""Seconds before its timeout at which a deferred ask is handled after all: half of the default timeout."""
+"""A deferred ask is handled after all when only this many seconds are left until its timeout."""
 
 LONG_WORK: Final = 1.0
-"""Seconds of work after which an entity defers all further messages if its leaving node is short of time."""
+"""Seconds from which an entity's open work counts as long.
+
+After long work, the entity keeps deferring messages if its node has used half of its time for leaving.
+"""
 
 
 class Mode(Enum):
@@ -111,7 +114,7 @@ class DeferredMessages:
 
     @property
     def needs_review(self) -> bool:
-        """Whether the move must keep polling this entity: it has deferred items, or was working at the last check."""
+        """Whether `review` still has to be called regularly: items are deferred, or the last `observe` has found work."""
         return bool(self._items) or self._work_started_at < math.inf
 
     @property
@@ -126,7 +129,8 @@ class DeferredMessages:
     def allows_new_work(self) -> bool:
         """Whether the entity may start background work although its shard is about to move.
 
-        It may while the move still waits for long work, unless its own work has taken `LONG_WORK` seconds or more.
+        It may only in `Mode.SERVING`, in which the shard still handles messages. It may not once any work of this entity has
+        lasted `LONG_WORK` seconds.
         """
         return self._rules.mode is Mode.SERVING and not (self._has_worked_long or self._has_long_work)
 
@@ -145,9 +149,10 @@ class DeferredMessages:
         self._last_admitted = None
 
     def observe(self, busy_since: float = math.inf) -> None:
-        """Record when the actor's open work starts and ends, which decides for how long its messages are deferred.
+        """Check whether the entity is working now, and record the start or the end of that work.
 
-        ``busy_since`` is the start time of the running handler, if there is one.
+        Messages are deferred during the work, and afterwards for as long as the work has taken. ``busy_since`` is the start
+        time of the running handler; infinity if none runs.
         """
         started_at = min(busy_since, self._work.started_at)
         if started_at < math.inf:

@@ -281,7 +281,8 @@ class Dispatcher:
     def report_cancelled(self, why: str) -> None:
         """Report the message whose handler was cancelled as a dead letter, with ``why`` in the reason.
 
-        Asks are left out, because the caller fails them. So are signals, and the messages of durable actors.
+        Only a tell becomes a dead letter. An ask has to be failed by the code that calls this method. Signals are not
+        reported. Neither are the messages of a durable actor, which reads its stored messages again.
         """
         message, self._current.message = self._current.message, None
         if self._meter.method is not None:
@@ -304,7 +305,7 @@ class Dispatcher:
     def leave_all(self, failure: Exception | None, *, has_started: bool) -> None:
         """Dispose of all messages of a stopping actor: the one whose handler was cancelled, and queued and stashed ones.
 
-        Each queued message makes room for a waiting sender, whose message then follows them.
+        The messages of senders that wait for room in the mailbox are disposed of, too. See `leave` for where messages go.
 
         Parameters:
             failure: the failure that ends the actor, if there is one.

@@ -25,10 +25,10 @@ from casty_trio.env import real_time
 from casty_trio.event_loop import ParkingLot, WrappedCoroutine, delay_ctrl_c, running_loop
 
 TURN: Final = 0.05
-"""Seconds for which actors may run before the other tasks of the node get their turn, and the length of that turn."""
+"""Seconds for which actors may run before they are paused for the node's other tasks. It also limits that pause."""
 
 FREE_ROUNDS: Final = 10
-"""The maximum number of scheduler rounds without actors. A heartbeat needs several from the socket to its reply."""
+"""The maximum number of scheduler rounds for which actors are paused. Replying to a heartbeat takes several rounds."""
 
 HALF_TURN: Final = TURN / 2
 
@@ -61,8 +61,9 @@ class FairnessGate:
     def enqueue(self) -> object:
         """Queue the current task until actors may run again. Returns the value that it has to yield to the scheduler.
 
-        The wait cannot be cancelled, because the task may have got a result, such as a lock, that it has not seen yet.
+        The wait cannot be cancelled.
         """
+        # A cancellation could lose a result, such as a lock, that the task has got but not seen yet.
         yielded, resume = running_loop().suspend()
         self._waiting.append(resume)
         return yielded

@@ -107,7 +107,10 @@ class SlowActors:
     # --- Mailboxes ----------------------------------------------------------------------------------------------------
 
     def watch_queue(self, cell: WatchedActor) -> None:
-        """If the mailbox is long, log it after `ActorSettings.slow_after` seconds, unless it is shorter then."""
+        """Schedule a check of the actor's mailbox if it has at least `LONG_QUEUE` messages.
+
+        The check comes after ``ActorSettings.slow_after`` seconds. It logs the mailbox if that has not become shorter.
+        """
         if cell.queued >= LONG_QUEUE and cell not in self._long_queues and self._slow_after < math.inf:
             self._long_queues.add(cell)
             check = partial(self._check_queue, cell, cell.queued)

@@ -147,7 +147,10 @@ class HostedActor(ActorPolicy):
         abandon(self)
 
     def leave_queued_messages(self) -> None:
-        """Pass the queued messages on to the actor's next instance, except internal items and messages for its adapters."""
+        """Pass the queued messages on to the actor's next instance.
+
+        Internal items, such as timers, stay in the mailbox. So do messages that were sent to a ``ctx.adapter`` ref.
+        """
         own: list[object] = []
         for item in self.cell.dispatcher.take_all():
             message = item.message if type(item) is AskedMessage else item
@@ -184,8 +187,8 @@ class HostedActor(ActorPolicy):
     def _may_stop(self, request: StopAfterQueue) -> bool:
         """Decide whether the actor stops now that it has taken a stop request from its mailbox.
 
-        Returns False for a withdrawn request. It also does while messages or open work remain, and then the request comes
-        back into the mailbox.
+        Returns False if ``request`` was withdrawn. Also returns False while queued messages or open work remain: in that
+        case, ``request`` comes back into the mailbox later. With ``request.forced``, messages and open work do not count.
         """
         if request is not self.planned_stop:
             return False

@@ -47,7 +47,7 @@ KEY_LIFETIME: Final = 24 * 60 * 60
 """Seconds for which the reply to an ask with an idempotency key is kept."""
 
 EMPTY: Final[dict[int, object]] = {id(list): (), id(tuple): (), id(dict): {}, id(set): frozenset()}
-"""The results of the usual default factories, by the id of the factory, which need not be hashable."""
+"""For each builtin default factory, such as ``list``, an empty value with the same fingerprint. Keyed by ``id(factory)``."""
 
 MAX_LEVELS: Final = 200
 """The deepest nesting of a value that has a fingerprint."""
@@ -102,21 +102,20 @@ def fingerprint(value: object) -> bytes:
 def request_fingerprint(value: object) -> bytes:
     """Hash the arguments of a call, to detect that a program reuses an idempotency key for another request.
 
-    A default factory may give each repetition a new id or time. If there are such fields, a second digest without them is
-    appended. So compare the results with `is_same_request`.
-
-    Nested calls and steps use `fingerprint` alone: their caller continues with its own values, which must be those that
-    the first call has stored.
+    A default factory may give each repetition a new id or time. If ``value`` has such fields, a second digest without them
+    is appended. So compare the results with `is_same_request`.
 
     Raises:
         EncodeError: see `fingerprint`.
     """
+    # Nested calls and steps use `fingerprint` alone: their caller continues with the values that it has passed, so even
+    # generated values must equal those that the first call has stored.
     whole, given = fingerprint(value), _digest(value, MAX_LEVELS, True)[:DIGEST_BYTES]
     return whole if given == whole else whole + given
 
 
 def is_same_request(first: bytes, second: bytes) -> bool:
-    """Whether two fingerprints match: in all values, or in all values that no default factory has generated."""
+    """Whether two results of `request_fingerprint` stand for the same arguments. Generated ids and times may differ."""
     return first[:DIGEST_BYTES] == second[:DIGEST_BYTES] or first[-DIGEST_BYTES:] == second[-DIGEST_BYTES:]
 
 
@@ -186,8 +185,8 @@ def _fields_of(value: Any) -> Mapping[Any, Any] | None:
 def _was_given(value: object, name: str, default: FieldDefault) -> bool:
     """Guess whether the program has passed the field ``name`` of ``value``, or its default factory has filled it in.
 
-    Returns True for "passed". A pydantic model records that. For other classes, only an immutable field whose factory
-    always returns the same value counts as passed, so generated ids and times do not.
+    Returns True for "passed". A pydantic model records which fields were passed. For other classes, the field counts as
+    passed only if it is immutable, and two calls of its factory give equal values. So generated ids and times never do.
     """
     given: Set[str] | None = getattr(value, "__pydantic_fields_set__", None)
     if given is not None:

@@ -43,16 +43,17 @@ if TYPE_CHECKING:
 M = TypeVar("M")
 
 REPORT_INTERVAL: Final = 0.05
-"""The minimum time between two reports of changed services, in seconds. A report may be expensive."""
+"""The shortest pause between two sendings of changed listings to the subscribers, in seconds."""
 
 MAX_REPORT_INTERVAL: Final = 3.0
-"""The interval grows up to this value, so that reports take only a tenth of the time."""
+"""The longest pause between two sendings of changed listings to the subscribers, in seconds; see `next_report`."""
 
 
 def next_report(started: float, ended: float) -> float:
     """The earliest time at which subscribers may get changed listings again.
 
-    ``started`` and ``ended`` are the times of the last sending. The longer it took, the longer is the pause after it.
+    The last sending has lasted from ``started`` to ``ended``. The pause after it is nine times as long, within
+    `REPORT_INTERVAL` and `MAX_REPORT_INTERVAL`.
     """
     return ended + min(max(REPORT_INTERVAL, 9 * (ended - started)), MAX_REPORT_INTERVAL)
 

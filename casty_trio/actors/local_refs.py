@@ -313,9 +313,10 @@ class AdapterRef(WatchableRef[M]):
 
     @property
     def watched(self) -> WatchableRef[Any]:
-        """The ref whose end a watcher of this adapter waits for: usually the adapter, which ends when its actor restarts.
+        """The ref whose end a watcher of this adapter waits for.
 
-        The pass-through adapter of `own_adapter` survives restarts, so it returns the actor's ref.
+        Usually it is the adapter itself, which ends when its actor restarts or stops. An adapter that `own_adapter` has
+        created survives restarts. For such an adapter, it is the ref of the actor.
         """
         own: LocalRef[Any] = self.cell.ref
         return own if self._incarnation == own.incarnation else self

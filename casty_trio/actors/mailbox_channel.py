@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 M = TypeVar("M")
 
 CLEAN_INTERVAL: Final = 0.1
-"""Seconds between two searches for asks that have ended, because a search looks at every message."""
+"""The minimum seconds between two searches of a mailbox for asks whose callers have given up."""
 
 ENDED_ASK: Final = "nobody waits for its reply any more"
 
@@ -162,10 +162,12 @@ class MailboxChannel(Generic[M]):
     # --- Sending ------------------------------------------------------------------------------------------------------
 
     def offer(self, item: M) -> None:
-        """Add a new message to `sent`, and queue it. If the mailbox is full, drop it or the oldest, as `overflow` says.
+        """Queue a new message, and count it in `sent`.
+
+        If the mailbox is full, `overflow` decides whether ``item`` or the oldest message is dropped.
 
         Raises:
-            MailboxFullError: the rule is ``"reject"``.
+            MailboxFullError: the mailbox is full, and `overflow` is ``"reject"``.
         """
         if self.load is None and not self.is_closed:  # as in `accept`: this is the path of most messages
             if (self.stamps_each or not self._items) and self.meter is not None:
@@ -182,12 +184,12 @@ class MailboxChannel(Generic[M]):
             self._overflow(item, self.put)
 
     def accept(self, item: M) -> None:
-        """Add a new message to `sent`, and queue it even if the mailbox is full."""
+        """Queue a new message even if the mailbox is full, and count it in `sent`."""
         self.sent += 1
         self.put(item)
 
     def put(self, item: M) -> None:
-        """Queue an item even if the mailbox is full, without adding it to `sent`. A closed mailbox drops it."""
+        """Queue an item even if the mailbox is full, without counting it in `sent`. A closed mailbox drops it."""
         if not self.is_closed:
             self.reserve(item)
             if self.meter is not None:
@@ -284,7 +286,7 @@ class MailboxChannel(Generic[M]):
     def put_back(self, items: Sequence[M]) -> None:
         """Return items that the actor has taken out to the front of the queue, in their order.
 
-        They are not counted against the capacity again. For items that were passed to `release`, use `put_front`.
+        The items must still count against the capacity. If `release` has ended that, use `put_front` instead.
         """
         if items and self.meter is not None:
             # For the metrics, they get the arrival time of the first queued item.

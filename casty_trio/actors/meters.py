@@ -33,16 +33,16 @@ MAX_TYPES: Final = 200
 """The maximum number of meters for each kind: sharded types, singletons, and families of top-level actors."""
 
 MAX_CLASSES: Final = 50
-"""The limit of message classes in one type."""
+"""The maximum number of message classes that get separate metrics in one type of actors."""
 
 MAX_CLASSES_IN_ALL: Final = 500
-"""The limit of message classes in all types together."""
+"""The maximum number of message classes that get separate metrics in all types of actors together."""
 
 FIRST_BUCKET: Final = BUCKETS[0]
 """The upper bound of the first bucket. Most durations are in it, and a comparison is faster than a search."""
 
 WORDS: Final = re.compile(r"[A-Za-z]{3,}(?=\d+$)|(?:[A-Za-z]*(?:[-_.]|$))*")
-"""The part of an actor's name before the first word that may be generated."""
+"""Matches the start of an actor's name that does not look generated, such as ``worker-`` in ``worker-7``."""
 
 ERROR_OUTCOMES: Final[dict[type, str]] = {
     errors.AskTimeoutError: "timeout",
@@ -197,7 +197,8 @@ class TypeMeter:
     def count_running(self, change: int, *, is_hosted: bool) -> None:
         """Add ``change``, 1 or -1, to the numbers of running actors of the system and of this type.
 
-        ``is_hosted`` marks an entity or a singleton. Their types count only these, and not their parents or children.
+        ``is_hosted`` is whether the actor is an entity or a singleton. The meter of a sharded type or a singleton counts
+        only such actors, and not their children or their internal parent. The system's total counts every actor.
         """
         self._meters.actors += change
         if is_hosted or self.kind == "actor":
@@ -252,7 +253,10 @@ class Meters:
         self.skipped_runs[type_name if has_room else OTHER, reason] += number
 
     def type_for(self, name: str, kind: ActorKind) -> TypeMeter:
-        """Return the meter for a new top-level actor, and create it if needed. Beyond `MAX_TYPES`, return `other`."""
+        """Return the meter for the new top-level actor ``name``, and create it if needed.
+
+        If ``kind`` has `MAX_TYPES` meters already, a new name gets the catch-all meter `other`.
+        """
         name = name_pattern(name) if kind == "actor" else name
         if name not in self.types:
             if self._count_of_kind[kind] >= MAX_TYPES:

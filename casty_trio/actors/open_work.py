@@ -92,9 +92,10 @@ class OpenWork:
         slot.carrier = None  # the heap of deadlines may keep the ask for a while: it must not keep the actor
 
     def end(self, *, fail_asks: bool) -> None:
-        """Forget the open asks of an ended actor.
+        """Forget the asks to which the actor has not replied, because it has ended.
 
-        With ``fail_asks``, fail or retry them; otherwise, others may still reply.
+        With ``fail_asks``, each ask is retried or fails with `ActorStoppedError`. Otherwise the asks stay open, and any
+        actor that has got their reply refs may still reply.
         """
         for slot in self._asks.due(math.inf) if fail_asks and self._asks is not None else ():
             repeat_or_fail(slot, ActorStoppedError(f"{self._cell.path} had to stop before it replied"))

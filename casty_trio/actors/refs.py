@@ -114,15 +114,19 @@ class ReplySlot(ActorRef[Any]):
         return self.ask_id or (self.address.uid, self.address.uid, self.address.incarnation)
 
     def allow_repetition(self) -> None:
-        """Make an ask of a durable entity on the asker's own node retryable, by giving it an id.
+        """Give this ask an id, so that it can be retried although its durable entity is on the asker's node.
 
-        Local asks have no id at first, which saves a row in each commit. So the entity cannot recognize the first attempt:
-        call this only if that attempt has had no effect, or the ask has an idempotency key.
+        The first attempt of such an ask has no id, so the entity cannot recognize a retry as a duplicate. Therefore call
+        this only if the first attempt has had no effect, or if the ask has an idempotency key.
         """
 
     @property
     def waits_until(self) -> float:
-        """The scheduler time at which the asker stops waiting: the ask's timeout, or a local asker's earlier deadline."""
+        """The scheduler time at which the asker stops waiting.
+
+        It is the time at which the ask times out. For a local asker, the deadline of its cancel scopes counts if it is
+        sooner.
+        """
         return self.deadline
 
     @property
@@ -162,9 +166,10 @@ class SentAsk(Protocol):
 
 
 def repeat_or_fail(slot: ReplySlot, error: AskError) -> None:
-    """Fail an ask with an error, or retry it if it was sent to a durable entity on another node.
+    """Retry the ask ``slot`` if that is safe after ``error``. Otherwise, fail it with ``error``.
 
-    See `ReplySlot.allow_repetition` for entities on the node of the asker.
+    Only asks of durable entities are retried. If the entity is on the asker's node, `ReplySlot.allow_repetition` must have
+    been called.
     """
     sent: SentAsk | None = getattr(slot, "sent", None)
     if sent is None or not sent.repeat(error):

@@ -42,16 +42,16 @@ from casty_trio.model.traced_message import LAST_TIME, MAX_BAGGAGE, TraceContext
 from casty_trio.serialization.type_names import wire_name
 
 MAX_CHAIN_DURATION: Final = 60.0
-"""Seconds after the first message of a trace from which a tell or a timer starts a new trace, with a link to the old one."""
+"""The age of a trace, in seconds, from which a tell or a timer starts a new trace that links to it."""
 
 MAX_HOPS: Final = 32
 """The number of messages in a chain after which a tell or a timer starts a new trace, with a link to the old one."""
 
 _CHAIN: Final = contexts.create_key("casty_trio.chain")
-"""In the context of a handler: the `TraceContext` of its message."""
+"""The key under which the OpenTelemetry context of a handler has the `TraceContext` of its message."""
 
 _RECEIVED: Final = contexts.create_key("casty_trio.received")
-"""In the context of a task behaviour: the span of its last message, and the context before that message."""
+"""The key under which the OpenTelemetry context of a `Behaviors.task` has its message's span, and the context to restore."""
 
 _SILENT: Final = NonRecordingSpan(SpanContext(1, 1, is_remote=False))
 
@@ -312,9 +312,9 @@ class Tracer:
         return opened
 
     def leave_task(self) -> None:
-        """End the trace context of the last message in the function of ``Behaviors.task``, and restore the previous one.
+        """Undo `OpenSpan.enter_task`: restore the trace context that a `Behaviors.task` had before its last message.
 
-        It does nothing if the program has made another span the current one meanwhile.
+        It does nothing if the span of that message is no longer the current span.
         """
         received = cast("tuple[Span, Context] | None", contexts.get_value(_RECEIVED))
         if received is not None and received[0] is trace.get_current_span():
@@ -457,9 +457,10 @@ def _content_of(message: Any) -> tuple[object, str]:
 
 
 def _enclose(ref: object, message: Any, context: TraceContext) -> Any:
-    """Return the message with the trace context attached, as a `TracedMessage`.
+    """Return ``message`` with the trace context attached, as a `TracedMessage`.
 
-    An idempotency key stays outside of it. So does a `ShardEnvelope` that routing has to read.
+    For a `KeyedMessage`, only the content is wrapped, so that the key stays readable. The same applies to a `ShardEnvelope`
+    that goes to the ref of a sharded type, or that contains a `KeyedMessage`.
     """
     if isinstance(message, KeyedMessage):
         return KeyedMessage(message.key, TracedMessage(context, message.message))

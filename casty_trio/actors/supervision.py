@@ -110,10 +110,10 @@ class Supervision:
         return signal
 
     def resume_or_end(self) -> Signal | None:
-        """Check whether the oldest queued stop, restart order or failure ends a running ``Behaviors.task``.
+        """Decide whether the oldest queued signal ends a running `Behaviors.task`.
 
-        Returns:
-            The signal if so; it stays queued. None if the actor resumes; then the failure is removed and logged.
+        If the signal is a failure after which the actor resumes, this removes it, logs it and returns None. Any other
+        signal, such as a stop or a restart order, stays queued and is returned.
         """
         assert self.signals  # the caller has checked it
         signal = self.signals[0]
@@ -132,7 +132,10 @@ class Supervision:
         return failures
 
     def _ends_instance(self, signal: Signal) -> bool:
-        """Whether a signal is a failure or a restart order after which the actor will not resume. False for a stop."""
+        """Whether ``signal`` is a restart order, or a failure after which the actor will not resume.
+
+        Always False if the actor has to stop anyway.
+        """
         if self._life.has_to_stop:
             return False
         if isinstance(signal, UndecidedFailure):
@@ -302,13 +305,14 @@ class Supervision:
         return True
 
     async def run_pre_restart(self, failure: Exception) -> None:
-        """Run the `pre_restart` hooks. Their failures are only reported: another restart would skip the back-off."""
+        """Run the ``pre_restart`` hooks. If a hook fails, that is logged and published, and the restart continues."""
+        # The strategies do not decide about a failed hook, because another restart would skip the back-off.
         failed = partial(self.report, text="pre_restart of %s failed")
         guard = limit_hooks(f"pre_restart of {self._ref.path}", self._runtime.settings.grace, self._runtime.log, failed)
         await self._behavior.run_pre_restart(guard, failure)
 
     async def back_off(self, delay: float) -> None:
-        """Wait before a restart, unless the actor has to stop. Other tasks run also without a delay."""
+        """Wait ``delay`` seconds before a restart. A stop ends the wait. Other tasks get to run even if ``delay`` is 0."""
         if not self._life.is_stopping:
             with anyio.move_on_after(delay) as self._backoff:
                 await anyio.sleep_forever()

@@ -95,9 +95,10 @@ class Shutdown:
         return ShutdownHook(hook, timeout, waiting)
 
     def add_step(self, phase: Phase, step: Callable[[], Awaitable[object]]) -> None:
-        """Add a step of the system itself. It runs after the hooks of the phase and after all steps that were added before.
+        """Add an internal shutdown step to ``phase``. Steps run after the hooks of the phase, in the order of these calls.
 
-        The step has time limits of its own. A cancellation of the block reaches it, and the block raises its exceptions.
+        The time limit of the phase does not apply, so ``step`` has to limit its own waits. It is cancelled if the system's
+        ``async with`` block is cancelled. That block also raises the exceptions of ``step``.
         """
         self._steps[phase].append(step)
 

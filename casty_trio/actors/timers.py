@@ -82,7 +82,10 @@ class Timer(msgspec.Struct, eq=False):
             del self._cell, self.message
 
     def expire(self) -> None:
-        """Fire the timer: put it into the mailbox, unless it is still there. A periodic timer schedules its next time."""
+        """Fire the timer: put it into the actor's mailbox. A periodic timer also schedules its next firing.
+
+        If the timer still waits in the mailbox from its last firing, it is not added again.
+        """
         if self.closed or self._cell.ended:
             return  # the actor can have ended before the start of the timer, if a background task has kept the context
         if not self.queued:

@@ -31,10 +31,10 @@ if TYPE_CHECKING:
     from casty_trio.actors.base_runtime import BaseRuntime
 
 CHECKS_PER_LIMIT = 4
-"""The number of checks within the limit. So a block is detected at most a quarter of the limit too late."""
+"""How often the watchdog checks the event loop within ``ActorSettings.blocked_after`` seconds."""
 
 CLUSTERED_LIMIT = 0.5
-"""The default of ``ActorSettings.blocked_after`` in a cluster, in seconds. Without one, there is no watchdog by default."""
+"""The default of ``ActorSettings.blocked_after`` in a cluster, in seconds. Other systems have no watchdog by default."""
 
 
 A = TypeVar("A")
@@ -118,8 +118,8 @@ class Watchdog:
     def _find_message(self, frame: FrameType | None) -> None:
         """Record a durable actor's message as possible poison if its handler keeps blocking the event loop.
 
-        ``frame`` is the innermost frame of the loop's thread. `CHECKS_PER_LIMIT` checks in a row must find the same
-        attempt.
+        ``frame`` is the innermost frame of the loop's thread. The message is recorded when `CHECKS_PER_LIMIT` calls in a row
+        have found the same run of the handler in that stack.
         """
         if self._recorder is None:
             return
@@ -151,11 +151,10 @@ class Watchdog:
 
 
 def find_running_actor(loop: EventLoop, frame: FrameType | None) -> tuple[str, str] | None:
-    """Find the actor whose code a stack executes.
+    """Find the actor whose code runs in the event loop. ``frame`` is the innermost frame of the loop's thread.
 
-    Returns:
-        The path of the actor, empty if there is none, and the innermost line of the program. None if the loop waits for
-        events.
+    Returns the actor's path, and the file, line and function of the innermost user code. The path is empty if the code
+    belongs to no actor. Returns None if the loop is idle.
     """
     if frame is None or loop.is_idle(frame):
         return None

@@ -93,8 +93,10 @@ class AsyncioParking(Parking):
 def postpone_cancel_if(has_succeeded: Callable[[], bool]) -> Generator[None]:
     """Suppress an asyncio cancellation of the block if ``has_succeeded()``, so that a completed operation is not lost.
 
-    The task is then cancelled at its next ``await``, as on Trio, unless it has left the block of the ``asyncio.timeout``
-    that cancelled it. Start the operation with a checkpoint, or a loop around it might never be cancelled.
+    The task is cancelled at its next ``await`` instead, as on Trio. The cancellation of an ``asyncio.timeout`` is dropped if
+    the task leaves that timeout's block first.
+
+    Put a checkpoint before the block. Otherwise, a loop whose operations always succeed might never be cancelled.
     """
     try:
         yield
@@ -182,7 +184,7 @@ _nursery_tasks: dict[object, NurseryTask] = {}
 """The running tasks of all nurseries."""
 
 awaited_tasks: dict[object, tuple[asyncio.Task[Any], Callable[[], None]]] = {}
-"""The task of each running `IsolatedTask`, and the function that ends its clean-up, by the task that waits for it."""
+"""Maps each task that waits in `IsolatedTask.run` to the task that it awaits, and a function that ends its clean-up."""
 
 
 def nursery_task_of(task: object) -> NurseryTask | None:
@@ -198,7 +200,10 @@ def task_context() -> Context:
 
 
 RELAY_DEPTH = 32
-"""Levels of nurseries after which a task passes cancellations on. anyio would exceed the recursion limit in a deep tree."""
+"""Every this many levels of nested nurseries, `_relay_cancellation` splits the chain of cancel scopes.
+
+anyio follows that chain recursively, and would exceed the recursion limit in a deep tree.
+"""
 
 
 async def _relay_cancellation(run: Callable[[], Awaitable[object]]) -> None:

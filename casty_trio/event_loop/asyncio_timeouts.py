@@ -13,7 +13,8 @@ from casty_trio.event_loop.interface import WrappedCoroutine
 
 
 def timeout_of_waiting_task(task: asyncio.Task[Any]) -> float:
-    """The earliest timeout of a suspended task; infinity if it has none. Its frames refer to their open blocks."""
+    """The earliest deadline of the ``asyncio.timeout`` blocks in which ``task`` waits; infinity if there is none."""
+    # A suspended coroutine refers to the context managers of its open blocks.
     found: list[object] = []
     awaited: Any = task.get_coro()
     while awaited is not None:
@@ -25,10 +26,11 @@ def timeout_of_waiting_task(task: asyncio.Task[Any]) -> float:
 
 
 def timeout_of_running_task() -> float:
-    """The earliest ``asyncio.timeout`` around the running task; infinity if there is none.
+    """The earliest deadline of the ``asyncio.timeout`` blocks around the running task; infinity if there is none.
 
-    Running frames hide their blocks, so this searches all objects, and is slow.
+    It is slow, because it searches all objects of the process.
     """
+    # A running frame does not show its open blocks to the garbage collector.
     return _earliest(gc.get_referrers(asyncio.current_task()))
 
 

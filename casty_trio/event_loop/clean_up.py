@@ -27,8 +27,11 @@ from casty_trio.event_loop.asyncio_loop import NurseryTask, awaited_tasks, nurse
 from casty_trio.event_loop.interface import NativeTask
 
 CLEAN_UP_TIME: Final = 3.0
-"""Seconds after a cancellation from which each further ``await`` is cancelled on asyncio. The caller of an entity waits
-five seconds longer than the time limit of the method, so it gets the error."""
+"""Seconds for which cancelled user code may keep awaiting on asyncio. Afterwards, each ``await`` is cancelled.
+
+It is less than the five seconds that the caller of an entity waits beyond the method's time limit. So the error of a
+cancelled method still reaches the caller.
+"""
 
 
 class CleanUp:

@@ -31,7 +31,7 @@ from trio.lowlevel import in_trio_run
 T = TypeVar("T")
 
 POLL_INTERVAL: Final = 0.25
-"""Seconds after which a caller checks that the loop still runs. On Windows, Ctrl-C arrives only then."""
+"""Seconds between a waiting thread's checks that the loop still runs. On Windows, it notices Ctrl-C only at a check."""
 
 LAST_CALLS_TIMEOUT: Final = 1.0
 """Seconds that open calls have after the end of the main function, to report their own errors."""

@@ -15,7 +15,7 @@ from types import BuiltinMethodType, FrameType
 from typing import Any, Final, cast
 
 LIBRARY_FRAMES: Final = 7
-"""The outermost frames of a worker thread that belong to `threading` and to the library."""
+"""How many of the outermost frames of a worker thread are searched for the `Context` in which its function runs."""
 
 LIBRARIES: Final = ("anyio.", "trio.", "concurrent.futures.")
 

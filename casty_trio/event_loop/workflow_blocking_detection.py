@@ -25,7 +25,7 @@ EVENTS: Final = {
 }
 
 EXEMPT: Final = ("importlib", "logging", "opentelemetry", "sentry_sdk", "pydevd", "pdb", "bdb")
-"""Modules whose I/O does not change what ``run`` does."""
+"""Modules that may do I/O inside a workflow's ``run``, because that I/O cannot change a replay."""
 
 
 class EndlessCode(LoopMistake):

@@ -52,7 +52,7 @@ MAX_CALLBACKS: Final = 200_000
 """Callbacks in one `WorkflowLoop.run` after which the loop counts as endless: about a second."""
 
 CALLBACKS_PER_TASK: Final = 20
-"""Further callbacks for each task, up to `MAX_TASKS` tasks."""
+"""Each task of a workflow raises the limit `MAX_CALLBACKS` by this number. At most `MAX_TASKS` tasks count."""
 
 MAX_TASKS: Final = 100_000
 
@@ -257,7 +257,8 @@ class WorkflowTask(asyncio.Task[T]):
     def interrupt_clean_up(self) -> None:
         """Cancel the task even if it is handling an exception, which normally postpones a cancellation.
 
-        The postponed requests of cancel scopes and timeouts are kept, because these withdraw them when they exit.
+        Postponed requests from outside the workflow are merged into this cancellation. Other postponed requests, such as
+        those of cancel scopes and timeouts, stay pending.
         """
         request = CancelRequest(None, is_from_outside=True)
         self.held[:] = [request, *(each for each in self.held if not each.is_from_outside)]
@@ -298,9 +299,9 @@ class WorkflowTask(asyncio.Task[T]):
                 self.held.append(request)
 
     def _make_cancelled_error(self) -> CancelledError:
-        """Create the error that a cancelled ``gather`` raises.
+        """Create the `CancelledError` that ``asyncio.gather`` raises for this cancelled task.
 
-        It has the message by which a scope of anyio recognizes it.
+        If an anyio cancel scope has cancelled the task, the error has that scope's message, so that the scope catches it.
         """
         if self._last_request is not None and self._last_request.is_from_scope:
             return CancelledError(self._last_request.message)
@@ -331,17 +332,16 @@ class WorkflowTask(asyncio.Task[T]):
         return len(self.held) == count
 
     def _count_requests(self, *, for_timeout: bool) -> int:
-        """The number of delivered cancel requests. With ``for_timeout``, those of anyio's scopes are left out.
-
-        An ``asyncio.timeout`` need not yield to a scope: the scope would not recognize its error, and cancels again anyway.
-        """
+        """The number of delivered cancel requests. With ``for_timeout``, those of anyio's cancel scopes are left out."""
+        # An `asyncio.timeout` need not yield to a scope: the scope would not recognize its error, and cancels again anyway.
         return super().cancelling() + self.raised - (len(self._ignored) - 1 if for_timeout else 0)
 
     def cancelling(self) -> int:
         """Return the number of delivered cancel requests, as ``asyncio.Task.cancelling`` does.
 
-        anyio's cancel scopes call this on entry and exit, so it also serves as a hook. The outermost scope that is entered
-        while the task handles an exception gets a shield, so that outer scopes do not cancel the clean-up.
+        It has side effects when an anyio cancel scope calls it. On entry, the outermost scope inside an ``except`` or
+        ``finally`` block is shielded, to protect that clean-up. On exit, a cancellation that a task group has replaced by
+        its errors becomes pending again.
         """
         clean_up = self.clean_up() if self is self._owner.running_task else None
         if clean_up is not None and _is_called_by(AsyncioCancelScope.__enter__):
@@ -356,9 +356,10 @@ class WorkflowTask(asyncio.Task[T]):
         return self._count_requests(for_timeout=_is_called_by(asyncio.Timeout.__aenter__))
 
     def _hold_again(self, scope: AsyncioCancelScope) -> None:
-        """Make the last cancellation pending again if a task group has raised its errors in place of it.
+        """Make the task's last cancellation pending again, if it was delivered inside ``scope``.
 
-        Otherwise, a handler of these errors would swallow the cancellation.
+        ``scope`` is exiting with an exception group, which a task group has raised in place of the cancellation. Without
+        this call, code that catches the group would swallow the cancellation.
         """
         if self._delivered is not None and super().cancelling() + self.raised > scope._cancelling_at_enter:
             self._hold_delivered(only_from_outside=False)
@@ -441,7 +442,8 @@ def _is_failure(value: object) -> bool:
 
 
 def _exception_handled_by(coroutine: object) -> BaseException | None:
-    """`sys.exception` for a suspended coroutine. CPython lists it last among the objects to which a coroutine refers."""
+    """Return the exception in whose ``except`` or ``finally`` block a suspended coroutine waits; None if there is none."""
+    # CPython lists that exception last among the objects to which a coroutine refers.
     handled = None
     while coroutine is not None:
         parts = gc.get_referents(coroutine)
@@ -687,11 +689,9 @@ class WorkflowLoop(EventLoop):
         self.mistake = None
 
     def _finalize_task(self, task: WorkflowTask[Any]) -> None:
-        """Destroy the coroutines of a task that swallows every cancellation, by running their finalizers inside this loop.
-
-        ``close()`` is not enough: the garbage collector would close them again outside the loop, where a loop with a bare
-        ``except`` never ends. CPython runs a finalizer only once, and only its C API can request that.
-        """
+        """Destroy the coroutines of a task that swallows every cancellation, by running their finalizers in this loop."""
+        # `close()` is not enough: the garbage collector would close them again outside the event loop, where a `while` with
+        # a bare `except` never ends. CPython runs a finalizer only once, and only its C API can request that.
         coroutines: list[Any] = [task.get_coro()]
         while inspect.iscoroutine(inner := getattr(coroutines[-1], "cr_await", None)):
             coroutines.append(inner)
@@ -712,7 +712,10 @@ class WorkflowLoop(EventLoop):
             task.was_cancelled = True
 
     def run_in_executor(self, executor: Executor | None, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override] # typeshed relates the arguments to the function
-        """Accept only an executor that calls the function immediately. So a library can run its sync callbacks."""
+        """Run ``func`` by an executor that calls it immediately, as some libraries use for their sync callbacks.
+
+        Returns a finished future. Raises a `LoopMistake` for any other executor, such as a thread pool.
+        """
         has_workers = executor is None or isinstance(executor, ThreadPoolExecutor | ProcessPoolExecutor)
         if executor is None or has_workers or not (done := executor.submit(func, *args)).done():
             self.refuse(f"run uses a thread: {USE_A_STEP}")
@@ -765,9 +768,10 @@ class WorkflowLoop(EventLoop):
             task.offer_held()
 
     def _park(self, handle: Handle, scope: anyio.CancelScope) -> bool:
-        """Put aside ``handle``, the callback by which a cancelled anyio scope keeps cancelling, if it has no effect now.
+        """Suspend ``handle`` until a task runs again, if it would have no effect now. Returns whether it was suspended.
 
-        Otherwise, the loop would never become idle. It is queued again when a task runs. Returns whether it was put aside.
+        ``handle`` is the callback by which the cancelled ``scope`` cancels its tasks. It keeps scheduling itself, which
+        would never let the loop become idle.
         """
         if self._delivered_at.get(scope) == self._steps:  # no task has run since the last one
             self._parked.append(handle)
@@ -786,9 +790,10 @@ class WorkflowLoop(EventLoop):
         self._deliveries.clear()
 
     def _spread_cancellation(self) -> bool:
-        """Continue the cancellation of the workflow: cancel the next tasks, whose creators are cancelled already.
+        """Continue `cancel_all`: cancel each remaining task whose creating task has been cancelled.
 
-        It is called when the loop is idle, so task groups first cancel their own tasks. Returns whether it found a task.
+        Returns whether there was such a task. Call it when the loop is idle, so that task groups have cancelled their tasks
+        first.
         """
         if not self._cancelled_up_to:
             return False
@@ -817,7 +822,10 @@ class WorkflowLoop(EventLoop):
         raise error
 
     def handled_exception(self) -> BaseException | None:
-        """The exception that the running workflow code is handling, or None. One that is handled outside is ignored."""
+        """The exception that the running workflow code is handling, or None.
+
+        An exception that the caller of `WorkflowLoop.run` is handling does not count.
+        """
         handled = sys.exception()
         while handled is not None and handled is not self._outer_exception and not _is_failure(handled):
             handled = handled.__context__
@@ -921,10 +929,11 @@ def _is_step(callback: object) -> bool:
 
 
 def _follows_creator(task: WorkflowTask[Any]) -> bool:
-    """Whether the nearest running ancestor of a task was cancelled, or there is none.
+    """Whether the cancellation of the workflow may reach ``task`` now.
 
-    Only then may the workflow's cancellation reach the task: otherwise, it may belong to a shielded block or a clean-up.
+    It may if the nearest running ancestor of ``task`` was cancelled, or if all its ancestors have ended.
     """
+    # While that ancestor is not cancelled, the task may belong to its shielded block or its clean-up.
     creator = task.creator
     while creator is not None and creator.done():
         creator = creator.creator

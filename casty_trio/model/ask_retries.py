@@ -33,8 +33,9 @@ TOO_OLD: Final = "its first attempt is too old: the entity may not recognize ano
 def may_be_repeated(error: Exception, repeated: int, *, watched: bool) -> bool:
     """Whether to retry a failed ask of a durable entity, which recognizes a message that it has handled before.
 
-    A full mailbox or an overload ends the ask only at its first attempt. Later, an earlier attempt may have been handled,
-    so the retries continue.
+    An `OutcomeUnknownError` is always retried. An `ActorStoppedError` is retried unless ``watched`` is set.
+    `MailboxFullError` and `OverloadedError` are retried only if ``repeated`` is above 0: the first attempt may have been
+    handled, so the caller must not get an error that means "not handled".
 
     Parameters:
         error: the error of the last attempt.

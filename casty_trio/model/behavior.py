@@ -1038,9 +1038,10 @@ def _missing(values: tuple[T, ...], known: tuple[T, ...]) -> tuple[T, ...]:
 def collect_later_wrappers(behavior: Behavior[Any], known: Blueprint, is_starting: bool) -> tuple[Behavior[Any], Blueprint]:
     """Strip the wrappers from a behaviour that a setup or handler has returned. Returns it, and the updated blueprint.
 
-    New hooks, observers and services replace those of earlier behaviours, so they do not pile up with each message. If the
-    behaviour has none of a kind, the current ones stay. The first strategies stay, because the restarts of the actor are
-    counted for them.
+    The hooks, observers and services of ``behavior`` replace those that previous handlers have returned. If it has no hooks,
+    those of ``known`` stay; likewise for observers and services. The wrappers that were passed to ``spawn`` always stay.
+
+    Once a setup or handler has added supervision strategies, later handlers cannot change them.
 
     Parameters:
         behavior: behaviour that a setup function or a handler has returned.

@@ -95,7 +95,7 @@ class BoundFactory(Protocol[R_co, M_co]):
 
 
 MAX_OVERDUE: Final = 1e9
-"""Seconds for which a new timer is overdue at most, about 30 years. Databases cannot store all times."""
+"""The limit for the negative delay of a timer, in seconds: about 30 years. Databases cannot store arbitrarily old times."""
 
 
 class Timers(ABC, Generic[M_contra]):
@@ -521,14 +521,16 @@ class ActorContext(Asker, Generic[M]):
     def passivate(self) -> None:
         """Stop the actor of this entity after the messages that are in its mailbox now. The next message starts a new actor.
 
-        If the type has a ``stop_message``, the actor receives it instead of being stopped. Before that, the actor replies to
-        the asks that it has received, and its background tasks end. Tasks of `start_soon` have
-        ``EntitySettings.stop_timeout`` seconds for this; those that were started in the entity's setup are cancelled.
+        The actor first replies to the asks that it has received, and waits for its background tasks. Tasks of `start_soon`
+        have ``EntitySettings.stop_timeout`` seconds to end. Those that were started in the entity's setup are cancelled. If
+        the type has a ``stop_message``, the actor then receives it instead of being stopped.
 
-        No message is lost. Later messages, and those that are left in the mailbox if the actor stops earlier, go to the next
-        actor of this entity, unless this one may need them to reply to an ask. Callers of asks continue to wait for their
-        replies. A second call has no further effect. But if the actor calls this while it handles its ``stop_message``, or
-        later when its open work has ended, it stops after the current message.
+        No message is lost, and callers of asks continue to wait. Messages that arrive after this call go to the entity's
+        next actor. So do messages that are still in the mailbox when the actor stops. The stopping actor gets new messages
+        only while it may need them to reply to an ask.
+
+        A second call usually has no effect. In the handler of the ``stop_message``, it stops the actor after the current
+        message. It does the same in a later handler if the open work has ended.
 
         Raises:
             UsageError: this actor is not an entity of a sharded type.

@@ -166,7 +166,10 @@ def local_time(time: float, zone: str) -> datetime:
 
 
 def first_time(when: Recurrence, now: float) -> float:
-    """The first planned time of a rule that is set now. With an interval of whole seconds, it is a whole second."""
+    """Return the first planned time after ``now`` for the new rule ``when``, in seconds since 1970.
+
+    For an `Every`, that is ``now`` plus the interval. An interval of whole seconds gives a time rounded down to a second.
+    """
     if isinstance(when, Cron):
         return next(_times_after(when, now))
     interval = _milliseconds(when)
@@ -251,7 +254,11 @@ def _check_expression(expression: str) -> None:
 
 
 def _check_steps(expression: str) -> None:
-    """Refuse misleading steps: one larger than its field, as ``*/90``, or ``*/2`` when both day fields are restricted."""
+    """Raise a `SettingsError` if a cron expression has a misleading ``/step``.
+
+    A step must not be larger than its field, as ``*/90`` is for minutes. If both the day of the month and the weekday are
+    restricted, neither may be written like ``*/2``.
+    """
     fields = expression.split()
     for field, size in zip(fields, (60, 24, 31, 12, 7), strict=True):
         if any(int(step) > size for step in re.findall(r"/(\d+)", field)):

@@ -46,7 +46,7 @@ class ScheduledCall(msgspec.Struct, eq=False):
         self._do = _do_nothing
 
     def expire(self) -> None:
-        """Call the function, unless an earlier entry of the same moment has closed this one."""
+        """Call the function, unless `close` has cancelled the call."""
         if not self.closed:
             self._do()
 

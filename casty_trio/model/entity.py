@@ -183,7 +183,7 @@ MAX_DAEMONS: Final = 10_000
 
 _SEPARATOR: Final = "~"
 _PLAIN_SUFFIX: Final = "0" * 12
-"""Octal digits: 36 bits are enough to reach every CRC-32."""
+"""The suffix in which `daemon_id` flips bits to reach a chosen CRC-32. Its 12 octal digits are enough for any CRC."""
 
 
 def daemon_id(index: int, count: int) -> str:

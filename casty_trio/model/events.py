@@ -279,7 +279,7 @@ class ClusterState(ClusterEvent, frozen=True):
     cluster: int = 0
 
     def with_role(self, role: str) -> tuple[Member, ...]:
-        """Return the members with a role."""
+        """Return the members that have ``role`` among their roles."""
         return tuple(member for member in self.members if role in member.roles)
 
 

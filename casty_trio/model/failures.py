@@ -181,10 +181,10 @@ async def exit_nursery(
     stopping: BaseException | None,
     cancelled: type[BaseException],
 ) -> bool:
-    """Exit the nursery (or task group) of a public block, and decide which exception leaves the block.
+    """Exit the nursery behind an ``async with`` block of the library, and decide which exception leaves the block.
 
-    A cancellation passes through the nursery, because the nursery may have requested it. The body's own exception does not,
-    so that it is not wrapped in a group. It leaves the block, unless an exception that ends the program does.
+    If ``body`` is a cancellation, it is passed to the nursery, which may catch it. Any other ``body`` leaves the block as it
+    is, without a group around it. Only an exception that ends the program, such as `KeyboardInterrupt`, replaces it.
 
     Parameters:
         manager: context manager of the nursery, already entered.

@@ -96,10 +96,10 @@ class MemberStore(ABC):
 
     @abstractmethod
     async def register_system(self, system: str) -> str:
-        """Give the store to a system unless it belongs to one, and return the name of the system that it belongs to.
+        """Record ``system`` as the owner of the store if it has no owner yet. Return the name of the owner.
 
-        Concurrent calls return the same name. The version of the table stays the same. If the store belongs to a system
-        already, this must need no right to write.
+        Concurrent calls return the same name. `MemberTable.version` stays the same. If the store has an owner already, the
+        call must work with read-only access to the database.
         """
 
     @abstractmethod
@@ -115,11 +115,18 @@ class MemberStore(ABC):
 
     @abstractmethod
     async def change_members(self, system: str, change: MemberChange) -> bool:
-        """Change the table in one transaction.
+        """Apply ``change`` to the member table of ``system``, in one transaction.
 
-        Returns False if its version or a counter has changed, or if the store belongs to another system.
+        Returns False and changes nothing in each of these cases:
+
+        - The table's version is not ``change.version``.
+        - A row that ``change.counters`` lists no longer has the heartbeat counter given for it.
+        - The store belongs to another system.
         """
 
     @abstractmethod
     async def increase_counter(self, uid: int) -> None:
-        """Write a node's heartbeat: add one to the counter in its row, if it has one. The table's version stays the same."""
+        """Write a heartbeat of the node ``uid``: add 1 to its `MemberRow.counter`.
+
+        It does nothing if the node has no row. `MemberTable.version` stays the same.
+        """

@@ -20,14 +20,17 @@ class RecentCounter(Generic[K]):
         self._found: dict[K, tuple[int, float]] = {}
 
     def happened(self, now: float, key: K) -> int:
-        """Count an event, and return its new count."""
+        """Count an occurrence of ``key`` at the time ``now``, and return its new count.
+
+        The count starts again at 1 if ``key`` has not occurred for ``forgiven_after`` seconds.
+        """
         times, last = self.of(key)
         times = times + 1 if now - last < self._forgiven_after else 1
         self._found[key] = times, now
         return times
 
     def of(self, key: K) -> tuple[int, float]:
-        """Return the count of an event and the time of the last one; 0 and minus infinity if there was none."""
+        """Return the count of ``key`` and the time of its last occurrence; 0 and minus infinity if it has not occurred."""
         return self._found.get(key, (0, -math.inf))
 
     def forget(self, key: K) -> None:

@@ -113,7 +113,8 @@ class SupervisionStrategy:
     decider: Decider | None = None
 
     def __init_subclass__(cls, **keywords: Any) -> None:
-        """Compare strategies by identity: equal ones form different groups. `dataclass` keeps the methods that exist."""
+        """Make each subclass compare and hash by identity: only actors with the same strategy object form a group."""
+        # `dataclass` keeps the methods that a class has already.
         super().__init_subclass__(**keywords)
         for name in ("__eq__", "__hash__"):
             setattr(cls, name, getattr(object, name))
@@ -189,7 +190,7 @@ class RestartWindow:
         self._last_start = -math.inf
 
     def restart(self, strategy: SupervisionStrategy, now: float, rng: random.Random) -> float | None:
-        """Count a restart, and return its delay in seconds. Return None if there were too many."""
+        """Count a restart, and return its delay in seconds. Return None if it exceeds the restart limit of ``strategy``."""
         times = self._times
         while times and now - times[0] >= strategy.within:
             times.popleft()

@@ -395,15 +395,15 @@ class _Values:
         self._key = key
 
     def flag(self, name: str) -> SharedFlag:
-        """Return the flag with a name."""
+        """Return the flag called ``name``."""
         return SharedFlag(self._access, *self._place(name))
 
     def counter(self, name: str) -> SharedCounter:
-        """Return the counter with a name."""
+        """Return the counter called ``name``."""
         return SharedCounter(self._access, *self._place(name))
 
     def register(self, name: str, value_type: type[T]) -> SharedRegister[T | None]:
-        """Return the register with a name.
+        """Return the register called ``name``.
 
         Parameters:
             name: its name, the same on all nodes.
@@ -413,7 +413,7 @@ class _Values:
         return SharedRegister[T | None](self._access, *self._place(name), value_type)
 
     def set(self, name: str, item_type: type[I]) -> SharedSet[I]:
-        """Return the set with a name.
+        """Return the set called ``name``.
 
         Parameters:
             name: its name, the same on all nodes.
@@ -445,7 +445,7 @@ class SharedMap(SharedValue[Mapping[str, Any]], _Values):
         _Values.__init__(self, access, key)
 
     async def remove(self, name: str, *, write: Level = "local", timeout: float = TIMEOUT) -> None:
-        """Remove a name with its value."""
+        """Remove ``name`` and its value from the map."""
         check_text("name", name)
         await self._access.change(ValueChange(self._key, name, "map", "delete"), write, timeout)
 
@@ -465,6 +465,6 @@ class SharedData(_Values):
     """
 
     def map(self, name: str) -> SharedMap:
-        """Return the map with a name."""
+        """Return the map called ``name``."""
         key, _ = self._place(name)
         return SharedMap(self._access, key)
