@@ -29,7 +29,10 @@ SECRET_KEYS: Final = frozenset({"password", "sslpassword", "oauth_client_secret"
 SCHEMA_KEY: Final = re.compile(r"(?:\A|(?<=[?&\s]))schema(?=\s*=)")
 
 UNUSED_KEY: Final = "fallback_application_name"
-"""A parameter of libpq that has no effect, because a store sets ``application_name``."""
+"""The name that `split_schema` gives the option ``schema``, so that libpq accepts it.
+
+This parameter of libpq has no effect, because a store sets ``application_name``.
+"""
 
 HIDDEN: Final = "<hidden: it may contain a password>"
 
@@ -74,9 +77,10 @@ def parse_dsn(dsn: str) -> dict[str, Any]:
 
 
 def split_schema(dsn: str, schema: str | None) -> tuple[str, str | None]:
-    """Take the option ``schema``, which libpq would reject, out of a connection string.
+    """Take the option ``schema``, which libpq would reject, out of the connection string ``dsn``.
 
-    Returns the usable string and the schema: that of the option, or else the argument ``schema``.
+    Returns a string that libpq accepts, and the name of the schema. If ``dsn`` has no such option, both arguments are
+    returned unchanged.
 
     Raises:
         SettingsError: the two schemas differ, or the name is not allowed.
@@ -103,7 +107,10 @@ def _checked_schema(schema: object) -> str | None:
 
 
 def _is_unambiguous(dsn: str) -> bool:
-    """Whether libpq finds the end of the password. It stops at NUL, and in a URL at the first ``@`` or ``/``."""
+    """Whether libpq would read the whole password in ``dsn`` as the password.
+
+    A NUL character cuts a password short. In a URL, an unescaped ``@`` or ``/`` does so, too.
+    """
     before_host = SCHEME.sub("", dsn).rpartition("@")[0] if SCHEME.match(dsn) else ""
     return "\0" not in dsn and re.search(r"[@/]|\?.*password=", before_host, re.DOTALL) is None
 

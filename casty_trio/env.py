@@ -49,7 +49,7 @@ class ThreadOwned(Protocol):
 
 
 entered: WeakSet[ThreadOwned] = WeakSet()
-"""All systems and clients. A forked process has only copies of them, which do nothing, so calls there have to raise."""
+"""The systems and clients of this process. After a fork, their copies in the child process refuse all calls."""
 
 
 def _refuse_copies() -> None:
@@ -92,9 +92,10 @@ class Env(ABC):
 
     @abstractmethod
     def now(self) -> float:
-        """Return the monotonic time in seconds, which also passes while the machine is suspended.
+        """Return the monotonic time in seconds.
 
-        Use only differences, and do not send it to other nodes. The time of the scheduler may stand still meanwhile.
+        This clock continues while the machine is suspended, whereas the event loop's clock may stop. Use only differences
+        between two results, and do not send a result to other nodes.
         """
 
     @abstractmethod
@@ -143,10 +144,12 @@ class Env(ABC):
         return "localhost"
 
     async def own_address(self, servers: Sequence[str]) -> str:
-        """Return the address from which this machine reaches some hosts; a loopback address if all are on loopback.
+        """Return the local IP address from which this machine reaches the hosts in ``servers``.
+
+        The result is a loopback address if all these hosts are on loopback.
 
         Raises:
-            OSError: no host is known and has a route.
+            OSError: each host in ``servers`` is unknown or has no route.
         """
         await anyio.lowlevel.checkpoint()
         return LOOPBACK
@@ -287,16 +290,14 @@ def limit_unsent(stream: ByteStream, max_bytes: int = MAX_UNSENT) -> None:
 
 
 def _own_address(servers: Sequence[str]) -> str:
-    """Return the local IP address from which this machine reaches the servers, preferably not a loopback address.
-
-    Connecting a UDP socket looks up the route, and sends nothing.
-    """
+    """Return the local IP address from which this machine reaches ``servers``, preferably not a loopback address."""
     sources: list[str] = []
     failure: Exception | None = None
     for server in servers:
         try:
             for family, kind, _, _, place in socket.getaddrinfo(server, 1, type=socket.SOCK_DGRAM):
                 with suppress(OSError), socket.socket(family, kind) as probe:  # this machine may have no IPv6
+                    # Connecting a UDP socket looks up the route, and sends nothing.
                     probe.connect(place)
                     sources.append(probe.getsockname()[0])
         except (OSError, ValueError) as error:
@@ -308,15 +309,17 @@ def _own_address(servers: Sequence[str]) -> str:
 
 @contextmanager
 def _receive_signals(numbers: Sequence[signal.Signals]) -> Generator[AsyncIterator[int]]:
-    """Receive signals during the block. On asyncio, anyio would not restore the old handlers, and would fail on Windows.
+    """Yield an iterator over the signals in ``numbers`` that the process receives during the block.
 
-    The old handlers get the signals that nobody has read. A task that still waits gets `anyio.ClosedResourceError`.
+    The end of the block restores the previous signal handlers, and passes the unread signals to them. A task that still
+    waits on the iterator gets `anyio.ClosedResourceError`.
 
     Raises:
         RuntimeError: this is not the main thread.
     """
     if threading.current_thread() is not threading.main_thread():
         raise RuntimeError("only the main thread can receive signals")
+    # On asyncio, anyio's signal receiver would not restore the old handlers, and would fail on Windows.
     with ExitStack() as stack:
         receiver, sender = map(stack.enter_context, socket.socketpair())
         received = _ReceivedSignals(receiver, sender)

@@ -23,28 +23,29 @@ OTHER_LOOP: Final = {
         "This code needs Trio, but runs on asyncio. Start the program with trio.run, or the node with --loop trio.",
     ),
 }
-"""For each event loop, the errors that code for the other one raises there, and the advice."""
+"""Maps the running event loop to a pattern and a note for errors of code that needs a different event loop."""
 
 OPEN_SCOPE: Final = (
     "Cancel scope stack corrupted|Nursery stack corrupted|Attempted to exit a cancel scope that isn't",
     "A hook, setup or handler may have left a nursery, a task group or a cancel scope open. To hold a resource from one "
     "message to the next, write its `async with` block in a Behaviors.task(...), or in a task of ctx.start_soon(...).",
 )
-"""The errors of Trio and anyio for scopes that do not end in the order of their nesting, and the advice."""
+"""A pattern for the errors about cancel scopes that end in the wrong order, and the note to add to these errors."""
 
 
 def as_failure(error: BaseException) -> Exception | None:
-    """Return an exception of the program's code as a failure, or None if it cancels its task or ends the process.
+    """Convert ``error``, which user code has raised, to an `Exception` that can be reported as a failure.
 
-    Libraries in Rust raise exceptions that are no ``Exception``: they would end the whole program. A task that is not
-    cancelled may raise the cancellation of another task, which it has awaited, or whose error it has kept. A nursery would
-    then cancel all its tasks, and ignore the error. This function converts both into failures.
+    An `Exception` is returned itself. The result is None if ``error`` cancels the current task or ends the process. Any
+    other `BaseException` is wrapped in a `RuntimeError`.
     """
     if isinstance(error, Exception):
         _add_advice(error)
         return error
     if ends_program(error) or (running_loop().is_cancelled() and has_cancellation(error, anyio.get_cancelled_exc_class())):
         return None
+    # Libraries in Rust raise a BaseException, which would end the whole program. A task may also raise the cancellation of
+    # another task that it has awaited. Its nursery would then cancel all tasks, and ignore the error.
     failure = RuntimeError(f"neither an Exception nor a cancellation of this task: {describe_error(error)}")
     failure.__cause__ = error
     return failure
@@ -92,7 +93,8 @@ def catch_failures(handle: Callable[[Exception], object]) -> Generator[None]:
 def catch_task_failures(handle: Callable[[Exception], object]) -> Generator[None]:
     """Catch an exception of the block, and pass it to ``handle``. Use it around user code in a task of the system.
 
-    The system cancels its tasks only with cancel scopes. So ``Task.cancel`` of asyncio is a failure of this code.
+    A cancellation by a cancel scope propagates. A cancellation by asyncio's ``Task.cancel`` goes to ``handle`` as a
+    failure, because the system never calls that method.
     """
     with catch_failures(handle):
         try:

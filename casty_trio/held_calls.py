@@ -119,7 +119,10 @@ def hold(call: Callable[..., object], *arguments: object, kind: type[HeldCall] =
 
 
 def held_timer(name: str) -> HeldTimer | None:
-    """Return the running durable handler's last deferred call that sets or cancels a timer; None if there is none."""
+    """Return the last call that sets or cancels the timer ``name``, among the calls that wait for the current commit.
+
+    The result is None if the running durable handler has made no such call.
+    """
     calls = held_calls() or []
     return next((call for call in reversed(calls) if isinstance(call, HeldTimer) and call.name == name), None)
 

@@ -38,7 +38,10 @@ MAX_ATTEMPTS: Final = 20
 """How often a call reads a lease of Kubernetes again because somebody else has changed it at the same time."""
 
 BEGIN: Final = f"SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = '{TIMEOUT}s';"
-"""The start of each message to PostgreSQL. Settings of the session would reach other clients of a pooler."""
+"""The SQL that precedes each statement of a lease.
+
+Its settings apply to one transaction only, so they do not affect other clients of a connection pooler.
+"""
 
 TABLE: Final = """
 SELECT pg_advisory_xact_lock(7215110332);
@@ -291,10 +294,10 @@ class KubernetesLease(Lease):
         await self._update(lambda spec, now: {"holderIdentity": ""} if spec.get("holderIdentity") == holder else {})
 
     def _acquired(self, holder: str, spec: _Spec, now: float) -> _Spec:
-        """Return the fields of the Kubernetes lease to change when ``holder`` requests it; empty if none.
+        """Return the fields to write to the Kubernetes lease when ``holder`` requests it; empty if nothing changes.
 
-        ``spec`` is its current content. ``holder`` gets the lease only if it is free, expired or its own. ``now`` is the
-        server's time, in whole seconds.
+        ``holder`` gets a lease that is free or expired. If ``holder`` has the lease already, the fields renew it. ``spec``
+        is the current content of the lease. ``now`` is the server's time, in whole seconds.
         """
         time = datetime.fromtimestamp(now, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         mine = {"holderIdentity": holder, "leaseDurationSeconds": math.ceil(self.ttl), "renewTime": time}

@@ -165,7 +165,7 @@ class RepeatLog:
 
         Parameters:
             topic: a noun in the plural, such as ``slow handlers of /cart``.
-            once_for: the subject of the line, if one line about it is enough in a period.
+            once_for: if not empty, only one line per minute is allowed for this string within ``topic``.
         """
         now = self._now()
         if now >= self._period_end:

@@ -479,8 +479,7 @@ class ActorSystem(System):
     def tree(self) -> str:
         """Return the running actors as text: name, state, and number of queued messages, stashed ones included.
 
-        An actor is busy from the start of its current turn. If its messages arrive one by one, this is the call of the
-        handler.
+        An actor may handle several queued messages in one batch. "busy for" counts from the first wait in that batch.
 
         Examples:
             >>> print(system.tree())
@@ -785,7 +784,7 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
         await self._cluster.life_cycle.leave()
 
     def down(self, node: Member | str) -> None:
-        """Declare a member down. With its ``on_downed="rejoin"``, it joins again as a new member.
+        """Declare a member down. If that node was created with ``on_downed="rejoin"``, it joins again as a new member.
 
         Parameters:
             node: the member, or its node id. It may be this node.
@@ -815,7 +814,7 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
             UsageError: this node has 20 000 parties, subscriptions and registrations already.
             NodeDownedError: this node was declared down.
             SystemClosedError: the node has left the cluster, or the system is not running.
-            SettingsError: other parties wait there for a different number, ``n`` is not a whole number from 1, the timeout
+            SettingsError: other parties wait with a different ``n``, ``n`` is not a whole number from 1, the timeout
                 is negative or not a number, or the name is not allowed.
 
         Examples:
@@ -960,7 +959,10 @@ def _refuse_ref(code: int, payload: memoryview) -> ActorRef[Any]:
 
 
 def _message_codec(runtime: ActorRuntime, codec: Codec) -> StateCodec:
-    """The codec for the messages of stored timers. They may contain refs to actors and asks, which end with the system."""
+    """Create the codec for the messages of stored timers, which may contain local actor refs and reply refs.
+
+    A ref whose actor or ask no longer exists is decoded as the ref for dead letters.
+    """
 
     def write_ref(ref: ActorRef[Any]) -> tuple[int, bytes] | None:
         return refs.pack_address(ref.address) if isinstance(ref, LocalRef | ReplySlot | DeadLetterRef) else None

@@ -31,13 +31,13 @@ from casty_trio.model.failures import escaped
 log: Log = library_logger("tls")
 
 MAX_HANDSHAKE_ROUNDS: Final = 10
-"""Maximum number of steps of the handshake that reads the own certificate; TLS 1.3 needs two."""
+"""Maximum number of exchanges in the in-memory handshake of `_connect_to_itself`. TLS 1.3 needs two."""
 
 CHECK_EVERY: Final = 1.0
 """Seconds between two checks of the files. Many peers may connect concurrently, and reading unusable files takes long."""
 
 EXPIRES_SOON: Final = 7 * 86_400
-"""Seconds before the end of a certificate at which a warning is logged; later for one that is valid for a few days only."""
+"""Seconds before a certificate expires at which a warning is logged. The first half of its validity has no warning."""
 
 IGNORE_TIME: Final = 0x200000
 """The flag ``X509_V_FLAG_NO_CHECK_TIME`` of OpenSSL, for which `ssl` has no name."""
@@ -335,7 +335,10 @@ class TlsStream(ByteStream):
         return data
 
     def _decrypt(self, max_bytes: int) -> bytes:
-        """Decrypt up to ``max_bytes`` of the received bytes. After the last ones, raise the error that ended the stream."""
+        """Decrypt and return up to ``max_bytes`` of the received bytes. The result is empty if more bytes have to arrive.
+
+        If the stream has ended and no data is left, this raises `anyio.EndOfStream` or `anyio.BrokenResourceError`.
+        """
         parts: list[bytes] = []
         left = max_bytes
         while left and self._fault is None:
@@ -373,10 +376,11 @@ class TlsStream(ByteStream):
         await self._transport.aclose()
 
     async def _alert(self) -> None:
-        """Send the TLS alert of a failed handshake. OpenSSL creates none for a peer without TLS, so a fixed one is used."""
+        """Send the peer a TLS alert with the reason why the handshake has failed."""
         if self._outgoing.pending:
             await self._flush()
         else:
+            # OpenSSL creates no alert for a peer without TLS.
             await self._transport.send(PROTOCOL_VERSION_ALERT)
 
     async def _flush(self) -> None:

@@ -93,10 +93,8 @@ def main(arguments: Sequence[str] | None = None, env: Env | None = None) -> int:
 
 
 def _join_command(arguments: Sequence[str]) -> Sequence[str]:
-    """Join a two-word command, such as ``workflows check``, into one argument.
-
-    It is registered under that name, because argparse cannot give ``workflows`` both its own arguments and subcommands.
-    """
+    """Return ``arguments`` with a two-word command, such as ``workflows check``, joined into one argument."""
+    # argparse cannot give `workflows` both arguments and subcommands, so the two words are registered as one command.
     match arguments:
         case ["workflows", "check", *rest]:
             return ["workflows check", *rest]

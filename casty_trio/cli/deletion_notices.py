@@ -71,7 +71,7 @@ class NotifyingDeletion:
     async def give_places_back(self) -> None:
         """Free the places that the deleted workflows had in their queues.
 
-        Call this after the nodes have stopped these workflows, so that no old step runs beside the next workflow.
+        Call this after the nodes have stopped the deleted workflows. Otherwise, a queue could exceed its concurrency limit.
         """
         await self._post([(QUEUE_TYPE, ticket.queue, leave_message(ticket)) for ticket in self._tickets])
 

@@ -31,10 +31,10 @@ from pathlib import Path
 from typing import Final
 
 BEAT: Final = 0.25
-"""Seconds between two bytes from the node, and between two checks of the monitor."""
+"""Seconds between two heartbeats of the node to its monitor process, and between two checks of the monitor."""
 
 UNREADY_AFTER: Final = 2.0
-"""Seconds without a byte after which the node is not ready."""
+"""Seconds without a heartbeat after which the monitor deletes the node's file for readiness probes."""
 
 ABORT_TIMEOUT: Final = 5.0
 """Seconds after SIGABRT at which the monitor sends SIGKILL."""
@@ -77,12 +77,13 @@ def open_monitor(limit: float, ready_file: Path | None) -> Generator[Callable[[]
 
 
 def run_monitor(node: int, limit: float, ready_file: Path | None) -> None:
-    """Watch the heartbeats of the process ``node`` until it ends, and abort it after ``limit`` seconds without one.
+    """Watch the process with the id ``node`` until it ends. Abort it after ``limit`` seconds without a heartbeat.
 
-    The monitor counts its own checks and reads no clock, because the whole machine may have been suspended.
+    ``ready_file`` is deleted after `UNREADY_AFTER` seconds without a heartbeat, and when the process ends.
     """
     has_beaten, has_ended, parent = threading.Event(), threading.Event(), os.getppid()
     threading.Thread(target=_read_beats, args=(has_beaten, has_ended), daemon=True).start()
+    # The monitor counts its checks and reads no clock, because the whole machine may have been suspended.
     silent = frozen = 0.0
     while (
         frozen < limit and not has_ended.wait(BEAT) and os.getppid() == parent

@@ -37,7 +37,7 @@ def set_up_logging(log_format: str) -> Callable[[str], object]:
     The log goes to standard error, unless the program has added handlers. With "json", those get the JSON format, too.
 
     Returns:
-        A function that prints a line to standard output. With JSON, it logs the line, because collectors read both streams.
+        A function that prints a line to standard output. With "json", the function logs the line instead.
     """
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     for library in ("azure", "httpx"):  # they log each request
@@ -47,7 +47,7 @@ def set_up_logging(log_format: str) -> Callable[[str], object]:
     logging.captureWarnings(True)
     for handler in logging.root.handlers:
         handler.setFormatter(JsonFormatter())
-    return library_logger("node").info
+    return library_logger("node").info  # log collectors also read standard output, and expect JSON in it
 
 
 def _print(line: str) -> None:

@@ -38,7 +38,7 @@ from casty_trio.validation import refuse
 from casty_trio.workflows.workflow import is_workflow
 
 FROZEN_AFTER = 30.0
-"""The default of ``--frozen-after``, in seconds. The other nodes have removed a blocked node by then."""
+"""The default of ``--frozen-after``, in seconds. It is longer than the cluster takes to remove a blocked node."""
 
 
 def add_node_command(commands: Subcommands) -> None:

@@ -119,9 +119,8 @@ class NodeProcess:
 async def keep_ready_file(system: ClusteredActorSystem, path: Path, *, must_join: bool = False) -> None:
     """Keep a file for readiness probes at ``path`` while the node is in a cluster. Delete it when cancelled.
 
-    The file is checked regularly, because the monitor deletes it while the event loop is blocked.
-
-    Without ``must_join``, the node is ready before it has joined for the first time: a discovery may find only ready nodes.
+    If ``must_join`` is false, the file also exists before the node first joins. A discovery that finds only ready nodes
+    needs this.
     """
 
     def update(*, ready: bool) -> None:
@@ -131,6 +130,7 @@ async def keep_ready_file(system: ClusteredActorSystem, path: Path, *, must_join
             path.touch()
 
     try:
+        # Check regularly, because the monitor deletes the file while the event loop is blocked.
         while True:
             must_join = must_join or bool(system.members)
             update(ready=bool(system.members) or not must_join)

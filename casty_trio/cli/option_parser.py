@@ -52,14 +52,17 @@ class OptionParser(argparse.ArgumentParser):
         return super().parse_known_args([*from_variables, *given], namespace)
 
     def error(self, message: str) -> NoReturn:
-        """Print an error and the usage, and exit. The error names the variable with a wrong value."""
+        """Print ``message`` and the usage, and exit. If the wrong value came from an environment variable, name it."""
         if self._has_password:
             message = hide_arguments(message)
         name, _, reason = message.removeprefix("argument ").partition(": ")
         super().error(f"{self._variables[name]}: {reason}" if name in self._variables else message)
 
     def _overridden_options(self, given: Iterable[str]) -> set[str]:
-        """Return the options whose variables are ignored: those on the command line, and those that they exclude."""
+        """Return the options whose environment variables are ignored because of the command line arguments ``given``.
+
+        These are the options in ``given``, and all options that are mutually exclusive with them.
+        """
         options = {argument.partition("=")[0] for argument in given}
         for group in self._mutually_exclusive_groups:
             names = {name for action in group._group_actions for name in action.option_strings}

@@ -17,14 +17,14 @@ STORES: Final = frozenset({"store", "source", "target"})
 """The arguments that name a store."""
 
 SELF_CHECKING: Final = frozenset({"discovery", "downing", "fields", "run"})
-"""Further arguments that may contain a password. Their own errors hide it."""
+"""The arguments that `check_passwords` skips, because the code that parses them keeps passwords out of its errors."""
 
 
 def check_passwords(options: argparse.Namespace) -> dict[str, str]:
     """Find the connection strings with passwords among the arguments. Maps each to a form that is safe to print.
 
     Raises:
-        SettingsError: one is malformed, or in a place that takes no store.
+        SettingsError: such a string is malformed, or was given for an argument that is not a store.
     """
     values: dict[str, object] = vars(options)
     arguments = {name: _as_text(value) for name, value in values.items() if name not in SELF_CHECKING}

@@ -248,10 +248,11 @@ class Kubernetes:
         return self._nodes_in(listing.groups or ())
 
     def _nodes_in(self, groups: Sequence[_Slice | _Subset]) -> tuple[tuple[str, int], ...]:
-        """Return host and port of each node in the EndpointSlices, or in the subsets of an Endpoints object.
+        """Return host and port of each node in ``groups``: EndpointSlices, or the subsets of an Endpoints object.
 
-        A pod may be in several of them, each with some of its ports. Raises a `DiscoveryError` if no single port fits.
+        Raises a `DiscoveryError` if the pods have no matching port, or if it is ambiguous which port the nodes use.
         """
+        # A pod may be in several groups, each with some of its ports.
         pods = [(host, group) for group in groups for host in group.hosts(ready_only=self.ready_only)]
         if self.port is not None:
             return tuple(sorted({(host, self.port) for host, _ in pods}))

@@ -22,8 +22,8 @@ _numbers: Final = count()
 def _holder_class(module: str, owner: str, field: str, annotation: Any, spelling: str) -> type[msgspec.Struct]:
     """Create a struct ``module.owner`` with the one field ``field: annotation``, in which a single value is encoded.
 
-    The result is cached, because tests start many systems in one process. ``spelling`` is the annotation as a string. It
-    only separates equal annotations in the cache, such as unions in different orders.
+    The result is cached. ``spelling`` is the annotation as a string, and serves only as a part of the cache key. It keeps
+    ``Union[A, B]`` and ``Union[B, A]`` apart, which Python considers equal.
     """
     holder = msgspec.defstruct(owner, [(field, annotation)], module=module)
     set_wire_name(holder, f"{owner}.{field}#{next(_numbers)}")  # it is never sent, and several owners may have one name

@@ -59,16 +59,16 @@ MAX_COLLISIONS: Final = 100
 """Maximum number of different keys with the same hash in a received set or dict."""
 
 LARGE: Final = 64 * 1024
-"""Size in bytes from which the form of a body is checked before its refs are decoded.
+"""Size in bytes above which the structure of an encoded message is checked before the message is decoded.
 
-msgspec decodes refs as untyped values, where one byte of an empty map needs 72 bytes of memory.
+msgspec accepts any data in the place of a ref. Without the check, each byte of such data could take 72 bytes of memory.
 """
 
 MAX_SCANS: Final = 32
-"""Maximum number of times that the bytes of a message are scanned, on average. Small messages may exceed it.
+"""Maximum number of times that decoding may scan each byte of a message, on average. Small messages may exceed it.
 
-Each tagged value is scanned again for each tagged value around it. Without this limit, one message of nested lists could
-block the event loop for seconds. With it, such a message takes no longer than a flat list of the same size.
+A value that is sent with its class name, as in a union, needs one more scan of its bytes. Without this limit, deep nesting
+of such values could block the event loop for seconds.
 """
 
 
@@ -157,9 +157,9 @@ class CattrsHooks:
         return decode_checked
 
     def _whole_reader(self, annotation: Any) -> Callable[[Any], Any]:
-        """Return a function that decodes MessagePack bytes as the annotated type. `body_reader` adds the limits to it.
+        """Return a function that decodes MessagePack bytes as the type ``annotation``, and keeps the zones of times.
 
-        If msgspec refuses bytes that may have a time with a zone, the function decodes them again in a way that keeps zones.
+        The function has no limits against malicious input. `body_reader` adds them.
         """
         decode, read = self._directory.decoder(self.wire(annotation)).decode, self.reader(annotation)
         is_native = self._inspector.native(annotation)
@@ -173,6 +173,7 @@ class CattrsHooks:
             except msgspec.ValidationError:
                 if not may_have_zones(body):
                     raise
+                # msgspec refuses the extension of a zoned time, so leave the extensions for `read` to decode.
                 decoded, is_bare = decode_bare(body), True
             was_bare, self._is_bare = self._is_bare, is_bare
             try:
@@ -366,7 +367,10 @@ class CattrsHooks:
         return array
 
     def _plain_reader(self, annotation: Any) -> Callable[[Any, Any], Any]:
-        """Return the cattrs hook that creates a value of a type from untyped data, which a user's hook has passed on."""
+        """Return a cattrs structure hook that converts untyped dicts and lists to a value of the type ``annotation``.
+
+        The hook runs when a user's hook asks the converter to structure a nested value.
+        """
         decode = self.body_reader(annotation)
         return lambda value, _: self._directory.recode(hide_zoned_times(value), decode)
 
@@ -625,10 +629,11 @@ def _similar_member(value: Any, members: list[TypeInfo]) -> Any:
 
 
 def _choose_typed_dict(value: dict[str, Any], members: list[TypeInfo]) -> TypeInfo:
-    """Choose the typed dict of a union that fits the keys and literals of a value, or raise an `EncodeError`.
+    """Return the typed dict among a union's ``members`` whose keys and `Literal` fields fit ``value``.
 
-    Trying to encode the value as each member could take exponential time.
+    Raises an `EncodeError` if no member fits, or if several fit whose field types differ.
     """
+    # Trying to encode the value as each member could take exponential time.
     fitting = [member for member in members if fits_typed_dict(value, member.fields)] if len(members) > 1 else members
     types = [{f.name: strip_annotation(f.annotation) for f in member.fields if f.name in value} for member in fitting]
     if not fitting or any(each != types[0] for each in types):
@@ -650,10 +655,10 @@ def _is_array(cls: type) -> bool:
 
 
 def custom_type_test(converter: cattrs.Converter | None) -> Callable[[Any], bool]:
-    """Return a function that tells whether a converter handles a type differently from a new converter.
+    """Return a function that tells whether the user has registered a hook for a type in ``converter``.
 
-    A data class counts if a hook was registered for it, by class or predicate. A hook factory for data classes does not
-    count, because its hooks cannot be distinguished from those of cattrs.
+    The function detects hooks that were registered by class or by predicate. It does not detect a hook factory for data
+    classes.
     """
     if converter is None:
         return lambda annotation: False
@@ -665,6 +670,7 @@ def custom_type_test(converter: cattrs.Converter | None) -> Callable[[Any], bool
             (custom.get_structure_hook, usual.get_structure_hook),
         )
         hooks = [(_hook(mine, annotation), _hook(other, annotation)) for mine, other in pairs]
+        # The hooks of a factory for data classes cannot be distinguished from the default hooks of cattrs.
         return any(hook is not None and hook is not annotation and _code(hook) != _code(other) for hook, other in hooks)
 
     return is_custom

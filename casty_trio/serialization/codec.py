@@ -69,7 +69,7 @@ _decode_keyed: Final[StrictDecoder[tuple[AskKey, msgspec.Raw]]] = strict_decoder
 )
 
 _ENVELOPE: Final = re.compile(r"(?:\$keyed:(?:\$traced:)?|\$traced:)(?!\$keyed:|\$traced:)")
-"""Matches the names of envelopes. Each kind occurs once at most, and the key is the outer one."""
+"""Matches the allowed prefixes of a wire name: `KEYED`, `TRACED`, or both in this order."""
 
 _ENVELOPES: Final = (KeyedMessage, TracedMessage)
 
@@ -141,7 +141,7 @@ class Codec:
         return self.registry.register(types)
 
     def register_sendable(self, types: Iterable[object]) -> None:
-        """Register the types that can be sent, and skip the others: an actor may get those from its own node only."""
+        """Register each of ``types`` that can be sent to other nodes. Unsupported types are skipped without an error."""
         for each in types:
             with suppress(UnsupportedTypeError):
                 self.register(each)
@@ -382,10 +382,10 @@ class Codec:
             self._admits, self._may_lose_class = before
 
     def _note_untagged(self, entry: RegisteredType) -> None:
-        """Request an extra check of the message that is being encoded, if the type ``entry`` could hide a subclass.
+        """Request a check of the classes in the message that is being encoded, if the type ``entry`` needs one.
 
-        That is so if a field is sent without a class name, and its class has subclasses. Their objects would arrive as the
-        base class.
+        The check is needed if a field is sent without a class name, although its annotated class has subclasses. An object
+        of a subclass in that field would arrive as an object of the base class.
         """
         if entry.untagged and any(map(type.__subclasses__, entry.untagged)):
             self._may_lose_class = True

@@ -19,9 +19,10 @@ from casty_trio.serialization.pydantic_models import is_model
 
 
 def check_private_attributes(state: object) -> None:
-    """Raise a `UsageError` if a pydantic state has a private attribute whose ``default_factory`` gives an id or a time.
+    """Raise a `UsageError` if the pydantic model ``state`` has a private attribute that may be a generated id or time.
 
-    Any string or number that is not empty or zero counts, because it might be different in each call.
+    Such an attribute has a ``default_factory``, and its value is a string, bytes, a number, a UUID, a date or a time. Empty
+    values and zero are allowed.
     """
     private: Mapping[str, Any] = getattr(type(state), "__private_attributes__", {})
     for name, attribute in private.items():
@@ -50,15 +51,15 @@ def _field_names(cls: Any) -> Sequence[str]:
 
 
 def generated_values(state: object, second: object, stored: bytes | None = None) -> list[object]:
-    """Return the values in a state that a ``default_factory`` may generate differently at the entity's next start.
+    """Return the values in ``state`` that a ``default_factory`` may generate differently at the entity's next start.
 
-    A value counts if it differs between two states that were created in the same way. A factory such as ``date.today``
-    gives the same value twice. So any single value from a factory counts, too, unless it is empty or zero.
+    The result has the values that differ between ``state`` and ``second``. It also has strings, numbers, ids and times from
+    a factory that are equal in both, as from ``date.today``. Equal values that are empty or zero are left out.
 
     Parameters:
         state: the initial state, or a decoded one.
-        second: a second state of the same origin.
-        stored: the encoding from which both were decoded; None for initial states.
+        second: another state that was created or decoded in the same way as ``state``.
+        stored: the encoding from which both were decoded; None for initial states. Its fields are not generated again.
     """
     stored_names = set[object]() if stored is None else set(_names_in(msgspec.msgpack.decode(stored)))
     return list(_generated(state, second, stored_names))

@@ -18,16 +18,22 @@ from casty_trio.errors import DecodeError
 from casty_trio.serialization.size_estimate import estimate_size
 
 MIN_CONTAINER: Final = 64
-"""The bytes of an empty list, with its place in another one."""
+"""Minimum bytes of memory for a decoded array or map: an empty list, and the pointer to it."""
 
 MAX_CONTAINER: Final = 1024
-"""The bytes that an array or a map may become without its items: a model with some defaults."""
+"""Estimated maximum bytes of memory for a decoded array or map without its items, as for a model with some defaults."""
 
 MAX_GROWTH: Final = 64
-"""The bytes that each other byte of a body may become. A `Decimal` of two bytes comes close."""
+"""Estimated maximum bytes of memory for each encoded byte of strings, numbers and other simple values.
+
+A `Decimal` that is encoded in two bytes comes close.
+"""
 
 FIRST_ITEMS: Final = 32
-"""The items at the start of a body that are always parsed. So the content of a large string or blob is not searched."""
+"""Number of MessagePack items at the start of a message that are always parsed to count its arrays and maps.
+
+The count for the rest of the message is first estimated from its bytes.
+"""
 
 _CONTAINERS: Final = frozenset({*range(0x80, 0xA0), *range(0xDC, 0xE0)})
 _OTHER_BYTES: Final = bytes(set(range(256)) - _CONTAINERS)

@@ -195,10 +195,10 @@ def _type_of_extras(cls: type, config: dict[str, Any]) -> Any:
 
 
 def _type_of_values(annotation: Any, config: dict[str, Any]) -> Any:
-    """Return the type by which a pydantic field is encoded: its annotation without constraints and pydantic's marker types.
+    """Return the type by which a pydantic field is encoded: ``annotation`` without pydantic's constraints.
 
-    ``config`` is that of the model: with ``use_enum_values``, an enum field also holds plain values. The result may allow
-    more than the annotation, which is validated separately.
+    For example, ``AwareDatetime`` becomes `datetime`. ``config`` is the configuration of the model. If it sets
+    ``use_enum_values``, an enum becomes a union of the enum and the types of its values.
     """
     origin, arguments = get_origin(annotation), get_args(annotation)
     if origin is Annotated:
@@ -276,10 +276,10 @@ def _check_fields(model: Any, validate: Callable[[Any], Any]) -> Any:
 
 
 def _without_parsers(node: Any, definitions: dict[str, Schema]) -> Any:
-    """Copy a pydantic core schema without aliases and input parsers, so that it accepts the values of an existing model.
+    """Copy the pydantic core schema ``node`` without aliases and input parsers, to validate an existing model with it.
 
-    The copy does not look into other models, which have their own check, and it does not contain itself. So its time is
-    linear, although pydantic tries the members of a union in turn.
+    ``definitions`` has the schemas to which ``node`` may refer by name. For a nested model, the copy checks only the class.
+    For a recursive reference, it accepts any value.
     """
     if type(node) in (list, tuple):
         return type(node)(_without_parsers(each, definitions) for each in node)
@@ -289,6 +289,8 @@ def _without_parsers(node: Any, definitions: dict[str, Schema]) -> Any:
     kind = schema.get("type")
     if not isinstance(kind, str):  # fields or choices, by their names
         return {key: _without_parsers(each, definitions) for key, each in schema.items()}
+    # Without recursion and nested models, validation takes linear time, although pydantic tries the members of a union in
+    # turn. Nested models are checked separately.
     if kind == "definition-ref":
         others = dict(definitions)
         return _without_parsers(others.pop(schema["schema_ref"], {"type": "any"}), others)
@@ -307,11 +309,12 @@ def _without_parsers(node: Any, definitions: dict[str, Schema]) -> Any:
 
 
 def _check_result(validator: Callable[..., Any], value: Any, check_input: Callable[[Any], Any], *info: Any) -> Any:
-    """Validate a received field again, although the sender's "after" ``validator`` may have transformed it already.
+    """Validate ``value``, a received field that the "after" ``validator`` has already processed at the sender.
 
-    ``check_input`` checks the field's constraints, and then the validator runs with pydantic's ``info``. A string may break
-    the constraints if the validator changes it on each run, as by hashing a password: they were meant for the original
-    input.
+    ``check_input`` checks the constraints of the field. Then the result of ``validator(value, *info)`` is returned.
+
+    Some validators change a string on each run, for example by hashing a password. If such a string violates the
+    constraints, it is returned without an error.
     """
     try:
         checked = check_input(value)
@@ -319,6 +322,7 @@ def _check_result(validator: Callable[..., Any], value: Any, check_input: Callab
         is_text = isinstance(value, str | bytes) or hasattr(value, "get_secret_value")
         with suppress(Exception):  # the validator does not expect this value, and may raise anything
             if is_text and (once := validator(value, *info)) != validator(once, *info):
+                # The constraints were meant for the original input.
                 return value
         raise
     return validator(checked, *info)

@@ -18,7 +18,7 @@ MASK: Final = "**********"
 """Stands for a secret of any length, as in pydantic."""
 
 ENCODED_KEY: Final = msgspec.msgpack.encode(SECRET_KEY)
-"""All encoded values with a secret contain these bytes, also if they are the bytes in another value."""
+"""The encoded key that marks a secret. Searching for these bytes finds a secret at any depth of an encoded value."""
 
 _KEY_IN_REPR: Final = repr(ENCODED_KEY)[2:-1]
 
@@ -42,7 +42,10 @@ def marked_type(value_type: Any) -> Any:
 
 
 def unmarked_type(annotation: Any) -> Any:
-    """A type that accepts a secret as people write it in JSON, without the mark. Other types stay as they are."""
+    """Return ``T`` for ``MarkedSecret[T]``, and any other annotation unchanged.
+
+    This lets users write a secret in JSON as a plain value, without ``{"$secret": ...}`` around it.
+    """
     return get_args(annotation)[0] if get_origin(annotation) is MarkedSecret else annotation
 
 

@@ -17,7 +17,7 @@ import msgspec
 from casty_trio.model.ref import ActorRef
 
 MAX_MEASURED: Final = 32 * 1024 * 1024
-"""The bytes after which the estimate of one message ends, unless a larger limit needs more."""
+"""The default number of bytes at which `estimate_size` stops counting."""
 
 MAX_CACHED_CLASSES: Final = 10_000
 

@@ -66,9 +66,10 @@ def stored_name(stored: bytes) -> str:
 
 
 def _name_after_move(name: str, expected: Any) -> str:
-    """Return the new wire name of a stored class that has moved to another module.
+    """Return the current wire name of a class that was stored as ``name``, and may have moved to another module.
 
-    The result is ``name`` itself, unless exactly one class in the type ``expected`` has the same qualified name.
+    The class is searched by its name without the module, in the class or union ``expected``. Without exactly one match,
+    ``name`` is returned.
     """
     classes = [runtime_class(each) for each in union_members(expected)]
     found = [cls for cls in classes if isinstance(cls, type) and cls.__qualname__ == name.partition(":")[2]]
@@ -246,10 +247,8 @@ class StateCodec:
         return name, bytes(body)
 
     def _upcasters(self, name: str) -> tuple[Upcaster, ...]:
-        """Return the upcasters of the class that this system has registered under a wire name.
-
-        After a reload of its module, a newer class with this name may have other upcasters.
-        """
+        """Return the upcasters of the class that this system has registered under the wire name ``name``; () if unknown."""
+        # Use this system's class: after a reload of its module, a newer class with this name may have other upcasters.
         cls = self.codec.registry.class_named(name)
         return () if cls is None else upcasters_of(cls)
 

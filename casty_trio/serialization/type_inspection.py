@@ -116,7 +116,7 @@ def fields_of(annotation: Any) -> tuple[Field, ...]:
 
 @lru_cache(MAX_CACHED)
 def _struct_fields(cls: type) -> tuple[Field, ...]:
-    """Return the fields of a msgspec struct. Every system registers those of the library, so they are read only once."""
+    """Return the fields of a msgspec struct. They are cached, because every system registers the library's structs."""
     return _read_fields(cls)
 
 
@@ -140,11 +140,9 @@ def _read_fields(annotation: Any) -> tuple[Field, ...]:
 
 
 def _key_of_typed_dict(cls: Any, name: str, hint: Any) -> Field:
-    """Return the `Field` for the key ``name`` of a typed dict, whose resolved annotation is ``hint``.
-
-    ``Required`` and ``NotRequired`` are read from the hint, because Python misses them in annotations that are strings.
-    """
+    """Return the `Field` for the key ``name`` of the typed dict ``cls``. ``hint`` is the key's resolved annotation."""
     required, metadata = name in cls.__required_keys__, list[object]()
+    # `__required_keys__` misses `Required` and `NotRequired` in annotations that are strings.
     while (origin := get_origin(hint)) is typing.Annotated or is_qualifier(origin):
         required = origin is typing.Required or (required and origin is not typing.NotRequired)
         hint, *more = get_args(hint)
@@ -174,7 +172,7 @@ def _initialised_field(cls: Any, listed: Any, hint: Any) -> Field:
 
 
 def check_arguments(cls: Any, fields: tuple[Field, ...]) -> None:
-    """Check that a class can be created from its fields. msgspec does not need this, but `CattrsHooks` does.
+    """Check that ``cls`` can be called with ``fields`` as keyword arguments, as `CattrsHooks` does to decode it.
 
     Raises:
         UnsupportedTypeError: its ``__init__`` has other parameters.
@@ -474,10 +472,10 @@ def declaring_class(info: TypeInfo) -> Any:
 
 
 def parts_with_places(info: TypeInfo, place: str) -> Iterator[tuple[Any, str]]:
-    """Yield the types directly inside a type, each with its location for error messages.
+    """Yield the types directly inside the type ``info``, each with its location for error messages.
 
-    The location of a field is "Class.field". Other parts, such as the items of a list, get ``place``: that of the type
-    itself.
+    The location of a field is "Class.field". ``place`` is the location of ``info`` itself. It is also used for parts that
+    are not fields, such as the items of a list.
     """
     if info.kind is TypeKind.DATA:
         for field in info.fields:

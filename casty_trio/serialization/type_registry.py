@@ -131,7 +131,7 @@ class TypeRegistry:
         return named_class(name) if entry is None else entry.cls
 
     def nested_classes(self, types: Iterable[Any]) -> dict[Any, Any]:
-        """Find the classes that occur only in the fields of ``types``. Maps each one to a type that contains it."""
+        """Map each class inside the fields of ``types`` to a type that contains it. ``types`` themselves are no keys."""
         outer = [self._inspector.info(each) for each in types]
         bases = [info for info in outer if info.kind is TypeKind.OPEN]
         outer += [self._inspector.info(each) for base in bases for each in self._related_types(base)]
@@ -195,10 +195,10 @@ class TypeRegistry:
         return all(info.kind is not TypeKind.OPEN or info.cls is object for info in seen.values())
 
     def _related_types(self, info: TypeInfo) -> Iterator[Any]:
-        """Yield further types to register: the messages of a ref, and the subclasses of a base class without fields.
+        """Yield the types that have to be registered together with the type ``info``, although they are not its fields.
 
-        The item types of a container with a user's hook are included. If such a container is the whole message, it is
-        encoded as a container of `Any`, so the classes of its items must be registered.
+        For ``ActorRef[M]``, this is ``M``. For a base class without fields, these are its subclasses. For a container that
+        a user's hook encodes, these are the types of its items.
         """
         if info.kind is TypeKind.REF:
             yield from (handled for handled in get_args(info.annotation) if not isinstance(handled, TypeVar))
@@ -210,6 +210,7 @@ class TypeRegistry:
         elif info.kind is TypeKind.WRAPPED and info.cls in (Path, PurePath):
             yield type(info.cls())  # such as `PosixPath`, for the values of a typed dict
         elif info.kind is TypeKind.CUSTOM:
+            # As a whole message, the container is encoded with items of `Any`, whose classes must be registered.
             for part in get_args(info.annotation):
                 with suppress(UnsupportedTypeError):  # the hook may be for the container alone
                     self._inspector.reach(part)

@@ -66,7 +66,7 @@ class UnknownFields:
         self._ignored = ignored
 
     def add_to(self, encoded: bytes) -> bytes:
-        """Copy the unknown fields into the encoded next state, and return the new bytes.
+        """Return ``encoded``, a new state, with the fields of the stored state added that this program's classes lack.
 
         Raises:
             EncodeError: it is not clear to which object a field belongs. The message names the field and the remedy.
@@ -169,10 +169,10 @@ class _ObjectFinder:
                 return encode_plain(plain)
 
     def _items_content(self, annotation: Any, items: Iterable[Any]) -> list[Hashable]:
-        """Collect the objects in the items of a list or set, and return a hashable copy of each item.
+        """Record the data class objects inside ``items``, a list or set, and return a hashable copy of each item.
 
-        An item is identified by its content, not by its index. Equal items are numbered, and keep their identity as long as
-        their count stays the same.
+        ``annotation`` is the type of one item. The recorded path of an object has the content of its item instead of an
+        index, so reordering the items changes no path.
         """
         found: list[tuple[Hashable, list[_Object]]] = []
         for item in items:
@@ -181,6 +181,7 @@ class _ObjectFinder:
         totals, seen = Counter(content for content, _ in found), Counter[Hashable]()
         for content, objects in found:
             seen[content] += 1
+            # Equal items are numbered. They keep their paths as long as their count stays the same.
             self._add_step(objects, ("item", content, seen[content], totals[content]))
         return [content for content, _ in found]
 
@@ -268,8 +269,10 @@ def _check_not_moved(
 def _match_moved(gone: list[_Object], added: dict[Hashable, list[_Object]]) -> list[tuple[_Object, _Object]]:
     """Pair the objects that have moved within the state, as ``(old, new)``, by their equal content.
 
-    ``gone`` has the old objects whose path has vanished, and ``added`` the objects at new paths, by class and content.
-    Raises an `EncodeError` if an object with unknown fields has no clear match, unless it was certainly deleted.
+    ``gone`` has the old objects whose path has vanished. ``added`` has the objects at new paths, by class and content.
+
+    Raises an `EncodeError` if it is ambiguous which new object inherits the unknown fields of an old object. An old object
+    without a match counts as deleted if all added objects of its class have a match.
     """
     pairs, lost, unexplained = list[tuple[_Object, _Object]](), list[_Object](), dict(added)
     for key, twins in _by_content(gone).items():

@@ -34,9 +34,9 @@ The hooks need up to six frames for a level, and Python allows a thousand.
 TOO_DEEP: Final = f"it has more than {MAX_DEPTH} levels, or contains itself: keep the parts in a list, and link them by ids"
 
 MAX_REPEATS: Final = 32
-"""Maximum number of times that the parts of a value are encoded, on average. Up to `FREE_PARTS` parts may exceed it.
+"""Maximum number of times that each object in a value is encoded, on average. `FREE_PARTS` more encodings are allowed.
 
-An object is encoded once for each place that contains it. If each level contains the next one twice, that never ends.
+An object is encoded once for each reference to it. Without a limit, nested shared objects could take exponential time.
 """
 
 FREE_PARTS: Final = 1_000_000
@@ -180,7 +180,10 @@ def _pairs(part: Any, copied: Any) -> Iterable[Pair] | None:
 
 
 def _pairs_of_keys(keys: Iterable[Any], copies: Iterable[Any]) -> list[Pair]:
-    """Find the copy of each key of a set or dict. Their order may differ, and some keys are equal only to themselves."""
+    """Pair each of the ``keys`` of a set or dict with its decoded copy in ``copies``, which may be in any order.
+
+    Keys without an equal copy are paired by a hash of their data.
+    """
     left = {copy: copy for copy in copies}
     pairs, others = list[Pair](), list[Any]()
     for key in keys:
@@ -205,14 +208,15 @@ def _fingerprint(key: object) -> int:
 
 
 def _pairs_of_objects(part: Any, copied: Any) -> Iterable[Pair] | None:
-    """Return the pairs of values that remain to be compared for an object and its copy; None if the two differ.
+    """Return the pairs of values that remain to be compared for the object ``part`` and its decoded copy ``copied``.
 
-    This is for classes that only the user's hooks can encode. Their `==` is not enough, because it may compare only ids.
+    The result is None if the two objects are already known to differ. This is for classes that only a user's hook encodes.
     """
     cls = class_of(part)
     has_own_format = cls.__reduce__ is not object.__reduce__ or cls.__getstate__ is not object.__getstate__
     if has_own_format and not hasattr(cls, "__iter__") and _is_equal(part, copied):
         return ()  # equal values may have several forms, as in Protocol Buffers
+    # `==` is not enough, because the class may compare only ids.
     state, copied_state = _state_of(part), _state_of(copied)
     if state is None or copied_state is None:
         return () if cls.__eq__ is object.__eq__ or _is_equal(part, copied) else None

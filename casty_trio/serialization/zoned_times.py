@@ -63,7 +63,10 @@ def is_zoned(value: datetime | time) -> bool:
 
 
 def loses_zone(value: datetime | time) -> bool:
-    """Whether a time has a zone with changing offsets that is no `ZoneInfo` with a key. Only its offset is kept."""
+    """Whether encoding would replace the time zone of ``value`` by a fixed offset.
+
+    This happens to a zone with changing offsets that is not a named `ZoneInfo`.
+    """
     return value.tzinfo is not None and _key_of(value) is None and value.tzinfo.utcoffset(None) is None
 
 
@@ -77,9 +80,9 @@ def hide_zoned_times(value: object) -> Any:
 
 
 def convert_bare(bare: Any, annotation: Any, read_extension: Callable[[int, memoryview], Any]) -> Any:
-    """Decode the refs and zoned times that a decoder has left as `Ext`, and convert the value to the annotated type.
+    """Convert ``bare``, a decoded value whose refs and zoned times are still `Ext` objects, to the type ``annotation``.
 
-    Unlike a decoder, `msgspec.convert` keeps time zones.
+    ``read_extension`` decodes each `Ext` from its code and payload.
     """
 
     def resolve(leaf: Any) -> Any:
@@ -87,11 +90,14 @@ def convert_bare(bare: Any, annotation: Any, read_extension: Callable[[int, memo
             return read_extension(leaf.code, memoryview(leaf.data))
         return leaf.value if isinstance(leaf, Enum) else leaf  # `convert` refuses members whose values are numbers
 
+    # Unlike a decoder, `convert` keeps time zones.
     return msgspec.convert(_map_leaves(bare, resolve), annotation)
 
 
 def unpack_time(payload: memoryview) -> datetime | time:
-    """Decode a zoned time. If the rules of its zone have changed meanwhile, the local time stays, as with `pickle`.
+    """Decode a time with its zone.
+
+    If the rules of the zone have changed since it was encoded, the local time stays the same, and the UTC offset changes.
 
     Raises:
         DecodeError: the payload is malformed, or this machine does not have the zone.

@@ -48,7 +48,10 @@ THREAD_TICK: Final = 0.001
 """Seconds of real time that threads get at each poll."""
 
 CRASHED_CALL: Final = 3.0
-"""Seconds for which a crashed node's call of the store hangs before it fails. The node ends before it logs that."""
+"""Seconds for which a crashed node's call of the store hangs before it fails.
+
+The node ends within this time, so it logs no failure of the store.
+"""
 
 
 class FaultPoint(NamedTuple):
@@ -125,10 +128,8 @@ class RunRecord:
         return not (self.has_crashed or self.cancelled or self.is_over)
 
     def cancellable(self) -> list[tuple[str, str]]:
-        """Return type and id of the workflows that the check may cancel: unfinished, not cancelled, and without a parent.
-
-        A child is cancelled by its parent, and a second ``cancel()`` would interrupt a clean-up.
-        """
+        """Return type and id of the workflows that the check may cancel: unfinished, not cancelled, and without a parent."""
+        # A child is cancelled by its parent, and a second `cancel()` would interrupt a clean-up.
         return [key for key, state in self.states.items() if not (state.has_ended or state.parent or state.cancels)]
 
     def cancel_points(self) -> list[int]:
@@ -220,14 +221,20 @@ class CrashingNode(TestSystem):
     # --- The order of the steps ---------------------------------------------------------------------------------------
 
     async def settle(self) -> None:
-        """Wait until the node is idle, and all finished steps have been allowed to return. Slow steps are not awaited."""
+        """Wait until the node is idle, and each finished step has returned its result to its workflow.
+
+        This does not wait for a step that has run for more than `SLOW_AFTER` virtual seconds.
+        """
         await super().settle()
         while self._attempts.held:
             await self._attempts.wait_for_change()
             await super().settle()
 
     async def _release_attempts(self) -> None:
-        """Let one finished step return whenever the node is idle. `StepOrder` chooses the step."""
+        """Whenever the node is idle, pass the result of one finished step to its workflow.
+
+        The check holds these results back, so that `StepOrder` can choose their order.
+        """
         while True:
             while not self._attempts.held:
                 await self._attempts.wait_for_change()
@@ -257,20 +264,21 @@ class CrashingNode(TestSystem):
         return math.inf if due is None else float(due)
 
     async def move_to(self, moment: float) -> None:
-        """Move the store's clock to ``moment``.
+        """Set the store's clock to ``moment``, unless a running step finishes first.
 
-        Running steps first get that much virtual time. If one of them finishes meanwhile, the store's clock stays as it is.
-        The time is absolute, because a sum of delays would differ between the runs.
+        If steps are running, this first waits for as many virtual seconds as the clock would move. A step that finishes
+        during this wait ends the call, and the clock stays unchanged.
         """
         if any(self._attempts):
             with anyio.move_on_after(moment - self._standing_clock.time):
                 await self._attempts.wait_for_change()
                 return
         await self._persistence.skip_time(int(moment) - int(self._standing_clock.time))
+        # The time is absolute, because a sum of delays would differ between the runs.
         self._standing_clock.time = moment
 
     def review_now(self) -> None:
-        """Make the timers that resume interrupted workflows due now, so that a crash takes no time."""
+        """Let the workflows that a crash has interrupted resume without delay, by making their recovery timers due now."""
         served = self._cluster.workflows.served
         for position, kind, stored in self._database.execute(REVIEWED_STATES, (REVIEW,)).fetchall():
             if kind in served and stored is not None and self._decode_state(stored).phase is Phase.WORKING:
@@ -284,10 +292,12 @@ class CrashingNode(TestSystem):
     # --- Points -------------------------------------------------------------------------------------------------------
 
     def _reach(self, text: str, lost_methods: tuple[str, ...] = (), *, may_cancel: bool = False) -> None:
-        """Record a moment at which a fault is possible, and crash the node or start the cancellation if it is planned here.
+        """Record the current moment as a point at which `check_workflow` can inject a fault.
 
-        ``text`` describes the moment for error messages. ``lost_methods`` names the entity types whose changes a crash would
-        lose. ``may_cancel`` is whether a cancellation may be tested here, too.
+        If this run has planned its fault for this point, crash the node or start to cancel the workflows.
+
+        ``text`` describes the point for error messages. ``lost_methods`` names the entity types whose changes a crash would
+        lose. Without ``may_cancel``, the point is used only for crashes.
         """
         record = self._record
         # A crash would save a failed step one back-off, and so change all later times. The step runs again anyway.
@@ -301,9 +311,9 @@ class CrashingNode(TestSystem):
             record.scenario_scope.cancel()
 
     async def cancel_workflows(self) -> None:
-        """Cancel the workflows that were running at the moment of the planned cancellation, if it has come.
+        """Cancel the workflows that were running when this run reached the point at which it tests a cancellation.
 
-        The steps that were blocked at that moment then continue.
+        Steps that wait for this cancellation continue afterwards. Before the run has reached that point, this does nothing.
         """
         for type_name, workflow_id in self._record.cancelled:
             await self.workflow(self._cluster.workflows.served[type_name].type.cls, workflow_id).cancel()
@@ -356,9 +366,10 @@ class CrashingNode(TestSystem):
             step.result = result
 
     async def _pass(self, text: str) -> None:
-        """Mark the moment before or after a step, which ``text`` describes, as one at which a fault is possible.
+        """Record the moment before or after a step as a point at which `check_workflow` can inject a fault.
 
-        If the node crashes here, this never returns. During a planned cancellation, it waits until that is delivered.
+        ``text`` describes the point. If the node has crashed, this never returns. If the check is about to cancel the
+        workflows, this waits until `cancel_workflows` has finished.
         """
         self._reach(text, may_cancel=True)
         if self.has_crashed:

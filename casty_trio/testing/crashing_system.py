@@ -170,7 +170,7 @@ class Process:
         has_ended.set()
 
     async def call(self, work: Callable[[CrashingNode], Awaitable[T]]) -> T:
-        """Call a function with the node, and again with the next one if it crashes meanwhile."""
+        """Return the result of ``work(node)``. If the node crashes during the call, start a new node and repeat the call."""
         while True:
             await self.start()
             scope, node = anyio.CancelScope(), self.node
@@ -194,7 +194,7 @@ class Process:
     async def move_towards(self, end: float) -> None:
         """Move the store's clock to the next timer, but not beyond ``end``, and wait until the node is idle.
 
-        If a running step finishes before that time, the clock does not move.
+        The clock does not move if a running step finishes sooner than both the timer and ``end``.
         """
         await self.settle()
         time = min(end, self.node.next_timer())
@@ -202,9 +202,10 @@ class Process:
         await self.settle()
 
     async def move_to_end(self, type_name: str, workflow_id: str, advice: str) -> None:
-        """Fire timers until a workflow has ended or is paused.
+        """Move the store's clock from timer to timer, until the workflow has ended or is paused.
 
-        Raises a `WaitTimeoutError` if timers do not get it there. ``advice`` is appended to the error message.
+        Raises a `WaitTimeoutError` if no timer is left, or after `MAX_TIMERS` timers. ``advice`` is appended to its
+        message.
         """
         await self.settle()
         timers = 0

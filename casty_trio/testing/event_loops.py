@@ -129,7 +129,8 @@ class ClockedLoop(asyncio.SelectorEventLoop):
         return timer
 
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:
-        """Wait for the threads without the timeout, to which the clock would jump immediately."""
+        """Wait until the threads of the default executor have ended. ``timeout`` is ignored."""
+        # With a timeout, the virtual clock would jump to the deadline immediately.
         await super().shutdown_default_executor()
 
     async def wait_until_idle(self) -> None:
@@ -139,9 +140,10 @@ class ClockedLoop(asyncio.SelectorEventLoop):
         await waiter
 
     def _wait(self, select: Callable[[float], Ready], timeout: float | None) -> Ready:
-        """Poll the sockets, and schedule the timers that are due. Called in every turn of the loop, in place of ``select``.
+        """Schedule the timers that are due, and return the sockets that ``select`` reports as ready.
 
-        The timeout is None if no callback is ready.
+        asyncio calls this in each iteration of its loop. It passes None as ``timeout`` if it has no callback to run. Only
+        in that case may this method sleep or move the clock.
         """
         ready = select(0)
         if not ready and timeout is None and self._next_deadline() > self.time():

@@ -143,7 +143,7 @@ class ActorFailures:
         ) from cause
 
     def add_notes(self, error: BaseException) -> None:
-        """Name the failures since the last check in a note of an exception that ends the test anyway."""
+        """Add a note to ``error``, the exception that ends the test. It lists the unexpected failures since `check` ran."""
         unexpected = [each for each in self._take_unexpected() if each.failure is not error]
         if unexpected:
             add_note(error, _describe(unexpected))

@@ -127,7 +127,7 @@ class SimulatedParking:
         self._scope.cancel()
 
     def wake_at(self, moment: float) -> None:
-        """Wake the waiting task at a virtual time, if there is one."""
+        """Wake the waiting task at the virtual time ``moment``. This does nothing if no task waits."""
         self._scope.deadline = min(self._scope.deadline, moment)
 
 
@@ -240,7 +240,7 @@ class Pipe:
         self.other.break_at(arrival)
 
     def break_at(self, moment: float) -> None:
-        """Let the sender see a broken connection from this time on."""
+        """Let the sender see a broken connection from the virtual time ``moment`` on."""
         if moment < self._broken_at:
             self._broken_at = moment
             self._sender.wake_at(moment)
@@ -446,7 +446,7 @@ def do_nothing() -> None:
 
 
 def stall(conditions: Conditions) -> Conditions:
-    """Return a copy of the conditions under which nothing arrives."""
+    """Return a copy of ``conditions``, changed so that no bytes arrive."""
     return replace(conditions, stalled=True)
 
 
@@ -576,8 +576,8 @@ class Network:
         Parameters:
             source: the first host.
             target: the second host.
-            after: 0 breaks all connections between the hosts now. Otherwise, the connection breaks that carries this many
-                further bytes from ``source`` to ``target``, directly after the last one.
+            after: 0 breaks all connections between the hosts now. A higher number lets that many more bytes pass from
+                ``source`` to ``target``, and then breaks the connection that has carried the last byte.
 
         Examples:
             >>> def scenario(sim):

@@ -22,7 +22,7 @@ FORMING: Final = 10.0
 """Earliest time of a fault, in seconds, so that the cluster has formed."""
 
 LONG_PAUSE: Final = 50.0
-"""The shortest random `LongPause` in seconds: the other nodes acquire a lease of 40 seconds, and it expires."""
+"""Minimum seconds of a random `LongPause`. A lease of 40 seconds can be acquired and expire within this time."""
 
 
 @dataclass(frozen=True)

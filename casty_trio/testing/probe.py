@@ -194,7 +194,7 @@ class TestProbe(Generic[M]):
         self._ref.cell.context.watch(ref)
 
     async def expect_terminated(self, ref: ActorRef[Any], *, within: float | None = None) -> Terminated:
-        """Wait until an actor has stopped. Its earlier messages to the probe have arrived by then.
+        """Wait until an actor has stopped. All messages that it sent to the probe arrive before this returns.
 
         Parameters:
             ref: the actor. The probe watches it from now on, if it did not before.

@@ -13,16 +13,17 @@ from collections.abc import Collection, Mapping, Sequence, Set
 from typing import Final, TypeAlias, cast
 
 Observation: TypeAlias = dict[str, Counter[str]]
-"""The items of each part, by its name."""
+"""A snapshot of a scenario's result. Maps the name of each element of the result to the counts of its items."""
 
 MAX_TEXT_LENGTH: Final = 400
-"""Characters of a part in an error."""
+"""Maximum number of characters that an error message shows for one element of a scenario's result."""
 
 
 def observe(value: object) -> Observation:
-    """Take a snapshot of a scenario's result, to compare it with other runs.
+    """Take a snapshot of ``value``, the result of a scenario, to compare it with the results of other runs.
 
-    Each element of a tuple or dict becomes a named part. A part counts its items as strings, without their order.
+    The snapshot has one entry for each element of a tuple or dict. The entry counts how often each item occurs in that
+    element, so the order of the items is ignored.
     """
     if isinstance(value, tuple):
         parts = {f"returned[{place}]": each for place, each in enumerate(cast("tuple[object, ...]", value))}
@@ -34,7 +35,10 @@ def observe(value: object) -> Observation:
 
 
 def differences(found: Observation, expected: Sequence[Observation]) -> list[str]:
-    """Describe how a scenario's result differs from the expected results. Each item may agree with any one of them."""
+    """Return a line for each element of a scenario's result, ``found``, that differs from the results in ``expected``.
+
+    The count of an item is accepted if it lies between the lowest and the highest count of that item in ``expected``.
+    """
     lines: list[str] = []
     for name in dict.fromkeys(name for each in (found, *expected) for name in each):
         part, allowed = found.get(name, Counter()), [each.get(name, Counter()) for each in expected]

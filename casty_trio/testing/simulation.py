@@ -44,7 +44,10 @@ WALL_TIME_AT_START = 1_750_000_000.0
 """A time in June 2025. It is fixed, so that the output of every run is the same."""
 
 CRASHED_CALL = 3.0
-"""Seconds for which a crashed program's call of a store hangs before it fails. The program ends before it logs that."""
+"""Seconds for which a crashed program's call of a store hangs before it fails.
+
+The program ends within this time, so it logs no failure of the store.
+"""
 
 
 class Clock:
@@ -362,7 +365,7 @@ def all_tasks() -> dict[trio.lowlevel.Task, int]:
 
 
 def _children(nurseries: Iterable[trio.Nursery]) -> list[trio.lowlevel.Task]:
-    """Return the tasks of some nurseries, sorted by name in reverse, because the caller pops them from a stack."""
+    """Return the tasks of ``nurseries``, sorted by name in reverse."""
     tasks = [task for nursery in nurseries for task in nursery.child_tasks]
     return sorted(tasks, key=lambda task: task.name, reverse=True)  # a set has no fixed order
 

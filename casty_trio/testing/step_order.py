@@ -17,7 +17,7 @@ import anyio
 from casty_trio.workflows.step_attempts import Attempt
 
 SLOW_AFTER: Final = 20.0
-"""Virtual seconds after which an attempt is *slow*: nothing waits for it any more. It may wait for its cancellation."""
+"""Virtual seconds after which the check stops waiting for a running step. Such a step may run until it is cancelled."""
 
 
 @dataclass(eq=False)
@@ -89,17 +89,18 @@ class StepOrder:
 
     @property
     def first_new_point(self) -> int:
-        """The index of the first possible crash point that has to be tested with this order of steps.
+        """The index of the first crash point that has to be tested with this order of steps.
 
-        This order is a variation of another one. Before the two diverge, their crash points are the same.
+        Points with a lower index come before the last choice in ``picks``. They are tested with the `StepOrder` whose
+        `variations` produced this order.
         """
         return max((choice.points for choice in self.choices[: len(self.picks)]), default=0)
 
     def variations(self) -> Iterator[tuple[int, ...]]:
         """Yield further orders of steps to test, each as the ``picks`` argument of a new `StepOrder`.
 
-        A pick selects which of several finished steps returns next. Each result keeps this order's picks, and at one later
-        moment selects another step than the fastest.
+        ``picks`` has one index for each time that several finished steps could return next. Index 0 selects the fastest
+        step. Each yielded tuple consists of ``self.picks``, any number of zeros, and one index above 0.
         """
         for place in range(len(self.picks), len(self.choices)):
             for pick in reversed(range(1, self.choices[place].options)):

@@ -78,7 +78,10 @@ NEIGHBOURS: Final = (
     *((kind, "neighbour") for kind in ("account", "ledger", "letters", "failing")),
     *(("neighbour", entity_id) for entity_id in ("ann", "bob")),
 )
-"""Actors that share the kind or the id with a checked one, and the name of a timer. The checks must not change them."""
+"""The keys of actors that no check may change. They reveal a store whose statements match too many rows.
+
+Each has the same type or the same id as an actor that the checks use.
+"""
 
 
 async def _store_neighbours(one: StateStore, other: StateStore) -> None:
@@ -442,7 +445,7 @@ async def _check_unindexed(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_removal(one: StateStore, other: StateStore) -> None:
-    """Check `StateStore.remove_empty`. This runs last, because new rows start with a higher revision afterwards."""
+    """Check `StateStore.remove_empty`. Run this check last: it increases the initial revision of all new rows."""
     names = "deleted", "crashed", "forwards", "alive", "history", "claimed", "committed"
     claims = {name: _claim(name, 1, kind="removed", token=2) for name in names}
     claims["shard"] = _claim("0/1", 1, kind="removed/running", token=2)
@@ -689,7 +692,10 @@ async def _check_age(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_refusals(one: StateStore, other: StateStore) -> None:
-    """Check each reason to refuse a change, alone and in a batch: a store may have different statements for the two."""
+    """Check that the store refuses a commit with a wrong claim, a wrong ``last_commit``, or an already stored reply.
+
+    Each case is tried as a single commit and in a batch.
+    """
     claim, beside = _claim("refused", 1, kind="refusing"), _claim("beside", 2, kind="refusing")
     key = claim.kind, claim.entity_id
     await one.claim([claim, beside])

@@ -70,7 +70,7 @@ TURNS: Final = 10
 """Turns of the event loop between two polls of the store."""
 
 QUICK_POLLS: Final = 10
-"""Polls without progress after which `TestSystem.settle` sleeps between them, because a method waits for something."""
+"""Number of polls without progress after which `TestSystem.settle` starts to sleep between polls."""
 
 ROUNDING: Final = 1e-5
 """Seconds. The clock moves so much past a timer, so that no rounding error keeps the timer from firing."""
@@ -83,10 +83,10 @@ RESULT_INTERVAL: Final = 0.005
 """Seconds of real time between two polls of a workflow whose result a test awaits."""
 
 RESULT_TIMEOUT: Final = 10.0
-"""Seconds of real time after which a test that awaits a result learns that all workflows only wait."""
+"""Seconds of real time without progress of a workflow after which its ``result()`` raises `WaitTimeoutError`."""
 
 _wall_times_at_zero: WeakKeyDictionary[MemoryClock, float] = WeakKeyDictionary()
-"""The time of a system continues in the next system with the same store."""
+"""The wall time at which each store's clock was 0. With it, a new `TestSystem` continues at the time of its store."""
 
 
 class TestSystem(ClusteredActorSystem):
@@ -220,9 +220,11 @@ class TestSystem(ClusteredActorSystem):
             serve(cls, *args, **kwargs)
 
     def workflow(self, cls: type[WorkflowShape[A, R]], id: str, /, *, timeout: float | None = None) -> WorkflowHandle[A, R]:  # noqa: A002 - the usual name
-        """See `ClusteredActorSystem.workflow`. ``result()`` spends no real time on the delays between attempts of steps.
+        """Return the handle of a workflow; see `ClusteredActorSystem.workflow`.
 
-        It raises `WaitTimeoutError` if the workflow has only waited for ten seconds of real time.
+        On an event loop with a real clock, the handle's ``result()`` skips the delays between the attempts of a step. It
+        raises `WaitTimeoutError` after ten seconds without progress, for example if the workflow sleeps or waits for a
+        message. A running step counts as progress.
         """
         handle = _TestHandle[A, R](self._entities, cls, id, timeout)
         handle.skip_backoff = self._skip_backoff
@@ -237,8 +239,11 @@ class TestSystem(ClusteredActorSystem):
     async def advance(self, time: float | timedelta) -> None:
         """Move the time forward, and fire the stored timers that become due, in order. This includes the timers they set.
 
-        Each timer fires at its own time, after the tells that follow from the earlier ones. Idempotency keys expire, too.
-        The clock of the event loop does not move, so sleeps and timeouts outside ``run`` take as long as before.
+        The clock stops at the due time of each timer. Entities handle the timer and all resulting tells before the clock
+        moves on. Idempotency keys expire, too.
+
+        The clock of the event loop does not move. So this does not shorten sleeps and timeouts outside a workflow's
+        ``run``.
 
         Parameters:
             time: seconds, or a `timedelta`.
@@ -258,8 +263,8 @@ class TestSystem(ClusteredActorSystem):
     async def settle(self) -> None:
         """Wait until entities have handled all stored tells and due timers, and until workflows wait or have ended.
 
-        A message whose method has failed is tried again after its back-off, and so is a step. This method does not wait
-        for that, nor for a `Rate` that is used up; `advance` does.
+        This does not wait for the retry of a failed message or step. It does not wait for a step whose `Rate` is used up,
+        either. Call `advance` to skip these delays.
 
         Raises:
             UnknownActorError: a message waits for a type that is not served.
@@ -304,7 +309,7 @@ class TestSystem(ClusteredActorSystem):
     def _next_delay(self) -> float | None:
         """Return the seconds until the next stored timer or rate-limited step is due; None if there is none.
 
-        The result is 0 if one has become due since the last `settle`.
+        The result is 0 if such a timer or step has become due since the last `settle`.
         """
         [(delay,)] = self._database.execute(NEXT_DUE, (self._settled_at,))
         delays = [line.due - self._rate_time() for line in self._rate_lines] + ([] if delay is None else [delay])
@@ -341,7 +346,10 @@ class TestSystem(ClusteredActorSystem):
             await self.advance(max(0.0, min(delays)) + 0.001)
 
     async def _due_messages(self) -> list[DueMessage]:
-        """The first due message of each entity, unless it waits behind a message that has failed."""
+        """Return the first due stored message of each entity.
+
+        Messages that have to wait for the retry of a failed message are left out.
+        """
         first: dict[tuple[str, str], DueMessage] = {}
         after = None
         while found := await self.store.waiting(after, BATCH):
@@ -384,7 +392,7 @@ class TestSystem(ClusteredActorSystem):
         )
 
     async def _wait_for_one(self, due: list[DueMessage]) -> None:
-        """Wake the recipients of some messages, and wait until one of them has handled a message or has failed."""
+        """Wake the recipients of the messages in ``due``, and wait until one of these messages is handled or has failed."""
         with anyio.move_on_after(STALL_TIMEOUT):
             polls = 0
             while set(due) <= set(await self._due_messages()):

@@ -150,9 +150,10 @@ def _refuse_running_loop() -> None:
 
 
 def _in_other_orders(first: _Run, limit: int) -> list[_Run]:
-    """Run the scenario without faults in other orders of its steps. Returns up to ``limit`` runs, including ``first``.
+    """Repeat the scenario of the run ``first`` without faults, and let its concurrent steps finish in different orders.
 
-    Orders that differ from the first one in few and early choices have priority.
+    Returns up to ``limit`` runs, including ``first``. The orders with the fewest differences from ``first`` are tried
+    first.
     """
     __tracebackhide__ = True
     runs, waiting = [first], deque(first.record.order.variations())
@@ -205,7 +206,7 @@ class _Progress:
 
 @contextmanager
 def _without_logs() -> Generator[None]:
-    """Silence the package's loggers. Each further run would repeat the lines of the first one, and add its crash."""
+    """Silence the package's loggers during the block, so that repeated runs of a scenario do not flood the log."""
     logger = logging.getLogger("casty_trio")
     level = logger.level
     logger.setLevel(logging.CRITICAL)
@@ -300,9 +301,9 @@ class _Run:
 
 
 def _has_only_other_random_values(run: _Run, expected: Sequence[_Run]) -> bool:
-    """Whether a run differs from the expected ones only because a repeated step has drawn new random values.
+    """Whether ``run`` differs from ``expected`` only because a step drew new random values when a crash repeated it.
 
-    To find out, the scenario runs again, and the repeated attempt gets the values of the run without a crash.
+    This may run the scenario once more, with the same random values for the repeated step as in the run without a crash.
     """
     record = run.record
     repeats = {call_id: number for (_, call_id), number in run.repeated_steps(expected[0]).items()}
