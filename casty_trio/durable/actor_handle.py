@@ -67,7 +67,7 @@ class ActorHandle:
     # --- The mailbox and the stash ------------------------------------------------------------------------------------
 
     def read_stored_messages_next(self) -> None:
-        """Let the actor read its messages from the store before it handles another one."""
+        """Make the actor read its messages from the store before it handles the next message of its mailbox."""
         self._cell.ref.put_next([MESSAGES_WAITING])
 
     def drop_read_requests(self) -> None:
@@ -93,7 +93,7 @@ class ActorHandle:
         return (item.slot for item in self._cell.mailbox.items if type(item) is AskedMessage)
 
     def queued_keys(self, limit: int) -> list[AskKey]:
-        """The idempotency keys of the asks among the first items of the mailbox."""
+        """The idempotency keys of the asks among the first ``limit`` items of the mailbox."""
         messages = (item.message for item in islice(self._cell.mailbox.items, limit) if type(item) is AskedMessage)
         return [message.key for message in messages if type(message) is KeyedMessage]
 
@@ -125,7 +125,7 @@ class ActorHandle:
         slot.held_by = self._cell.current
 
     def drop_stashed_copy(self, slot: ReplySlot) -> None:
-        """Remove the earlier copy of a repeated ask from the stash, if it is there."""
+        """Remove the stashed copy of the ask ``slot``, which its caller has sent again. Without a copy, nothing happens."""
         if self._cell.extras.used_stash is not None:
             self._cell.extras.used_stash.drop_repeated(slot)
 

@@ -37,7 +37,10 @@ class EndedClaims:
             self._claims[actor.key] = actor.changes.claim
 
     def discard(self, key: Key) -> bool:
-        """Keep the claim of an actor from being released, because it starts again. Returns whether a release was pending."""
+        """Cancel the pending release of the claim of the actor ``key``, which starts again.
+
+        Returns whether a release was pending.
+        """
         return self._claims.pop(key, None) is not None
 
     async def release(self) -> None:

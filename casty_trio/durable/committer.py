@@ -100,9 +100,9 @@ class Committer:
         return self._changed
 
     def update_actor(self, actor: DurableActor) -> None:
-        """Schedule a commit if an actor has unstored changes.
+        """Schedule a commit if ``actor`` has unstored changes.
 
-        If it has none and has stopped, remove it from the running actors, and schedule the release of its claim.
+        A stopped actor without unstored changes is removed from the running actors. The release of its claim is scheduled.
         """
         if actor.changes:
             self._changed.setdefault(actor, 0)
@@ -124,10 +124,10 @@ class Committer:
                 self._wakeup = anyio.Event()
 
     async def _store_changes(self, actors: list[DurableActor]) -> None:
-        """Try once to commit the pending changes of some actors.
+        """Try once to commit the pending changes of ``actors``.
 
-        If some have a commit in doubt, only find out whether it has taken effect. An actor stops if the store keeps refusing
-        its data.
+        If any of the actors has a commit in doubt, this call commits nothing. It only finds out the outcome of that commit.
+        An actor stops if the store keeps refusing its data.
         """
         in_doubt = [actor for actor in actors if actor.changes.is_in_doubt]
         commits = [] if in_doubt else self._next_commits(actors)
@@ -185,7 +185,10 @@ class Committer:
                 self._lose(actor, is_in_doubt=True)
 
     def check_claims(self) -> None:
-        """Stop all actors whose states another owner has loaded. Without this, they notice it only at their next change."""
+        """Stop all actors whose states another owner has claimed.
+
+        Without this check, an actor notices that it has lost its claim only at its next commit.
+        """
         self._unchecked = list(self._actors.values())
         self._wakeup.set()
 
@@ -269,8 +272,8 @@ class Committer:
 def _allow_repetitions(actor: DurableActor, *, is_in_doubt: bool) -> None:
     """Mark the actor's open asks from local callers as safe to send again, to the actor's next owner.
 
-    ``is_in_doubt`` is whether the last commit may have taken effect. Then the asks that made its changes are marked only if
-    they have an idempotency key, as nested calls do. Otherwise, they could take effect twice.
+    ``is_in_doubt`` is whether the last commit may have taken effect. If so, the asks of that commit that have no idempotency
+    key are not marked, because they could take effect twice.
     """
     cell, changed = actor.cell, [slot for change in actor.changes for slot in change.asks]
     in_doubt = {id(slot) for slot in actor.changes.sent_asks() if is_in_doubt and slot.key is None}

@@ -33,13 +33,16 @@ from casty_trio.serialization.state_codec import stored_name
 from casty_trio.stores.records import StoredReply
 
 MAX_CHANGES: Final = 256
-"""Unstored changes at which an actor waits for the store. Replies of messages that change nothing have a similar limit."""
+"""The number of unstored changes at which an actor pauses until the next commit.
+
+It also pauses when so many replies of read-only messages wait for its newest change.
+"""
 
 NO_KEYS: Final[set[AskId]] = set()
 """The shared empty set for actors that have looked up no idempotency keys. Never add to it."""
 
 Result: TypeAlias = Behavior[Any] | Awaitable[Any] | None
-"""The result of a handler for the cell."""
+"""Tells the cell how to continue after a message: with a next behaviour, after an awaitable, or unchanged (None)."""
 
 
 class MessageHandler:
@@ -104,10 +107,11 @@ class MessageHandler:
         return None if is_stored else self.handle(None, message)
 
     def _handle_in_doubt(self, in_doubt: InDoubtMessage) -> Result:
-        """Handle a tell that the previous owner has handled, too, without learning whether its commit succeeded.
+        """Handle a tell that the previous owner has handed over, because its commit for this tell was in doubt.
 
-        The loaded row decides. If the commit has failed, the handler runs. If it has succeeded, the message is dropped. If
-        later commits hide the result, the message becomes a dead letter.
+        The number of the last commit in the loaded row shows the outcome of that commit. If it has failed, the handler runs
+        again. If it has succeeded, the tell is dropped. If another owner has committed since, the outcome is unknown, and
+        the tell becomes a dead letter.
         """
         try:
             message = self._storage.codec.decode(in_doubt.message)
@@ -121,7 +125,7 @@ class MessageHandler:
         return None
 
     async def _reply_again(self, message: object, slot: ReplySlot, ask_id: AskId) -> Result:
-        """Repeat the reply to an ask that was handled before, or handle it now."""
+        """Send the stored reply to an ask that may be a duplicate. If the store has no usable reply, run the handler."""
         stored = await self._read_reply(ask_id)
         if slot.closed:  # the asker has given up, or repeats the message once more
             return None
@@ -135,15 +139,16 @@ class MessageHandler:
         return await self._repeat_ask(message, slot, ask_id)
 
     async def _read_reply(self, ask_id: AskId) -> bytes | None:
-        """Read the stored reply to an ask; None if there is none.
+        """Read the stored reply to the ask ``ask_id``; None if there is none.
 
-        To save queries, this also looks up the idempotency keys of the next asks in the mailbox, and remembers those without
-        a reply. That result stays valid, because only this actor stores replies for these keys.
+        The same query looks up the idempotency keys of the next asks in the mailbox. The keys without a stored reply are
+        cached, so that their asks need no query.
         """
         await self._actor.wait_stored()
         waiting = {keyed_ask_id(self._actor.key, key) for key in self._cell.queued_keys(REPLY_BATCH - 1)} - {ask_id}
         ask_ids = [ask_id, *sorted(waiting)]
         stored, *others = await self._storage.read_replies([format_ask_id(each) for each in ask_ids])
+        # The cache stays valid, because only this actor stores replies for these keys.
         self._unused_keys = {each for each, found in zip(ask_ids[1:], others, strict=True) if found is None} or NO_KEYS
         return stored
 
@@ -241,9 +246,10 @@ class MessageHandler:
         return None
 
     def _attempt(self, ask_id: AskId | None) -> Attempt | None:
-        """Return the actor and the id of its current message, under which crashes are counted to find poison messages.
+        """Return the actor and the id of its current message. Crashes are counted under this pair, to find poison messages.
 
-        The result is None if the message is neither stored nor an ask with an id, because it is never delivered again.
+        The id is the position of a stored message, or else ``ask_id``. Without either, the result is None: such a message is
+        never delivered again.
         """
         item = self._inbox.current
         message_id: int | AskId | None = ask_id if item is None else item.stored.position
@@ -259,7 +265,10 @@ class MessageHandler:
             repeat_or_fail(slot, loss)
 
     def _read_again(self) -> None:
-        """Let the actor read the current stored message again, if there is one, after its handler was cancelled."""
+        """Make the actor read the current message from the store again, after its handler was cancelled.
+
+        Nothing happens if the message did not come from the store.
+        """
         if self._inbox.current is not None:
             self._inbox.forget_unhandled()
             self._cell.read_stored_messages_next()
@@ -300,7 +309,8 @@ class MessageHandler:
     def _remove_messages(self, outcome: Outcome, cause: StoredItem | None) -> None:
         """Bring the timers and the inbox in memory up to date after a handler has changed timers or deleted the state.
 
-        ``cause`` is the stored message that was handled, if any. An erasure spares the messages that were stored after it.
+        ``cause`` is the stored message that was handled, if any. If ``outcome`` deletes the actor's waiting messages, this
+        method limits the deletion to the positions up to that of ``cause``.
         """
         if outcome.cancels_timers:  # this cancels the earlier timers, but not those of this handler
             self._cell.cancel_timers(self._inbox.timers)
@@ -381,7 +391,11 @@ class MessageHandler:
             del error, failure  # their traceback refers to this frame: leave no cycle
 
     async def _raise_when_stored(self, failure: Exception, slot: ReplySlot | None) -> None:
-        """Wait until the earlier changes are stored, and raise a failure. If they are lost, the ask is repeated or fails."""
+        """Wait until all pending changes of the actor are stored, and raise ``failure``.
+
+        If the changes are lost and the message is an ask (``slot``), nothing is raised. The ask is sent again if that is
+        safe, and fails otherwise.
+        """
         # The error may follow from changes that are not stored yet. Also, the caller may try again as soon as it has the
         # error. Then any owner has to find the record of this attempt.
         await self._actor.wait_stored()

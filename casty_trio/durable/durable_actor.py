@@ -168,7 +168,10 @@ class DurableActor:
         self.cell_handle.on_changes_lost(error)
 
     def told_messages(self) -> list[object]:
-        """The messages, other than asks, that another owner has to handle if this one stores no more changes."""
+        """Return the tells whose effects are not committed yet, so that the actor's next owner can handle them again.
+
+        A tell whose commit is in doubt is wrapped in an `InDoubtMessage`. It becomes a dead letter if it cannot be encoded.
+        """
         items: list[object] = []
         for message, commits in self.changes.told():
             try:
@@ -220,7 +223,7 @@ class DurableActor:
         self.changes.is_empty, self._claim_expires = True, -math.inf
 
     def renew_snapshot(self) -> None:
-        """Queue a snapshot of the current state for the next commit, to replace one that this program cannot use."""
+        """Queue a snapshot of the current state for the next commit. It replaces a snapshot that this program cannot use."""
         outcome = Outcome(self.changes.revision)
         new_state = self.state.add_snapshot(outcome, self.state.value)
         if outcome.has_snapshot:
@@ -232,7 +235,7 @@ class DurableActor:
         return any(each is slot for outcome in self.changes for each in outcome.asks)
 
     def has_timer(self, name: str) -> bool:
-        """Whether a timer waits in the store, or will wait there after the commit."""
+        """Whether the timer ``name`` is in the store, or will be stored by a pending commit."""
         return name in self.inbox.timers
 
     def expire_claim(self) -> None:
@@ -251,7 +254,8 @@ class DurableActor:
     def is_storing(self) -> bool:
         """Whether the actor still has something to write to the store.
 
-        That is a change, or the removal of the mark that a handler is running, which another owner would count as a crash.
+        That is an unstored change, or the record that its attempt to handle a redelivered message has ended. Without this
+        record, the next owner would count the attempt as a crash.
         """
         return bool(self.changes) or self.attempts.is_ending(self)
 
@@ -266,10 +270,8 @@ class DurableActor:
         self._on_changed(self)
 
     async def _read_messages(self, limit: int) -> list[StoredMessage]:
-        """Wait until the pending changes are committed, and then read the actor's messages from the store.
-
-        An earlier read would return messages that are handled already.
-        """
+        """Wait until the pending changes are committed, and then read the actor's messages from the store."""
+        # Before the commit, the store would return messages that are handled already.
         await self.wait_stored()
         return await self._read_from_store((self.key, limit))
 

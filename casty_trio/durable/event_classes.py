@@ -42,7 +42,7 @@ class EventClasses:
         self._typed_dicts = [] if dict in types else [fields_of(each) for each in types if is_typed_dict(each)]
 
     def selects(self, name: str) -> bool | None:
-        """Whether the reader decodes the events with a wire name; None if this program does not know their class."""
+        """Whether the reader decodes the events with the wire name ``name``; None if this program lacks their class."""
         cls = self._codec.registry.class_named(name)
         if cls is None and name in self._subclasses:
             cls = self._subclasses[name]

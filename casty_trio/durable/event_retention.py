@@ -28,13 +28,13 @@ if TYPE_CHECKING:
     from casty_trio.actors.runtime import ActorRuntime
 
 GRACE: Final = 10.0
-"""Seconds for which readers can get an event at least, whatever the retention and the clocks are."""
+"""The minimum seconds between the commit of an event and its deletion, so that readers can get it with any retention."""
 
 MAX_PAUSE: Final = 3600.0
-"""Seconds between two searches at most. The pause is a tenth of the shortest retention."""
+"""The maximum seconds between two searches for old events. The usual pause is about a tenth of the shortest retention."""
 
 PAGE_PAUSE: Final = 1.0
-"""Seconds after each `BATCH` of actors, so that a search hardly delays commits."""
+"""Seconds for which the search for old events pauses after each `BATCH` of actors, so that it hardly delays commits."""
 
 WARN_AFTER: Final = 600.0
 """Seconds for which a projection may delay the deletion of events without a warning."""

@@ -18,7 +18,10 @@ PAGE_EVENTS: Final = 500
 """The largest number of events in one reply."""
 
 PAGE_BYTES: Final = 256 * 1024
-"""The size of the events in one reply, unless it has only one. It is also at most half of the limit for a message."""
+"""The maximum bytes of the events in one reply. A single event may be larger.
+
+Half of the size limit for a message applies instead, if that is lower.
+"""
 
 
 class _Readers:
@@ -91,7 +94,11 @@ class Histories:
             readers.committed = anyio.Event()
 
     async def _share_query(self, readers: _Readers, key: tuple[str, str], after: int) -> StoredHistory:
-        """Read the events of an actor after a revision. Concurrent readers share a query that starts after their calls."""
+        """Read the events of the actor ``key`` after the revision ``after``.
+
+        Concurrent calls with the same ``after`` share one query. A call never gets the result of a query that has started
+        before the call.
+        """
         earlier = readers.queries
         readers.reading += 1
         try:

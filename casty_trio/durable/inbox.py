@@ -30,8 +30,11 @@ RETRY_DELAYS: Final = tuple(min(2.0**number, MAX_RETRY_DELAY) for number in rang
 """Seconds between the attempts to handle a stored message, together about an hour. Then the message is set aside."""
 
 RECURRING: Final = " (recurring)"
-"""The end of the name of a timer that only sets other timers; see `entities.recurring_timers`. It runs no code of the
-program. So it does not wait behind a message that has failed, and is never suspected of a crash."""
+"""The suffix in the name of the internal timer that drives a recurring timer; see `entities.recurring_timers`.
+
+This timer only sets other timers, and runs no code of the program. So it does not wait behind a message that has failed, and
+is never suspected of a crash.
+"""
 
 RETRY_ADVICE: Final = "After a correction, send it again with 'python -m casty_trio state retry STORE %d'"
 
@@ -109,7 +112,7 @@ class ActorInbox:
         return (stored.position in self._repeated or stored.attempts > 0) and not stored.name.endswith(RECURRING)
 
     def has(self, position: int) -> bool:
-        """Whether the actor has read a stored message, and has not handled it."""
+        """Whether the actor has read the stored message at ``position``, and has not handled it yet."""
         return position in self._unhandled
 
     def waiting(self) -> list[object]:
@@ -117,7 +120,10 @@ class ActorInbox:
         return [bare_message(item.message) for item in self._unhandled.values()]
 
     async def read(self) -> None:
-        """Put the waiting messages at the front of the mailbox, and set timers for those that are due later."""
+        """Read the actor's due messages from the store, and put them at the front of the mailbox.
+
+        Each stored timer that is not due yet gets a timer in memory.
+        """
         self._actor.drop_read_requests()
         limit = MAX_MESSAGES + len(self._unhandled)
         found = await self._read(limit)
@@ -147,7 +153,7 @@ class ActorInbox:
     def _decode_first(self, messages: list[StoredMessage]) -> list[object]:
         """Decode and return as many of the first messages as the mailbox's memory limit allows.
 
-        The others stay in the store for the next read.
+        The remaining messages stay in the store for the next read.
         """
         items: list[object] = []
         load = MessageLoad(math.inf, min(self._actor.max_bytes, MAX_MEMORY))
@@ -220,10 +226,10 @@ class ActorInbox:
         self._unhandled.clear()
 
     def failed(self, item: StoredItem, outcome: Outcome, failure: BaseException) -> None:
-        """Record in ``outcome`` that the handler of a stored message has failed, and log it.
+        """Record in ``outcome`` that the handler of the stored message ``item`` has failed.
 
-        The commit schedules the next attempt, or sets the message aside after the last one. Later messages are read
-        again.
+        The commit schedules a retry. When `RETRY_DELAYS` is used up, it sets the message aside instead. The first and the
+        last failure are logged. All unhandled messages are dropped from memory, and the next read returns them again.
         """
         # The delay is stored, so the back-off survives a move of the entity.
         stored: StoredMessage = item.stored

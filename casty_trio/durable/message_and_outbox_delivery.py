@@ -44,8 +44,10 @@ if TYPE_CHECKING:
     from casty_trio.serialization.state_codec import StateCodec
 
 SEARCH_INTERVAL: Final = 1.0
-"""Seconds between two searches for messages that nobody has read. A search ends when it has woken `BATCH` actors, because
-all of them load their state then."""
+"""Seconds between two searches of the store for due messages that their actors have not read.
+
+A search ends when it has woken `BATCH` actors, because each woken actor loads its state.
+"""
 
 FULL_SEARCH_INTERVAL: Final = 60.0
 """Seconds after which the searches start with the oldest message again. That is rare, because millions of messages may
@@ -142,7 +144,10 @@ class StoredMessageDelivery:
         self._has_more_actors = True
 
     def wake_actor(self, kind: str, entity_id: str, position: int) -> bool:
-        """Ask an actor to read a stored message. Returns False if it is on another node, or has the message already."""
+        """Tell an actor to read the stored message at ``position``.
+
+        Returns False if this node does not host the actor, or if the actor has read the message already.
+        """
         actor = self._actors.get((kind, entity_id))
         if actor is None:
             return bool(kind) and self._wake_entity(kind, entity_id)  # other actors read their messages when they start
@@ -152,12 +157,14 @@ class StoredMessageDelivery:
         return True
 
     async def search(self) -> None:
-        """Wake the actors of this node whose messages nobody has read, for example because their sender has crashed.
+        """Search the store regularly for due messages, and wake their actors on this node, until the system stops.
 
-        Any number of messages may wait for actors that cannot start. So each search continues where the last one has ended.
-        Otherwise, these messages could hide the later ones. After the newest message, the searches start with the oldest
-        one again: once a minute, or earlier if this node has got another shard.
+        This delivers the messages whose sender has crashed after its commit, and the rows of the outbox. Each search
+        continues where the previous search has ended. After the newest message, the searches return to the oldest message
+        once a minute, or after `request_full_search`.
         """
+        # Any number of messages may wait for actors that cannot start. Without the cursor `last`, they could hide all newer
+        # messages.
         last, restart_at, woken = None, current_time() + FULL_SEARCH_INTERVAL, 0
         has_backlog = await self._move_outbox()
         while True:

@@ -96,7 +96,7 @@ class Outcome(msgspec.Struct, eq=False):
 
     @property
     def added_bytes(self) -> int:
-        """The size of the events, messages and replies. The state does not count, because a commit has only the last one."""
+        """The size of the events, messages and replies. The state does not count: a commit stores only the newest state."""
         size = sum(map(len, self.events))
         for stored in (*self.messages, *filter(None, self.timers.values())):
             size += len(stored.message)
@@ -111,7 +111,10 @@ class Outcome(msgspec.Struct, eq=False):
 
     @property
     def cancels_timers(self) -> bool:
-        """Whether all earlier timers are cancelled. An erasure does this even if it comes with a new state."""
+        """Whether the commit cancels all timers that the actor had before this message.
+
+        That is so if the handler has deleted the state, or has erased the actor's events and messages (``erases_until``).
+        """
         return self.deletes_state or self.erases_until != 0
 
     def removes(self, stored: StoredMessage) -> bool:

@@ -12,8 +12,10 @@ from casty_trio.durable.outcome import Outcome
 from casty_trio.stores.records import UNCHANGED, StateClaim, StateCommit, StoredState
 
 MAX_SHARED_BYTES: Final = 8 * 1024 * 1024
-"""Bytes that further changes of an actor may add to a commit. A larger commit could reach the time limit of the store in
-each attempt, although each of its changes would pass."""
+"""The maximum bytes that one commit takes from an actor's pending changes, not counting the oldest change.
+
+A larger commit could reach the time limit of the store in each attempt, although each change alone would pass.
+"""
 
 
 def combine(changes: list[Outcome]) -> Outcome:
@@ -66,7 +68,10 @@ class PendingCommits(list[Outcome]):
         self._singles = 0  # the number of changes that get a commit of their own; see `refused`
 
     def use_claim(self, claim: StateClaim, stored: StoredState) -> None:
-        """Adopt a new claim, and the revision of the row that it has found. Call this only when all changes are stored."""
+        """Use ``claim`` for further commits, and continue from the revision of the claimed row ``stored``.
+
+        Call this only when all changes are stored.
+        """
         self.claim: StateClaim = claim
         self.revision: int = stored.revision
         self.loaded_revision: int = stored.revision
@@ -89,9 +94,9 @@ class PendingCommits(list[Outcome]):
         return bool(changes)
 
     def next_commit(self, at: float, number: int) -> StateCommit:
-        """Combine the oldest changes into the next commit.
+        """Combine the oldest changes into the next commit, which counts as in doubt until the store replies.
 
-        A change that erases the past is always the first of its commit.
+        A change that erases the actor's events and messages is never combined with older changes.
 
         Parameters:
             at: time in seconds since 1970.
@@ -138,17 +143,18 @@ class PendingCommits(list[Outcome]):
     def refused(self, *, was_alone: bool) -> None:
         """Record that the store has refused the data of the current commit, which has had no effect.
 
-        ``was_alone`` is whether the transaction had no commits of other actors. Then the cause is one of this actor's
-        changes, so they are committed one by one to find it.
+        ``was_alone`` is whether the transaction had no commits of other actors. If so, the changes of the refused commit are
+        next committed one by one, to find the change that the store refuses.
         """
         self.is_in_doubt = False
         if was_alone:
             self._singles = max(self._singles, self._sent)
 
     def renewed_claim(self) -> StateClaim:
-        """Return a claim that replaces the current one after a commit in doubt. Repeated calls return the same claim.
+        """Return a claim with a new number, to resolve a commit in doubt. Repeated calls return the same claim.
 
-        Once the store has written it, that commit can no longer take effect, and the row shows whether it has.
+        Once the store has written this claim, the commit can no longer take effect. The claimed row shows whether the commit
+        was stored before.
         """
         # With ``previous``, the store refuses it if another owner has the row. Otherwise, an old owner could stop the
         # current one.
@@ -161,8 +167,8 @@ class PendingCommits(list[Outcome]):
             stored: the row that the claim has found; None if the store has refused the claim.
 
         Returns:
-            The changes of the commit if it has taken effect. Otherwise none. Then the changes have to be committed again,
-            unless `is_lost` is set.
+            The changes of the commit if it has taken effect. Otherwise, the list is empty, and the changes stay pending. If
+            another owner has taken the row, `is_lost` is set.
         """
         self.claim, self.is_in_doubt = replace(self.claim, number=self._number), False
         if stored is not None and stored.last_commit == self._number:
@@ -178,9 +184,10 @@ class PendingCommits(list[Outcome]):
         return [change.asks[0] for change in self[: self._sent] if change.is_caused_by_ask]
 
     def told(self) -> Iterator[tuple[object, tuple[int, int] | None]]:
-        """Yield the told messages of all unstored changes, each with a pair of commit numbers or with None.
+        """Yield each tell whose effects are not committed yet, as ``(message, commits)``.
 
-        A message gets the pair if its commit is in doubt: the number of this commit, and that of the last stored commit.
+        ``commits`` is usually None. If the tell's commit is in doubt, it has the number of that commit and the number of the
+        last confirmed commit.
         """
         for place, change in enumerate(self):
             commits = (self._number, self._last_commit) if self.is_in_doubt and place < self._sent else None

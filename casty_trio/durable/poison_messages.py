@@ -41,12 +41,16 @@ if TYPE_CHECKING:
     from casty_trio.durable.store_calls import StoreCalls
 
 FOLLOW_UP: Final = 1.0
-"""Seconds for which an attempt lasts at most after its handler, if a task or another actor still has to reply to the ask.
+"""The maximum seconds to wait for the reply to a redelivered ask after its handler has returned.
 
-Such work would delay all other repeated attempts. So they wait for it only in the last attempt of the message."""
+A task or another actor may still send this reply. A crash during the wait is blamed on the ask.
+"""
 
 MAX_TURN: Final = 30.0
-"""Seconds for which the last attempt of a method makes other repeated attempts wait: the default time limit of methods."""
+"""The maximum seconds for which the last allowed attempt of a redelivered call delays other redelivered messages.
+
+This equals the default time limit of methods.
+"""
 
 POLL_INTERVAL: Final = 0.01
 """Seconds between two checks whether the work for a recorded attempt has ended."""
@@ -156,11 +160,11 @@ class Attempts:
         *,
         awaits_method: bool = True,
     ) -> None:
-        """Start a task that clears the stored count of attempts for a message, when the work for the message has ended.
+        """Start a task that resets the stored count of attempts for ``message_id``, when the work for the message has ended.
 
-        The task waits for the running method if ``awaits_method``, and then at most `FOLLOW_UP` seconds while
-        ``is_working()``. At its end, it closes ``turn``, which may hold the semaphore that other redelivered messages wait
-        for.
+        With ``awaits_method``, the task first waits for the entity method that handles the message. It also waits until
+        ``is_working()`` is False, for at most `FOLLOW_UP` seconds. At its end, it closes ``turn``. This stack may hold the
+        semaphore that lets a node handle only one redelivered message at a time.
         """
 
         async def end() -> None:
@@ -190,7 +194,10 @@ class Attempts:
         return attempt if attempt is not None and attempt[0].attempts is self else None
 
     def record_blocking(self, attempt: Attempt) -> None:
-        """Record an attempt that blocks the event loop. The thread of the watchdog calls this."""
+        """Count an attempt in the store for a message whose handler blocks the event loop, to detect a poison message.
+
+        The thread of the watchdog calls this. The count is reset if the event loop continues.
+        """
         actor, message_id = attempt[0], _id_of(attempt[1])
         self._ending.append((actor, message_id))
         try:
@@ -213,10 +220,10 @@ class Attempts:
 
 
 async def _wait_for_method(actor: AttemptingActor, message_id: MessageId, turn: ExitStack) -> None:
-    """Wait until the method for a message has ended, if one runs.
+    """Wait until ``actor`` runs no method for the message ``message_id``.
 
-    ``turn`` holds the semaphore that other repeated attempts wait for. It is closed early if the method takes `MAX_TURN`
-    seconds, or waits `FOLLOW_UP` seconds for one ask: the asked entity may need the semaphore.
+    ``turn`` may hold the semaphore that lets a node handle only one redelivered message at a time. This function releases it
+    after `MAX_TURN` seconds. It also releases it when an ask of the method has been open for `FOLLOW_UP` seconds.
     """
     started_at = current_time()
     asks: dict[int, tuple[float, object]] = {}  # since when each one is open; the entry keeps its `id` from being used again
@@ -225,6 +232,7 @@ async def _wait_for_method(actor: AttemptingActor, message_id: MessageId, turn: 
         assert actor.cell.task is not None  # the method runs
         asks = {key: asks.get(key, (now, ask)) for key, ask in actor.cell.task.asks.items()}
         asked_at = min((since for since, _ in asks.values()), default=now)
+        # The asked entity may need the semaphore before it can reply.
         if now - started_at >= MAX_TURN or now - asked_at >= FOLLOW_UP:
             turn.close()
         await anyio.sleep(min(FOLLOW_UP, max(POLL_INTERVAL, (now - started_at) / 20)))

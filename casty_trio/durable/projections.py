@@ -31,9 +31,12 @@ from casty_trio.stores.records import StateClaim, StoredState
 from casty_trio.stores.state_store import StateStore
 from casty_trio.stores.system_records import DELETED_EVENTS, PROJECTIONS, decode_record, record_commit, update_record
 
+# A commit for each event would not prevent repetitions either, because the read model is in another transaction.
 SAVE_INTERVAL: Final = 1.0
-"""Seconds between two commits of the position. After a crash, the events of this time are handled again. A commit for
-each event would not prevent repetitions either, because the read model is in another transaction."""
+"""Seconds between two commits of a projection's position.
+
+After a crash, the events since the last commit are handled again.
+"""
 
 LAST_SAVE_TIMEOUT: Final = 1.0
 """Seconds for which a projection that stops or fails tries to store its position."""
@@ -203,7 +206,10 @@ async def problem_of_reset(store: StateStore) -> str:
 
 
 async def reset_projection(store: StateStore, name: str, number: int) -> bool:
-    """Set the position of a projection to 0, with a random number for the claim. Returns False if it does not exist."""
+    """Set the position of the projection ``name`` to 0. Returns False if it does not exist.
+
+    ``number`` is a random number that identifies the claim of the projection's row.
+    """
     progress = decode_record(await store.read(PROJECTIONS, name), Progress)
     if progress is not None:
         await update_record(store, StateClaim(PROJECTIONS, name, number), Progress, lambda _: Progress(0, progress.tag))

@@ -57,7 +57,10 @@ class StateRecovery:
         return revision - stored.state_revision
 
     async def _load(self, actor: DurableActor, state: bytes | None, revision: int) -> int:
-        """Load a state, and replay the events after its revision until one is missing. Returns the last revision."""
+        """Load ``state`` into the actor, and replay the events after ``revision``. Returns the revision that was reached.
+
+        The replay stops early if the stored events have a gap.
+        """
         actor.state.load(state, revision)
         while revision < actor.changes.revision:
             events = await self._replays.get((actor.key, revision))

@@ -18,7 +18,7 @@ from casty_trio.stores.state_store import MAX_KEY_BYTES, is_storable
 
 
 def _storable_ids(ids: Collection[str], shard_type: str, log: PrefixedLog) -> list[str]:
-    """Return the ids that a store can keep, and log a warning for each other one, such as an id that is too long."""
+    """Return the ids that a store can keep. Each rejected id, such as an id that is too long, is logged as a warning."""
     for each in filterfalse(is_storable, ids):
         text = "%s: the entity %.200a is not remembered: ids have at most %d bytes, and no NUL characters"
         log.warning(text, shard_type, each, MAX_KEY_BYTES)

@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 MIN_KEPT: Final = 10.0
 """The shortest time for which an empty row stays, in seconds. A running actor needs some time to use its claim."""
 
+# Longer than `REPEAT_FOR`: the last repetition may arrive late, and the store's age counter may be one `AGE_STEP` ahead.
 MAX_REPLY_AGE: Final = 600.0
-"""Seconds of the age counter for which the replies to asks are kept, in case they are repeated. Longer than `REPEAT_FOR`,
-because the last repetition may arrive late, and the counter may be one `AGE_STEP` ahead."""
+"""Seconds for which the store keeps the reply to an ask, in case the ask is repeated."""
 
 
 def kept_seconds(settings: Settings) -> int:
@@ -79,7 +79,7 @@ class Cleanup:
     async def advance_age(self, seen: int, seconds: int) -> int:
         """Advance the store's counter of elapsed seconds, by which rows expire, and return its value.
 
-        ``seen`` is the result of the previous call, and ``seconds`` is the time that has passed since then.
+        ``seen`` is the result of the previous call, and ``seconds`` is the time that has passed since that call.
         """
         if seconds:  # `state rename` cannot see a system without a cluster, so each system checks the name regularly
             await self._calls.retry(self._calls.check_system)
@@ -104,7 +104,10 @@ class Cleanup:
         self._ended.add(key)
 
     async def forget_deleted(self) -> None:
-        """Search for deletions once, and let the actors of this node forget what an operator has deleted."""
+        """Reset the actors of this node whose stored state an operator has deleted, and confirm these deletions.
+
+        This reads one batch of deletions, so call it regularly.
+        """
         store = self._calls.store
         ended, self._ended = self._ended, set()
         found = await self._calls.retry(partial(checked_list, store.deletions, BATCH, of=Deletion))

@@ -50,8 +50,8 @@ def keyed_reply(
     """Build the row that stores the reply to an ask with an idempotency key.
 
     ``actor`` is the kind and id of the asked actor. ``reply`` is the deferred send of the reply; None if there is none. With
-    ``is_final``, every repetition of the ask gets this reply. Otherwise, as for a read, a calling method that has failed may
-    ask for a fresh one. Raises an `EncodeError` if the reply cannot be stored.
+    ``is_final``, every repetition of the ask gets this reply. Pass False if the ask has changed nothing: when the calling
+    method fails and is retried, the ask may run again. Raises an `EncodeError` if the reply cannot be stored.
     """
     try:
         encoded = b"" if reply is None else codec.encode(reply.args[0])

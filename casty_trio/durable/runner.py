@@ -34,9 +34,9 @@ class Runner(ABC):
         """
 
     def waits_for_commits(self, message: object) -> bool:
-        """Whether `run` may start for this message only when the earlier changes are stored.
+        """Whether all pending changes of the actor have to be committed before `run` starts for ``message``.
 
-        Code that awaits could otherwise cause an outside effect because of a change that is then lost.
+        Code that awaits could otherwise cause an outside effect that is based on a change whose commit fails.
         """
         return False
 

@@ -66,8 +66,10 @@ if TYPE_CHECKING:
     from casty_trio.serialization.state_codec import StateCodec
 
 RELEASE_INTERVAL: Final = 1.0
-"""Seconds between two releases of the claims of stopped actors. One call takes many, so that it hardly delays commits.
-The search for actors that an operator has deleted follows each release."""
+"""Seconds between two releases of the claims of stopped actors. They are released in batches, to hardly delay commits.
+
+The search for actors that an operator has deleted follows each release.
+"""
 
 
 class PersistenceService:
@@ -144,9 +146,10 @@ class PersistenceService:
         return [cell.busy_since for cell in self._loading if cell.busy_since is not None]
 
     async def find(self, query: StateQuery) -> StatePage | list[UnindexedState]:
-        """Read a page of the stored states that match a query.
+        """Read a page of the stored states that match ``query``.
 
-        If some states are not indexed yet by the fields of the query, return a list with at most one of them instead.
+        The result is a list instead if the index still lacks a field of the query. The list has one state that is not
+        indexed. It is empty if the index was completed meanwhile.
         """
         page = await self.calls.retry(partial(self._store.find, query))
         if page is not None:
@@ -242,10 +245,10 @@ class PersistenceService:
     async def check_not_stored(self, cell: ActorCell[Any]) -> None:
         """Check that an entity that starts without durability has no state in the store.
 
-        It may have one if its type is durable in the version of the program that other nodes run.
+        It may have a stored state if its type is durable in the version of the program that other nodes run.
 
         Raises:
-            UsageError: it has one, and would continue without it.
+            UsageError: it has a stored state, and would continue without it.
         """
         entity = cell.context.entity
         if not is_storable(entity.entity_id):
@@ -282,7 +285,10 @@ class PersistenceService:
     # --- Messages from other durable actors, and from fired timers ----------------------------------------------------
 
     def take_messages(self, ref: LocalRef[Any]) -> Awaitable[None] | None:
-        """Read the messages that wait for an actor in the store. The actor awaits the result before it handles others."""
+        """Return an awaitable that moves the stored messages of ``ref`` to the front of its mailbox.
+
+        The actor awaits it before its next message. The result is None for an actor that cannot have stored messages.
+        """
         cell, actor = ref.cell, ref.cell.extras.durable
         if isinstance(actor, DurableActor):
             return actor.inbox.read()
@@ -309,7 +315,8 @@ class PersistenceService:
         """Connect to the store, and run the tasks that call it. The end of the block disconnects.
 
         Raises:
-            WrongStoreError: the store belongs to another system. If it replies late, or is renamed, this ends the block.
+            WrongStoreError: the store belongs to another system. If that turns out only after the start, the error ends the
+                running block.
         """
         fail_asks = partial(
             fail_asks_during_outages, self.calls, self._actors.values(), self.committer.changed_actors, self._loading
@@ -335,14 +342,17 @@ class PersistenceService:
             await self._cleanup.forget_deleted()
 
     async def skip_time(self, seconds: int) -> None:
-        """Make all rows of the store older, and delete those that have expired. Only for tests with one node."""
+        """Make all rows of the store ``seconds`` older, and delete the expired rows. Only for tests with one node."""
         for actor in self._actors.values():
             actor.expire_claim()
         await self._cleanup.advance_age(await self._cleanup.advance_age(0, 0), seconds)
         await self._cleanup.remove_old()
 
     async def _wait_stored(self) -> None:
-        """Wait until everything is stored, before the connections close. If the time is over before, log what is lost."""
+        """Wait until all changes are stored, and release the claims of the stopped actors. This runs at shutdown.
+
+        If the wait is cancelled, the number of unstored changes is logged.
+        """
         try:
             while self.committer.changed_actors or self.attempts.is_ending():  # noqa: ASYNC110 - only once
                 await anyio.sleep(0.01)

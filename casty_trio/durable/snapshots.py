@@ -102,9 +102,9 @@ def _policy_version(behavior: Durable[Any]) -> int:
 
 
 def _fingerprint(codec: StateCodec, behavior: Durable[Any], classes: tuple[str, ...]) -> bytes:
-    """Hash the structure of the state's annotation, and of the classes with these wire names.
+    """Hash the structure of the state's annotation, and of the classes whose wire names are in ``classes``.
 
-    A class that is unknown here counts as None, so it changes the result.
+    The hash also changes if this program lacks one of these classes.
     """
     types = behavior.state_types() or (class_of(behavior.new_state()),)
     return codec.fingerprint(*types, *map(codec.codec.registry.class_named, classes))

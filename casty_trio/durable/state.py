@@ -25,7 +25,10 @@ from casty_trio.serialization.unknown_fields import UnknownFields, find_unknown_
 from casty_trio.stores.records import UNCHANGED
 
 KEPT_EVENTS: Final = 64 * 1024
-"""Bytes of events that are kept in memory beside an encoded state; more if the state is larger."""
+"""The bytes of events that an actor keeps in memory for rollbacks, before it encodes its state again and drops them.
+
+Four times the size of the encoded state applies instead, if that is more.
+"""
 
 
 class NewState(msgspec.Struct, frozen=True):
@@ -144,7 +147,7 @@ class DurableState:
             self.load(None, self._snapshot_revision)
 
     def move_to(self, revision: int) -> None:
-        """Set the revision from which the events until the next snapshot are counted.
+        """Count the events for the next snapshot from ``revision`` on.
 
         Call this when the row of an actor without a state was claimed again, because its revision may have jumped.
         """
@@ -199,7 +202,10 @@ class DurableState:
         return self.differs(self._try_encode(self.value))
 
     def advance(self, new_state: NewState, outcome: Outcome) -> None:
-        """Make the state after a successful message the current one, to which a later rollback returns."""
+        """Make ``new_state`` the current state, after a message was handled successfully. Later rollbacks return to it.
+
+        If ``outcome`` deletes the state, the initial state is loaded instead.
+        """
         if outcome.deletes_state:
             self.load(None, outcome.revision)
             return
@@ -256,7 +262,7 @@ class DurableState:
         return is_outdated(self._codec, self._behavior, encoded)
 
     def is_snapshot_due(self, revision: int) -> bool:
-        """Whether the snapshot policy wants a snapshot at this revision."""
+        """Whether the behaviour's `SnapshotEvery` requires a snapshot at ``revision``."""
         policy = self._behavior.snapshot_policy
         return policy is not None and revision - max(self._snapshot_revision, self._failed_snapshot) >= policy.n_events
 

@@ -43,8 +43,7 @@ A = TypeVar("A")
 R = TypeVar("R")
 
 RETRY: Final = Backoff(0.02, 0.25)
-"""The delays before another attempt to reach the store. They are short, because all actors wait while the change of
-one fails."""
+"""The delays before another attempt to reach the store. They are short: all actors wait while one actor's commit fails."""
 
 QUIET_TIME: Final = 5.0
 """Seconds without a failure after which the store is reported as available again. One successful call is not enough, because
@@ -143,7 +142,11 @@ class BatchQueue(dict[T, int]):
         self._has_succeeded = not self.get(batch[0])
 
     def failed(self, batch: list[T], error: StoreUnavailableError) -> bool:
-        """Record a failed call. Returns whether the store has now refused its only item `MAX_REFUSALS` times."""
+        """Record that the call for ``batch`` has failed. Returns whether the caller should give up on its item.
+
+        After a batch of several items, the next batch has only one item, and the result is False. A single item moves to the
+        end of the queue. The result is True when the store has refused this item `MAX_REFUSALS` times.
+        """
         if len(batch) > 1:
             self._size = 1
         elif batch[0] in self:
@@ -284,10 +287,11 @@ class StoreCalls:
                 await self._pause(failures)
 
     async def retry_in_background(self, call: Callable[[], Awaitable[T]], problem: str) -> T:
-        """Like `retry`, for a call that no actor waits for. A failure only causes a warning, which starts with ``problem``.
+        """Repeat ``call`` until it succeeds. Use this instead of `retry` for a call that no actor waits for.
 
-        So a system that only reads events works with a role that may not write.
+        A failure does not mark the store as unavailable. It only logs a warning, which starts with ``problem``.
         """
+        # A system that only reads events has to work with a database role that may not write.
         is_reported = False
         while True:
             await self.retry(checkpoint)  # connects
@@ -323,8 +327,8 @@ class StoreCalls:
         """Call `StateStore.commit` once.
 
         Raises:
-            StoreUnavailableError: see `attempt`. Unless it is a `RefusalError`, the commit may still take effect later,
-                until the caller renews the claims of its rows.
+            StoreUnavailableError: see `attempt`. After a `RefusalError`, the commit has had no effect. After any other
+                error, it may still take effect until the caller renews the claims of its rows.
         """
 
         async def commit() -> list[bool]:
@@ -341,7 +345,8 @@ class StoreCalls:
         """Call the store once, and connect first if necessary.
 
         Raises:
-            RefusalError: only with ``may_refuse``. Other callers cannot give up, so the store is unavailable for them.
+            RefusalError: the store refuses the data of the call, and ``may_refuse`` is set. Without this flag, a refusal
+                counts as an outage of the store.
             StoreUnavailableError: the call has failed. The error message is the reason.
         """
         if self._closed:
@@ -387,7 +392,10 @@ class StoreCalls:
                 self._has_tried.set()
 
     async def check_system(self) -> None:
-        """Register the name of this system in a new store. Raise a `ConnectionError` if the store belongs to another one."""
+        """Register the name of this system in a new store.
+
+        Raises a `ConnectionError` if the store belongs to another system.
+        """
         owner = await self.store.register_system(self._runtime.name)
         if owner != self._runtime.name:
             self.refuse_store(owner)
@@ -429,7 +437,11 @@ class StoreCalls:
                 self._runtime.publish(StoreAvailable, duration)
 
     def _failed(self, error: Exception, start: float) -> None:
-        """Record a failed call, and report the store as unavailable. Further reasons are reported at growing intervals."""
+        """Record that a call has failed with ``error``, and report the store as unavailable.
+
+        ``start`` is the time at which the call has started. During one outage, only a changed error message is reported
+        again, at growing intervals.
+        """
         self._works_since = math.inf
         is_first, self._problem = not self._problem, describe_error(error)
         self.last_problem = self._problem
@@ -481,7 +493,7 @@ class StoreCalls:
     async def wait_in_use(self) -> None:
         """Wait until the store is in use, so that a task that monitors it need not poll while the system is idle.
 
-        It is in use while a call runs, and until the end of an outage or a hang has been noted.
+        The store is in use while a call runs. It also counts as in use while it is reported as unavailable or as hanging.
         """
         if not (self._calls or self._problem) and self._hangs_since is None:
             await self._call_started.park()

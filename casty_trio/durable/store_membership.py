@@ -34,19 +34,22 @@ from casty_trio.transport.authentication import MIN_BYTES, secret_text
 T = TypeVar("T")
 
 ROUND_TIMEOUT: Final = 10.0
-"""Seconds after which the calls of one round are cancelled."""
+"""Seconds after which one read and update of the table of members is cancelled."""
 
 MIN_PAUSE: Final = 0.01
-"""Seconds between two rounds, however often the table is needed."""
+"""The minimum seconds between two reads of the table of members."""
 
 REMOVAL_TIMEOUT: Final = 2.0
-"""Seconds for which a node tries to delete its row at its end. If it fails, the others delete it."""
+"""Seconds for which a node tries to delete its row at its end. If it fails, another member deletes the row."""
 
 REPORT_AFTER: Final = 2.0
 """Seconds without a cluster after which the node logs what it waits for. It repeats this every `LOG_PERIOD` seconds."""
 
 BAD_ROUNDS: Final = 4
-"""Failed or slow rounds in a row after which the node logs the reason. It repeats this every `LOG_PERIOD` seconds."""
+"""The number of failed or slow accesses to the table of members in a row after which the node logs the reason.
+
+It repeats the line every `LOG_PERIOD` seconds.
+"""
 
 LOOPBACK_HINT: Final = (
     ". Other machines cannot reach a loopback address, which is the default with a database or pooler on localhost: if the "
@@ -222,7 +225,9 @@ class StoreMembership:
     # --- From the table to the membership -----------------------------------------------------------------------------
 
     def _apply(self, started_at: float, known: set[int]) -> None:
-        """Pass the table of members that was just read to the cluster. If it shows that this node is down, down it instead.
+        """Pass the table of members that was just read to the cluster.
+
+        If the table shows that this node is down, the node downs itself instead.
 
         ``started_at`` is the time at which the read has started. ``known`` has the uids of the members at that time: a
         member that has joined later may be missing from the table.
@@ -264,7 +269,7 @@ class StoreMembership:
     def _unlisted_seeds(self) -> list[Address]:
         """The running seed nodes that are missing from the table of members.
 
-        If this node founded a cluster beside them, there would be two with different states.
+        If this node founded a cluster beside them, there would be two clusters with different states.
         """
         listed = {row.address for row in self.table.rows}
         return [seed for seed in self._cluster.gossip.seeds if self._cluster.store.is_running(seed) and seed not in listed]
@@ -272,7 +277,7 @@ class StoreMembership:
     def _waits_for_seeds(self) -> bool:
         """Whether this node delays founding a cluster, because seed nodes that are not in the table may still reply.
 
-        They have time until the first heartbeat of this node.
+        The delay ends when this node writes its first heartbeat to the table of members.
         """
         own, listed, seeds = self._watcher.own_row, {row.address for row in self.table.rows}, self._cluster.gossip.seeds
         are_listed = bool(seeds) and listed.issuperset(seeds)

@@ -18,8 +18,11 @@ from casty_trio.stores.records import StoredMessage
 from casty_trio.stores.state_store import check_key
 
 MAX_STARTED: Final = 1_000
-"""Messages of one handler after which entities do not start immediately. Thousands would block the event loop for seconds,
-so `StoredMessageDelivery` starts them step by step."""
+"""The number of a handler's stored messages that may start their recipients immediately after the commit.
+
+`StoredMessageDelivery` starts the recipients of further messages in batches. Thousands of starts would block the event loop
+for seconds.
+"""
 
 Key: TypeAlias = tuple[str, str]
 """Kind and id under which the state of an actor is stored."""
@@ -101,8 +104,8 @@ class Transaction:
         """End the transaction successfully: add its sends and timers to the outcome, and make the new state current.
 
         Parameters:
-            is_final: whether every repetition with the same idempotency key gets this reply. With False, as for a read, a
-                calling method that has failed may ask for a fresh one.
+            is_final: whether every repetition with the same idempotency key gets this reply. Pass False if the ask has
+                changed nothing: when the calling method fails and is retried, the ask may run again.
 
         Raises:
             UsageError: a message, a timer or the reply cannot be stored. The caller has to roll back.

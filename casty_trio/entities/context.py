@@ -216,7 +216,8 @@ class EntityContext:
         """Call a method of this entity later, exactly once. The timer is stored, and starts the entity if necessary.
 
         With `Cron` or `Every`, the timer recurs until it is replaced or cancelled, whether or not its method succeeds. A
-        call that fails is tried again until the next time. Setting it again with the same times keeps its next time.
+        call that fails is tried again until the timer is next due. Setting the timer again with the same ``when`` does not
+        change when it is next due.
 
         Parameters:
             name: the name of the timer. It replaces an earlier timer with this name.
@@ -282,7 +283,7 @@ class EntityContext:
         """Remove the state, the events and the timers of this entity when the method returns.
 
         A later call finds the initial state. Tells of this method are still sent, and tells for this entity still arrive.
-        So does a timer that the method sets after this call.
+        A timer that the method sets after ``delete()`` is kept.
         """
         method = self._running("self.ctx.delete")
         method.deletes = True

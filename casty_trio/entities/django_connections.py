@@ -30,7 +30,10 @@ def with_working_connections(function: Callable[[], T]) -> T:
 
 
 async def close_broken_async_connections(failure: BaseException) -> None:
-    """After a database error in async code, check the connections of the one thread in which Django runs such queries."""
+    """Close Django's broken connections in the thread in which it runs the queries of async code.
+
+    This happens only on asyncio, and only if ``failure`` contains a database error of Django.
+    """
     database_error = getattr(sys.modules.get("django.db"), "Error", ())
     errors = [each for leaf in leaf_errors(failure) for each in (leaf, leaf.__context__)]
     if any(isinstance(each, database_error) for each in errors) and sniffio.current_async_library() == "asyncio":

@@ -27,7 +27,7 @@ PLAIN: Final = (type(None), str, bytes, int, float, date, timedelta, Enum)
 CONTAINERS: Final = (list, dict, set, deque, bytearray)
 
 MAX_SEARCHED: Final = 2_000
-"""The number of objects, nearest to the attributes first, that are searched for a replaced part of the state."""
+"""The maximum number of objects that are visited to find out whether an entity's attributes refer to an old state."""
 
 Attributes: TypeAlias = dict[str, tuple[object, int]]
 """The value of each attribute, and its length if it is a container."""

@@ -277,11 +277,9 @@ def _lost_attributes(state: object) -> list[str]:
 
 
 def may_suspend(instance: object, name: str) -> bool:
-    """Whether a method may await, and so needs a task of its own. False only if its bytecode shows that it cannot.
-
-    The method is looked up for each call, because a mock or an instrumentation may replace it. The exact types count: a
-    proxy such as that of wrapt passes for the function that it wraps.
-    """
+    """Whether the method ``name`` may await, and so needs a separate task. False only if its bytecode rules that out."""
+    # The method is looked up for each call, because a mock or an instrumentation may replace it. The exact types count: a
+    # proxy such as that of wrapt passes for the function that it wraps.
     method = getattr(instance, name)
     if type(method) is not MethodType or type(method.__func__) is not FunctionType:
         return True

@@ -118,13 +118,14 @@ class FoundEntities(AsyncIterator[tuple[str, S]]):
         """Fetch the next matching states into the buffer, in the order of their ids.
 
         A search for the default value of a field also has to find old states that were stored without this field. That takes
-        a further query. The results are merged up to the lowest id at which one of the pages ends.
+        a further query, whose results are merged in.
         """
         # A commit adds an absent field. The search for the values comes last, so that it finds such an entity.
         absent = {values: await self._read(replace(query, values=values)) for values in self._absent}
         pages = [*absent.values(), await self._read(query)]
         if self._query is not query:  # another task has got this page meanwhile
             return
+        # Only up to the lowest end of a page are the results of all queries complete.
         end = min((page.after for page in pages if page.after is not None), default=None)
         states = {entity_id: state for page in pages for entity_id, state in page.states if end is None or entity_id <= end}
         self._page.extend(sorted(states.items()))

@@ -52,11 +52,13 @@ class EntityGateway:
     async def query(
         self, type_name: str, entity_id: str, query: ShardQuery, *, is_known: bool = False, needs_owner: bool = False
     ) -> Any:
-        """Send a query about an entity type to a node that serves the type, and retry until there is a reply.
+        """Send ``query`` to a node that serves the entity type ``type_name``, and retry until there is a reply.
 
-        This node handles the query if it can. Otherwise, or with ``needs_owner``, the owner of the shard of ``entity_id``
-        does. If no node serves the type, this raises an `UnknownActorError`. With ``is_known``, for a type that has replied
-        before, it waits instead.
+        A node that serves the type handles the query itself. Other nodes send it to the owner of the shard of ``entity_id``.
+        With ``needs_owner``, it always goes to that owner.
+
+        If no node serves the type, this raises an `UnknownActorError`. With ``is_known``, it waits for such a node instead.
+        Pass this flag if a previous query about the type has had a reply.
         """
         handler = None if needs_owner else self.local_queries.get((type_name, type(query)))
         if handler is not None:

@@ -111,7 +111,10 @@ class MethodRunner(Runner):
         return self._object.instance
 
     def waits_for_commits(self, message: object) -> bool:
-        """Whether a call has to wait until the earlier changes are stored: if its method may await, unless ``pipelined``."""
+        """Whether all pending changes of the entity have to be committed before the call ``message`` runs.
+
+        That is so if the called method may await. It is never so for a class with the option ``pipelined``.
+        """
         # All effects of a method without ``await`` are held until its commit, which includes the earlier changes (E1). A
         # method with ``await`` could charge a card because of a change that is then lost.
         if self._type.options.pipelined or not isinstance(message, Call) or message.method not in self._type.methods:

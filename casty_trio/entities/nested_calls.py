@@ -181,10 +181,10 @@ class NestedCalls:
     # --- During the attempt -------------------------------------------------------------------------------------------
 
     def add(self, target: CalledMethod, fingerprint: bytes, idempotency_key: str | None) -> NestedCall:
-        """Register a nested call before it is sent, and give it a number. ``fingerprint`` is a hash of its arguments.
+        """Register a nested call before it is sent, and give it a number that identifies it in retries.
 
-        Each method of each entity has its own numbers, so a retry may call different targets in another order. An
-        ``idempotency_key`` of the program replaces the number.
+        ``fingerprint`` is a hash of its arguments. The calls of each ``target`` are numbered separately, so a retry may call
+        different targets in another order. If the program has passed an ``idempotency_key``, it replaces the number.
         """
         if idempotency_key is None:
             self._counts[target] = self._counts.get(target, 0) + 1
@@ -241,10 +241,10 @@ class NestedCalls:
     def _match(self, target: CalledMethod, number: int, fingerprint: bytes) -> CallName:
         """Choose the identity of a nested call, from which its idempotency key is derived.
 
-        If a failed attempt has called ``target`` with the same hash of arguments (``fingerprint``), that call's identity is
-        reused: concurrent calls may start in another order. Otherwise, the call gets the first number from ``number`` on
-        that is not taken.
+        ``fingerprint`` is a hash of the arguments. If a failed attempt has called ``target`` with the same hash, the
+        identity of that call is reused. Otherwise, the identity has the lowest free number that is at least ``number``.
         """
+        # The arguments decide before the number, because concurrent calls may start in another order in a retry.
         if equal := self._unmatched.get((target, fingerprint)):
             return equal.pop(0)
         while CallName(target, number) in self._sent:
@@ -254,8 +254,8 @@ class NestedCalls:
     def _check_new_call(self, target: CalledMethod, record: FailureRecord) -> None:
         """Raise an `UnsafeRetryError` if a retry calls a method on a different entity than the failed attempt did.
 
-        An example is a retry that would charge another card. ``record`` lists the calls of the failed attempts. Only those
-        count that have had an effect, and that this attempt has not repeated.
+        An example is a retry that would charge another card. ``record`` lists the calls of the failed attempts. Its calls
+        without an effect are ignored. So are the calls that the current attempt has already repeated.
         """
         if id(running_loop().current_task()) != self.task_id:
             return  # a concurrent task may still repeat the earlier call; `check_end` finds out
@@ -309,7 +309,7 @@ class NestedCalls:
             )
 
     def record_failure(self, failure: BaseException | None) -> bytes | None:
-        """Return the encoded record of the nested calls of this failed attempt and the earlier ones, for the next retry.
+        """Return the encoded record of the nested calls of all failed attempts of the method so far, for the next retry.
 
         The caller stores it. The result is None if this attempt has sent no call. ``failure`` is the exception of the
         method, if any: calls that were made while handling it count as clean-up.
@@ -336,9 +336,9 @@ def _update(
     ``earlier`` is its record so far, and ``call`` is the same call in the attempt that has just failed.
 
     Parameters:
-        last_effect: the `NestedCall.started` of this attempt's last call with an effect. That effect may depend on the
-            replies before it, so a retry has to get the same ones.
-        was_further: whether an earlier attempt has had effects that this one has not reached.
+        last_effect: when this attempt has sent its last call with an effect, as in `NestedCall.started`. If ``call`` had
+            ended before, that effect may depend on its reply. So a retry has to get the same reply.
+        was_further: whether a previous attempt has made calls with effects that this attempt has not reached.
         is_clean_up: whether the call was made while the method handled its exception. A successful retry need not repeat it.
     """
     if call.is_undone:

@@ -90,8 +90,8 @@ class RemoteMethod:
     ) -> Coroutine[Any, Any, Any]:
         """Encode the arguments now, and return a coroutine that sends the call and returns its result.
 
-        A hash of the arguments shows whether a repeated call is the same as the first one. If ``identity`` is given, it is
-        hashed instead. Pass the original values there if the arguments are encoded already.
+        A hash of the arguments shows whether a repeated call is the same as the first call. If ``identity`` is given, it is
+        hashed instead. Pass the original values as ``identity`` if the arguments are encoded already.
         """
         if (calls := stored_calls.get()) is not None:
             return calls.call(self, args, kwargs, identity)
@@ -195,8 +195,8 @@ class ProxyWrapper(ABC):
 def user_key(method: str, key: str, arguments_fingerprint: bytes, position: int = 0) -> AskKey:
     """Build the `AskKey` for a call to which the program has passed ``idempotency_key=key``.
 
-    It never equals a generated key of a nested call. Unless ``position`` is 0, the reply is kept at least as long as the
-    stored message with this position, whose handler makes the call.
+    It never equals a generated key of a nested call. ``position`` identifies the stored message whose handler makes the
+    call; 0 for none. The reply is kept at least as long as that message.
     """
     return AskKey(f"{method}/{key}", arguments_fingerprint, KEY_LIFETIME, position)
 

@@ -82,8 +82,8 @@ class RecurringTimers:
     def set(self, method: RunningMethod, name: str, when: Recurrence, call: Call) -> None:
         """Set a timer that makes ``call`` at the times of ``when``, with the commit of the running ``method``.
 
-        If a timer with this name and the same times exists, its next time stays, and a call that is already due still
-        happens.
+        If the timer ``name`` already recurs at the same times, it keeps its next due time. In that case, a call that is
+        already due still happens.
         """
         old, now, call = self._find(method, name), self._now(), replace(call, id="")
         if old is not None and have_same_times(old.when, when):

@@ -22,7 +22,7 @@ from casty_trio.serialization.type_inspection import fields_of, is_data, subclas
 WAYS_OUT: Final = frozenset({"STORE_ATTR", "STORE_SUBSCR", "STORE_SLICE", "STORE_GLOBAL", "IMPORT_NAME"})
 
 STANDARD_MODULES: Final = frozenset({"builtins", "collections", "collections.abc", "types", "typing"})
-"""The modules of containers and unions, whose methods keep nothing that an encoding does not show."""
+"""The modules of the standard containers and unions. Their classes hide no data, so their members need no inspection."""
 
 
 def is_contained(instance: object, name: str, state_members: frozenset[str] | None) -> bool:

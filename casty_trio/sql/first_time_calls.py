@@ -29,8 +29,9 @@ FIND: Final = f"SELECT to_regclass('{TABLE}') IS NOT NULL, has_schema_privilege(
 LOCK: Final = "SELECT 1 FROM pg_advisory_xact_lock(7215110332)"
 """Waits for another transaction that creates the table. ``IF NOT EXISTS`` alone would fail when that one commits."""
 
+# Without ON CONFLICT, a violated constraint would abort the transaction on PostgreSQL.
 RECORD: Final = f"INSERT INTO {TABLE} (call_id) VALUES (:call_id) ON CONFLICT DO NOTHING RETURNING 1"
-"""Waits for an open transaction with the same id. A violated constraint would abort the transaction on PostgreSQL."""
+"""Inserts the id of a call, and returns a row only if the id is new. It waits for an open transaction with the same id."""
 
 PRUNE: Final = {
     "postgresql": f"DELETE FROM {TABLE} WHERE recorded_at < now() - make_interval(secs => :seconds)",

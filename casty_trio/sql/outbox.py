@@ -155,7 +155,8 @@ class Outbox:
     ) -> Coroutine[Any, Any, None]:
         """Send a message to a workflow if the transaction commits. Await it. It raises the errors of `start`.
 
-        If the workflow does not exist or its inbox is full, the message is set aside. After its end, it is a dead letter.
+        If the workflow does not exist or its inbox is full, the message is set aside. A message for a workflow that has
+        ended is a dead letter.
 
         Examples:
             >>> await outbox.send(session, Checkout, order.id, Approval(by="ann"))

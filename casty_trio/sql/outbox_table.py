@@ -170,10 +170,11 @@ class PostgresOutbox(OutboxTable):
         outcome.result()
 
     def _find_place(self, database: Row, outdated: _Place | None) -> None:
-        """Connect to the store, create the outbox table if it is missing, and cache its location. The caller holds the lock.
+        """Connect to the store, create the outbox table if it is missing, and cache the table's qualified name.
 
-        ``database`` identifies the database of the user's session; a store in another one raises a `SettingsError`. Nothing
-        happens if the cache has a location in this database, other than ``outdated``.
+        ``database`` identifies the database of the user's session. A store in another database raises a `SettingsError`.
+        ``outdated`` is a cache entry that must not be reused. Nothing happens if a newer entry for ``database`` exists. The
+        caller holds the lock of the cache.
         """
         from casty_trio.stores.postgres_connection import qualify
 
@@ -226,7 +227,8 @@ async def _insert(driver: Driver, table: str, messages: Sequence[StoredMessage])
 
 
 def _is_same_file(first: str, second: str) -> bool:
-    """Whether two paths name the same file. It opens neither: closing it would end SQLite's locks in this process."""
+    """Whether two paths name the same file."""
+    # Neither file is opened: closing it would end SQLite's locks in this process.
     try:
         return bool(first) and Path(first).samefile(second)
     except FileNotFoundError:

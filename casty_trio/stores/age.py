@@ -24,7 +24,10 @@ AGE_STEP: Final = 30
 """The largest step of the counter, in seconds. A row may be this much younger than the counter shows."""
 
 FIRST_STEP: Final = 2
-"""The first interval of a node, in seconds. The intervals double, so that programs that run only briefly count, too."""
+"""Seconds after its start at which a node first advances the age counter.
+
+This is short, so that programs that run only briefly count, too. The intervals double up to `AGE_STEP`.
+"""
 
 
 async def count_age(advance: Callable[[int, int], Awaitable[int]], remove_old: Callable[[], Awaitable[None]]) -> NoReturn:

@@ -81,7 +81,10 @@ class BulkAccess(ABC):
 
     @abstractmethod
     def set_last_position(self, position: int) -> None:
-        """Set the sequences: new events get positions after this one, and new messages after the last stored message."""
+        """Set the sequences, so that new events get positions after ``position``.
+
+        New messages get positions after the last stored message.
+        """
 
 
 @contextmanager

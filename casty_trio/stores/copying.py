@@ -24,14 +24,16 @@ Progress: TypeAlias = Callable[[str, int, int], None]
 """Gets the name of a table, the number of its rows that are copied, and the number of all its rows."""
 
 NOT_COPIED: Final = frozenset({"casty_store", "casty_cluster", "casty_member", "casty_deletion"})
-"""The id, the secret, the members, and the notices for them. Nodes of the source must not mix with nodes of the copy.
-Of ``casty_cluster``, only the name of the system is copied."""
+"""The tables that are not copied: the store's id, the cluster's secret, its members, and the notices of deletions.
+
+So nodes of the source cannot mix with nodes of the copy. Of ``casty_cluster``, only the name of the system is copied.
+"""
 
 CLAIM_COLUMNS: Final = frozenset({"cluster", "term", "number", "claim", "interrupted"})
 """The columns of ``casty_entity`` that describe its owner. They are 0 in the copy, so any node can claim the row."""
 
 HAS_COMMIT: Final = "(revision, last_commit) <> (origin, 0) OR state IS NOT NULL"
-"""Selects the rows of ``casty_entity`` that are copied. The others contain only a claim."""
+"""Selects the rows of ``casty_entity`` that are copied. All other rows contain only a claim."""
 
 ACTIVITY: Final = frozenset({"casty_message", "casty_outbox", "casty_running"})
 """The tables that make nodes act by themselves: messages, timers, the outbox and remembered entities."""
@@ -43,7 +45,7 @@ LAYOUT: Final = len(MIGRATIONS)
 
 BATCH_ROWS: Final = 10_000
 BATCH_BYTES: Final = 4 * 2**20
-"""A batch ends at one of these limits. Only one batch is in memory."""
+"""A batch of copied rows ends at `BATCH_ROWS` rows or at this size. Only one batch is in memory."""
 
 
 @dataclass(frozen=True)
@@ -82,7 +84,7 @@ def copy_store(source: StateStore, target: StateStore, *, messages: bool, now: f
 
     Parameters:
         source: a `SqliteStore` or `PostgresStore`. It is only read.
-        target: another one that is missing, empty, or an incomplete copy.
+        target: a second such store that is missing, empty, or an incomplete copy.
         messages: whether to copy what makes nodes act by themselves: messages, timers, the outbox and remembered entities.
         now: the time in seconds since 1970. New events of the copy get positions above this time in microseconds. So
             readers miss none of them, even if they have seen events that a restored backup lacks.

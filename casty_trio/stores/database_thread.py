@@ -110,8 +110,8 @@ class DatabaseConnection(Generic[C]):
 
         Parameters:
             work: the function; called in the thread.
-            start: starts the same work without blocking, or returns None if it cannot; called in the event loop. This
-                saves two switches between threads, which is a fifth faster for one caller.
+            start: starts the same work without blocking, or returns None if it cannot; called in the event loop. If it
+                returns a call, ``work`` is not used.
 
         Raises:
             ConnectionError: there is no connection.
@@ -121,6 +121,7 @@ class DatabaseConnection(Generic[C]):
             if self._connection is None:
                 raise ConnectionError(f"{self._name} {self._problem}")
             assert self._thread is not None  # there is a connection
+            # `start` saves two switches between threads, which is a fifth faster for one caller.
             if start is not None and not self._thread.pending and (sent := start(self._connection)) is not None:
                 return await self._in_time(self._thread.finish(sent))
             return await self._call(partial(work, self._connection))

@@ -89,7 +89,11 @@ class PostgresConnection:
         return self._send(_with_percent_signs(statement, self.schema), arguments)
 
     def start(self, statement: str, arguments: Sequence[object]) -> SentStatement | None:
-        """Start a statement as for `execute`, without blocking. Returns None and does nothing unless it is prepared."""
+        """Send a statement with ``?`` for its arguments, without blocking.
+
+        This works only for a statement that `execute` has prepared on this connection. Otherwise, it sends nothing, and
+        returns None.
+        """
         return None if self._prepared is None else self._prepared.start(_with_numbers(statement, self.schema), arguments)
 
     def execute_script(self, script: str, arguments: Mapping[str, object] | None = None) -> list[tuple[Any, ...]]:
@@ -105,10 +109,12 @@ class PostgresConnection:
         return [] if cursor.rownumber is None else cursor.fetchall()
 
     def _move_to_primary(self, parameters: Mapping[str, Any], read_only: bool) -> None:
-        """If the server is a standby, try the other hosts and addresses.
+        """If the connected server is a standby, connect to the primary among the hosts in ``parameters`` instead.
 
-        The first attempt does not ask libpq for a primary: PgBouncer still reports a standby after its promotion.
+        Without a primary, a ``read_only`` connection stays with the standby. Any other connection raises a
+        `ConnectionError`.
         """
+        # The first connection does not ask libpq for a primary: PgBouncer still reports a standby after its promotion.
         if self._is_standby():
             with suppress(psycopg.OperationalError):  # there is no primary
                 standby, self.driver = self.driver, _connect({**parameters, "target_session_attrs": "read-write"})

@@ -43,7 +43,7 @@ DO $migration$ BEGIN IF (SELECT layout FROM casty_store) = {layout} - 1 THEN
 UPDATE casty_store SET layout = {layout};
 END IF; END $migration$;
 """
-"""Applies one migration. The server checks the layout again, because another node may have had the lock before."""
+"""Applies one migration. It does nothing if another node has applied the migration while this node waited for `LOCK`."""
 
 GRANT: Final = r"""DO $grant$ DECLARE relation record; BEGIN
 FOR relation IN

@@ -55,7 +55,11 @@ class PreparedStatements:
         return self._send(statement, types, formats, values).result()
 
     def start(self, statement: bytes, arguments: Sequence[object]) -> SentStatement | None:
-        """Start a statement as for `execute`, without blocking. Returns None if it is not prepared for these types."""
+        """Send a statement with ``$1`` for its first argument, without blocking.
+
+        This works only if `execute` has prepared the statement for arguments of the same types. Otherwise, it sends nothing,
+        and returns None.
+        """
         types, formats, values = self._dump_all(arguments)
         return self._send(statement, types, formats, values) if (statement, types) in self._names else None
 

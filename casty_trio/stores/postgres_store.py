@@ -140,10 +140,12 @@ CREATE SEQUENCE IF NOT EXISTS casty_private_position;
 INSERT INTO casty_head DEFAULT VALUES ON CONFLICT DO NOTHING;
 """
 
+# Strings are sorted by their bytes. Other collations differ between operating systems, so a moved index would miss rows.
 MIGRATIONS: Final = (TABLES.replace(" text", ' text COLLATE "C"'),)
-"""See `stores.layout`. They run again if somebody has emptied the tables, so each must do no harm the second time.
+"""The SQL script of each schema version; see `stores.layout`.
 
-Strings are sorted by their bytes. Other orders differ between operating systems, so a moved index would miss rows."""
+The scripts run again if somebody has emptied the tables, so each must be idempotent.
+"""
 
 CHANGE_MEMBERS: Final = """
 WITH raised AS (
@@ -170,12 +172,12 @@ SELECT 1 FROM raised
 """
 """Changes the table of members. It locks the row of the cluster first, so that two changes cannot deadlock."""
 
+# `casty_writer` has the uids of `casty_member` without the heartbeat counters. While another transaction is open, the server
+# keeps a version of a member's row for each heartbeat, and each commit would read them all.
 IS_NOT_DOWN: Final = "(w.member = 0 OR (SELECT true FROM casty_writer WHERE uid = w.member))"
-"""Whether the node of the claim ``w`` is in the table of members, if it has to be.
+"""The SQL condition that the node of the claim ``w`` is still a member. It is true for a claim that names no member."""
 
-``casty_writer`` has the same uids, but no counters. While another transaction is open, the server keeps a version of a
-member's row for each heartbeat, and each commit would read them all."""
-
+# The result is kept small, because the rows stay locked until it has left the server.
 CLAIM: Final = f"""
 WITH w AS MATERIALIZED (
     SELECT * FROM unnest(?::text[], ?::text[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bigint[])
@@ -201,8 +203,7 @@ SELECT w.n - 1, is_large, revision, last_commit, CASE WHEN NOT is_large THEN sta
     (SELECT 1 FROM casty_message m WHERE (m.kind, m.id) = (w.kind, w.id) LIMIT 1) IS NOT NULL -- EXISTS may read all rows
 FROM claimed JOIN w USING (kind, id), LATERAL (SELECT length(state) > ?::int) AS size(is_large)
 """
-"""Writes a batch of claims. It returns neither ids nor large states, because the rows stay locked until the result has
-left the server."""
+"""Writes a batch of claims, and returns the claimed rows by their index in the batch. Large states are left out."""
 
 CLAIM_BYTES: Final = 16 * 1024
 """The size of all states that `CLAIM` returns. They have to fit into the buffers of the socket."""
@@ -241,12 +242,12 @@ look up all replies of the batch again for each actor."""
 
 ROW_COLUMNS: Final = "n, kind, id, claim, revision, number, state, state_revision, last_commit, member, index_fields"
 
+# Keep NOT EXISTS, also without replies: with other conditions, the server plans a join that reads all of `casty_entity`.
 MAY_COMMIT: Final = f"""
 (e.kind, e.id, e.claim) = (w.kind, w.id, w.claim) AND w.last_commit IN (-1, e.last_commit) AND {IS_NOT_DOWN}
 AND NOT EXISTS (SELECT FROM repeated r WHERE r.n = w.n)
 """
-"""Whether the change ``w`` of the row ``e`` is accepted. Keep ``NOT EXISTS``, also without replies: with other
-conditions, the server plans a join that reads all rows of ``casty_entity``."""
+"""The SQL condition that the change ``w`` of the actor's row ``e`` is accepted."""
 
 UPDATE_ROW: Final = f"""
 UPDATE casty_entity e
@@ -312,6 +313,7 @@ SET_ENTRIES: Final = """
 """Writes the index entries of the accepted actors. Unlike a query, ``ON CONFLICT`` also sees the entries that
 `EXTEND_INDEX` has added while the commit waited."""
 
+# No join: if the server plans a join while the table is empty, each later commit may read all its rows.
 REMOVE_ENTRIES: Final = """
 , unindexed AS (
     DELETE FROM casty_index WHERE ctid = ANY(ARRAY(SELECT unnest(ARRAY(
@@ -319,7 +321,7 @@ REMOVE_ENTRIES: Final = """
     )) FROM unnest(?::int[], ?::text[]) AS w(n, fields) JOIN accepted a USING (n)))
 )
 """
-"""Deletes the entries of fields that are not indexed any more. It has no join, for the same reason as `CHANGE_MESSAGES`."""
+"""Deletes the index entries of fields that are not indexed any more."""
 
 EXTEND_INDEX: Final = f"""
 WITH locked AS MATERIALIZED (
@@ -338,6 +340,11 @@ SELECT count(*) FROM accepted
 """
 """Adds fields to the index of unchanged rows. It skips the rows that a commit or another node has locked."""
 
+# The row of `casty_head` stays locked until the commit ends. Otherwise, a reader would skip events whose commit ends late.
+# The counter is a sequence: an updated row would keep all its versions while another transaction is open, and each commit
+# would read them. The time is a lower bound because a failover or a restored backup may lose the last events, while readers
+# continue after the positions that they have seen. The stored positions are a lower bound because logical replication does
+# not copy sequences.
 ADD_EVENTS: Final = """
 , new AS MATERIALIZED (
     SELECT row_number() OVER (ORDER BY w.m) AS place, count(*) OVER () AS total, w.*, accepted.kind, accepted.id
@@ -359,14 +366,13 @@ ADD_EVENTS: Final = """
     SELECT DISTINCT w.tag, placed.position FROM unnest(?::int[], ?::text[]) AS w(m, tag) JOIN placed USING (m)
 )
 """
-"""Inserts events with their tags. It locks the row of ``casty_head`` until the end of the commit, so positions appear in
-the order of the commits. Otherwise, a reader would skip events whose commit ends late. The counter is a sequence: an
-updated row would keep all its versions while another transaction is open, and each commit would read them.
+"""Inserts events with their tags. Their positions rise in the order of the commits.
 
-A position is at least the time in microseconds. After a failover or a restored backup, the database may lack the last
-events, but readers continue after the positions that they have seen. It is also above all stored positions, because logical
-replication does not copy sequences."""
+A new position is above all stored positions, and is at least the current time in microseconds.
+"""
 
+# No lock is needed: readers of all events start after 0, so they never see a negative position. The sequence is separate,
+# because the `setval` of `ADD_EVENTS` could undo a concurrent `nextval`.
 ADD_PRIVATE_EVENTS: Final = """
 , added_private AS (
     INSERT INTO casty_event (position, kind, id, revision, at, event)
@@ -374,13 +380,13 @@ ADD_PRIVATE_EVENTS: Final = """
     FROM unnest(?::int[], ?::bigint[], ?::float8[], ?::bytea[]) AS w(n, revision, at, event) JOIN accepted USING (n)
 )
 """
-"""Inserts private events. It takes no lock: readers of all events start after 0, so they never see a negative position.
-It needs a sequence of its own, because the ``setval`` of `ADD_EVENTS` could undo a concurrent ``nextval``."""
+"""Inserts private events, such as the journals of workflows. They get negative positions."""
 
 NOW: Final = "extract(epoch FROM now())::float8"
 
 DELAY: Final = "extract(epoch FROM due - now())::float8"
 
+# No join with `casty_message`: if the server plans a join while the table is empty, each later commit may read all its rows.
 CHANGE_MESSAGES: Final = f"""
 , own AS MATERIALIZED ( -- the handled and failed messages, if they belong to the committing actor
     SELECT w.* FROM unnest(?::int[], ?::bigint[], ?::bool[], ?::float8[], ?::text[])
@@ -409,8 +415,7 @@ CHANGE_MESSAGES: Final = f"""
     JOIN accepted USING (n) ORDER BY w.m
 )
 """
-"""Deletes handled messages and cancelled timers, counts failures, and adds new messages. It has no join with ``message``: if
-the table is empty when the server plans a join, each later commit may read all its rows."""
+"""Deletes handled messages and cancelled timers, counts failures, and adds new messages."""
 
 POST: Final = f"""
 INSERT INTO casty_message ({POSTED_COLUMNS}, name, due)
@@ -418,6 +423,9 @@ SELECT {POSTED_COLUMNS}, '', now()
 FROM unnest(?::text[], ?::text[], ?::bytea[], ?::bigint[]) WITH ORDINALITY AS w({POSTED_COLUMNS}, n) ORDER BY n
 """
 
+# With SKIP LOCKED, a second node could deliver the second half of a transaction first. A node does not wait for the lock,
+# because its commits use the same connection. The snapshot may be older than the lock: DELETE then skips the rows that the
+# previous node has moved.
 MOVE_OUTBOX: Final = f"""
 WITH found AS MATERIALIZED (
     SELECT * FROM ({NEXT_IN_OUTBOX}) AS next
@@ -429,9 +437,7 @@ WITH found AS MATERIALIZED (
 )
 SELECT count(*) = ? OR bool_or(NOT fits) FROM found
 """
-"""Turns rows of the outbox into stored messages. Only one node moves rows at a time: with ``SKIP LOCKED``, a second node
-could deliver the second half of a transaction first. The others do not wait, because their commits share the connection.
-The snapshot may be older than the lock: then ``DELETE`` skips the rows that the previous node has moved."""
+"""Turns rows of the outbox into stored messages. It does nothing while another node runs this statement."""
 
 CHANGE_RUNNING: Final = """
 , started AS (
@@ -445,6 +451,7 @@ CHANGE_RUNNING: Final = """
 )
 """
 
+# No join with `casty_item`: if the server plans a join while the table is empty, each later commit may read all its rows.
 CHANGE_ITEMS: Final = """
 , set_items AS (
     INSERT INTO casty_item (kind, id, key, value)
@@ -457,7 +464,7 @@ CHANGE_ITEMS: Final = """
     ))
 )
 """
-"""Sets and deletes items. It has no join with ``casty_item``, for the same reason as `CHANGE_MESSAGES`."""
+"""Sets and deletes items: the pairs of key and value that an actor stores beside its state."""
 
 LIST_DELETED: Final = """
 , deleted AS MATERIALIZED (
@@ -466,6 +473,7 @@ LIST_DELETED: Final = """
 """
 """The actors for `ERASE`, each with its `StateCommit.erases_until`. With 0, only its timers are deleted."""
 
+# No joins: if the server plans a join while a table is empty, each later commit may read all its rows.
 ERASE: Final = f"""
 , erased_messages AS (
     DELETE FROM casty_message WHERE position = ANY(ARRAY(SELECT unnest(ARRAY(
@@ -493,9 +501,10 @@ ERASE: Final = f"""
     ON CONFLICT (kind, id) DO UPDATE SET revision = greatest(x.revision, excluded.revision), has_rest = excluded.has_rest
 )
 """
-"""Deletes the timers, messages and events of the actors in ``deleted``. It has no joins, for the same reason as
-`CHANGE_MESSAGES`. It does not see the rows that the same commit adds."""
+"""Deletes the timers, messages and events of the actors in `LIST_DELETED`. Rows that the same commit adds are kept."""
 
+# The lock is a separate statement, because a statement does not see what is committed after its start. Both statements are
+# one transaction, which the server gets in one message, so a node cannot pause between them.
 DELETE: Final = f"""
 SELECT FROM casty_entity WHERE (kind, id) = (%(kind)s, %(id)s) FOR UPDATE;
 WITH deleted AS (SELECT %(kind)s::text AS kind, %(id)s::text AS id, {LAST_POSITION} AS until)
@@ -523,9 +532,7 @@ WITH deleted AS (SELECT %(kind)s::text AS kind, %(id)s::text AS id, {LAST_POSITI
 )
 SELECT 1 FROM found
 """
-"""Deletes everything about one actor. It waits for a commit of the actor first: a statement does not see what is
-committed after its start. Both statements are one transaction, which the server gets in one message, so a node cannot
-pause between them."""
+"""Deletes everything about one actor, after a running commit of the actor has ended."""
 
 REMOVE_EMPTY: Final = f"""
 WITH old AS MATERIALIZED (
@@ -548,12 +555,13 @@ SELECT count(*) FROM old
 """
 """Removes old rows without a state. It skips the rows that a claim, a commit or another node has locked."""
 
+# With a join, the planner would read all events from the start.
 TAGGED_EVENTS: Final = """
 SELECT position, kind, id, revision, at, event FROM casty_event
 WHERE position = ANY(ARRAY(SELECT position FROM casty_tag WHERE tag = ? AND position > ? ORDER BY position LIMIT ?))
 ORDER BY position
 """
-"""Reads the next events with a tag. With a join, the planner would read all events from the first one."""
+"""Reads the next events with a tag."""
 
 COVERED_EVENTS: Final = """
 SELECT v.* FROM (SELECT ?::text AS kind, unnest(?::text[]) AS id) AS w CROSS JOIN LATERAL (

@@ -47,9 +47,10 @@ def literal(statement: str) -> LiteralString:
 
 IS_SET_ASIDE: Final = "set_aside = 1"
 
+# Partial indexes have this condition and `IS_SET_ASIDE`, so millions of timers do not slow the counts down. SQLite uses
+# these indexes only for queries that spell the condition in the same way.
 IS_RETRYING: Final = "failures > 0 AND set_aside = 0"
-"""Selects the messages that are tried again. Partial indexes have this condition and `IS_SET_ASIDE`, so millions of
-timers do not slow the counts down. SQLite uses these indexes only for queries that have the same words."""
+"""The SQL condition for the stored messages that have failed and are tried again."""
 
 
 def channel_of(sender: StateClaim, message: StoredMessage) -> int | None:
@@ -89,12 +90,11 @@ def posted_row(message: StoredMessage) -> tuple[str, str, bytes, int | None]:
 def is_held(delay: LiteralString) -> LiteralString:
     """Return the SQL condition that the message with the alias ``m`` must not be delivered yet.
 
-    That is so while it, or an earlier message between the same two actors, waits for a retry after repeated failures.
-    ``delay`` is the SQL expression for the seconds until a message is due.
-
-    The ``+ 0`` forces the subquery to use the index on ``channel``. PostgreSQL might choose another one while the table is
-    empty, and would keep that plan.
+    A message is held while it waits for a retry after more than `MAX_BLOCKING_FAILURES` failures. All newer messages with
+    the same sender and recipient are held with it. ``delay`` is the SQL expression for the seconds until a message is due.
     """
+    # The `+ 0` forces the subquery to use the index on `channel`. PostgreSQL might choose another index while the table is
+    # empty, and would keep that plan.
     return literal(f"""(
         SELECT 1 FROM casty_message WHERE channel = m.channel AND position + 0 <= m.position AND {IS_RETRYING}
         AND failures > {MAX_BLOCKING_FAILURES} AND {delay} > 0 AND {delay} <= {MAX_PAUSE} LIMIT 1
@@ -107,7 +107,11 @@ FIRST_DUE: Final = "coalesce(first_due, due)"
 COUNT_FAILURE: Final = literal(
     f"first_due = CASE WHEN failures < {MAX_BLOCKING_FAILURES} THEN {FIRST_DUE} END, failures = failures + 1"
 )
-"""Counts a failure of a message. A postponed timer loses its place: otherwise, many would hide the timers that are due."""
+"""The SQL assignments that count a failure of a stored message.
+
+After more than `MAX_BLOCKING_FAILURES` failures, a timer is sorted by the time of its retry, and no longer by its first due
+time. Otherwise, many failing timers would hide the timers that are due.
+"""
 
 RETRY_NOW: Final = f"""
 UPDATE casty_message SET due = now(), first_due = CASE WHEN due < now() THEN {FIRST_DUE} ELSE first_due END,
@@ -125,8 +129,9 @@ UPDATE casty_message SET attempts = ?,
 WHERE position = ? AND kind = ? AND id = ? AND {IS_OWNER} RETURNING 1
 """
 
+# Both databases read the quoted `MAX_PAUSE` as seconds.
 DUE_MESSAGES: Final = literal(f"name = '' AND (failures = 0 OR due <= now() OR due > now() + '{MAX_PAUSE}')")
-"""The messages of other actors that are due. Both databases read the last string as seconds."""
+"""The SQL condition for the stored messages that are due, without timers."""
 
 DUE_TIMERS: Final = "name <> '' AND due <= now()"
 
@@ -206,13 +211,14 @@ SELECT 1 WHERE {IS_MOVED}
 """Gives the rows of an actor to an entity. The old row counts as removed, so its revisions do not repeat if a program
 uses its id again."""
 
+# `at` includes `StoredReply.keep`, so one index serves replies of any lifetime. Deleting replies with their actor would need
+# an index by actor, which would cost a quarter of all asks per second.
 OLD_REPLIES: Final = f"""
 SELECT ask FROM casty_reply a WHERE at < {AGE_COUNTER} - CAST(? AS bigint)
 AND (a.message = 0 OR (SELECT 1 FROM casty_message m WHERE m.position = a.message) IS NULL)
 ORDER BY at LIMIT ?
 """
-"""Selects expired replies. ``at`` includes `StoredReply.keep`, so one index serves replies of any lifetime. Replies stay
-until then also if their actor is deleted: an index by actor would cost a quarter of all asks per second."""
+"""Selects expired replies. The deletion of an actor does not make its replies expire."""
 
 MAX_FORGOTTEN: Final = 10_000
 """Old replies that one statement deletes. Millions of them would exceed its time limit."""
@@ -232,11 +238,12 @@ SELECT c.system, c.version, c.id, c.secrets, m.uid, m.host, m.port, m.node_id, m
 FROM casty_cluster c LEFT JOIN casty_member m ON true ORDER BY m.uid
 """
 
+# The update changes nothing. It lets the statement return the row that another system has just inserted.
 REGISTER_SYSTEM: Final = """
 INSERT INTO casty_cluster AS c (system, version, id, secrets) VALUES (?, 0, 0, '')
 ON CONFLICT (one) DO UPDATE SET system = c.system RETURNING system
 """
-"""The update changes nothing. It lets the statement return the row that another system has just inserted."""
+"""Writes the name of the system into a new store, and returns the name of the system that owns the store."""
 
 
 def cluster_values(system: str, change: MemberChange) -> tuple[str, int, int, str]:
@@ -496,7 +503,8 @@ class SqlStore(StateStore):
             force: whether the rows may be claimed, for example by a node that has crashed.
 
         Returns:
-            False if the actor has no row, if the entity has stored something, or if one of them is running.
+            Whether the data was moved. The actor must have a row, and the entity must have stored nothing. Without
+            ``force``, neither of the two may be running.
         """
         has_row = "SELECT 1 FROM casty_entity WHERE kind = '' AND id = ?"
         if not await self._execute(has_row, actor_id):

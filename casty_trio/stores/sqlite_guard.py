@@ -100,10 +100,9 @@ class FileGuard:
             )
 
     def check_index(self) -> None:
-        """Check, inside a transaction that writes, that SQLite uses the current file ``-shm``.
-
-        All connections of a process share this file. So a new connection gets a deleted one while a previous one is open.
-        """
+        """Raise an error if SQLite still uses a file ``-shm`` that was deleted. Call this in a write transaction."""
+        # All connections of a process share this file. While an old connection is open, new connections get its deleted
+        # file.
         if self._locks and not self._locks[-1].is_locked(WRITING):
             raise self._stale_index()
 
@@ -130,7 +129,7 @@ class FileGuard:
     def remove_log_of_moved_database(self) -> None:
         """Delete the files ``-wal`` and ``-shm`` if their database was moved or replaced. The log has to be empty.
 
-        Another database at the same path must not share the files with this one.
+        Another database at the same path must not share the files with the moved database.
         """
         changed = self.changed_files()
         if self._database in changed:

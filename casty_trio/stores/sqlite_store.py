@@ -179,7 +179,7 @@ TABLES: Final = (
 )
 
 MIGRATIONS: Final[Sequence[Sequence[str]]] = (TABLES,)
-"""See `stores.layout`."""
+"""The SQL statements of each schema version; see `stores.layout`."""
 
 CLAIM: Final = f"""
 INSERT INTO casty_entity AS e (kind, id, cluster, term, number, claim, revision, state_revision, origin, empty_since)
@@ -206,13 +206,13 @@ SELECT {FIRST_DUE}, kind, id, message, name, {ROUNDED_DELAY}, position, failures
 FROM casty_message m WHERE kind = :kind AND id = :id AND set_aside = 0
 """
 
+# A floating-point error could leave a tiny delay when a timer is due. The clock of a test would never pass it, because such
+# a clock advances only while all tasks sleep.
 MESSAGES: Final = f"""
 SELECT * FROM ({OWN_MESSAGES} AND name = '' AND NOT {is_held(ROUNDED_DELAY)} ORDER BY position LIMIT :limit)
 UNION ALL SELECT * FROM ({OWN_MESSAGES} AND name <> '' ORDER BY {FIRST_DUE}, position LIMIT 2 * :limit)
 """
-"""Reads the next messages and timers of one actor. Delays are rounded. Otherwise, a rounding error could leave a tiny
-delay when a timer is due. The clock of a test would never pass it, because such a clock advances only while all tasks
-sleep."""
+"""Reads the next messages and timers of one actor, with rounded delays."""
 
 COVERED_EVENTS: Final = """
 SELECT position, id, at FROM casty_event
@@ -842,7 +842,8 @@ def _move_outbox(database: sqlite3.Connection, limit: int) -> bool:
 def _erase(database: sqlite3.Connection, key: tuple[str, str], until: int) -> bool:
     """Delete an actor's timers, events and set-aside messages, and its other messages up to the position ``until``.
 
-    Returns whether any row has changed. Only the first `MAX_ERASED` events are deleted here; the others follow later.
+    Returns whether any row has changed. Only the first `MAX_ERASED` events are deleted here; `StateStore.remove_empty`
+    deletes the remaining events.
     """
     before = database.total_changes
     is_erased = f"name <> '' OR {IS_SET_ASIDE} OR position <= ?"

@@ -103,7 +103,10 @@ STATE_WITHIN_LIMIT: Final = """
 CASE WHEN sum(size) OVER (ORDER BY id) - size < ?
 THEN (SELECT state FROM casty_entity e WHERE kind = ? AND e.id = page.id) END
 """
-"""The state of a row of ``page``; NULL if the states before it have reached a size."""
+"""The SQL expression for the state of an actor in the subquery ``page``.
+
+It is NULL once the states with lower ids have reached the byte limit, which is the first argument.
+"""
 
 BY_ID: Final = """
 SELECT id, length(state) AS size FROM casty_entity WHERE kind = ? AND id >= ? AND id <= ? AND state IS NOT NULL
@@ -174,7 +177,8 @@ async def _rarest_field(
     """Choose the field of a search that matches the fewest actors, by sampling ``count`` index entries of each field.
 
     ``terms`` maps each field to the hash of its searched value. ``first`` and ``last`` limit the range of ids. Returns the
-    field, and the id at which its sample ends. The id is None if the range ends before, or if there is only one field.
+    field, and the id at which its sample ends. The id is None if the sample covers the whole range. It is also None if
+    ``terms`` has only one field.
     """
     if len(terms) == 1:
         return next(iter(terms)), None
@@ -193,7 +197,7 @@ def _incomplete(lists: Iterable[str], fields: Sequence[str]) -> list[str]:
 
 
 async def find_unindexed(execute: Execute, kind: str, fields: Sequence[str], after: str, limit: int) -> list[UnindexedState]:
-    """Read the next states after an id whose index lacks one of the fields; see `StateStore.unindexed`."""
+    """Read the next states after the id ``after`` whose index lacks one of ``fields``; see `StateStore.unindexed`."""
     found = await execute(f"SELECT fields FROM ({FIELD_LISTS}) AS lists", kind, kind)
     lists = _incomplete([each for (each,) in found], fields)
     if not lists:

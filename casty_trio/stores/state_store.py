@@ -56,7 +56,10 @@ MAX_RETRY_DELAY: Final = 300.0
 """The longest `FailedMessage.retry_in`, in seconds. A corrected program waits at most so long for a message."""
 
 MAX_PAUSE: Final = MAX_RETRY_DELAY + 1
-"""Seconds. If a failed message is due still later, the clock of the store has jumped back, and the message is due now."""
+"""The longest plausible delay of a failed message, in seconds.
+
+A longer delay means that the clock of the store has jumped back. Such a message counts as due now.
+"""
 
 
 def is_storable(key: str) -> bool:
@@ -133,12 +136,13 @@ class StateStore(MemberStore):
         return ()
 
     def duplicate(self) -> StateStore | None:
-        """Return a new, closed store for the same database; by default None, which means that there is none.
+        """Return a new, closed store object for the same database. The default returns None: duplicates are not supported.
 
-        While a handler blocks the event loop, another thread calls this method. It then uses the new store in a new event
-        loop of the same kind, to record the message. Without it, such a message blocks three nodes instead of one.
+        While a handler blocks the event loop, another thread calls this method. That thread uses the duplicate in a new
+        event loop of the same kind, to record the blocking message. Without a duplicate, such a message blocks three nodes
+        instead of one.
 
-        Clients read the members through a duplicate, too. Without one, they open and close the store itself.
+        Clients read the members through a duplicate, too. Without a duplicate, they open and close the store itself.
         """
         return None
 
@@ -161,14 +165,15 @@ class StateStore(MemberStore):
     async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
         """Write the claims, at most one for each actor, and return the rows of the actors in the same order.
 
-        A row is None if another owner has a greater token in the same cluster: then the claim was not written. Between two
-        clusters, the last claim wins.
+        A refused claim is not written, and its row in the result is None. A claim is refused if another owner has a greater
+        fencing token in the same cluster. Between two clusters, the last claim wins.
 
-        A claim with a ``previous`` number is also refused if the row has neither this number nor the new one: then another
-        owner has claimed it. The row has the new number if the system repeats a call that has taken effect. Such a claim
-        creates no row: if there is none, it is refused.
+        A claim with ``previous`` renews an existing claim. It is accepted only if the row's claim number is ``previous`` or
+        the claim's ``number``. The latter happens when the system repeats a call that has taken effect. A renewal creates no
+        row: it is refused if the row is missing.
 
-        A claim with a ``member`` is refused if this node has no row in a `MemberTable`. So are the commits with this claim.
+        A claim with a ``member`` is refused if that member has no row in a `MemberTable`. So are the commits with this
+        claim.
         """
 
     @abstractmethod
@@ -185,7 +190,7 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def replay(self, kind: str, entity_id: str, after: int, limit: int) -> list[StoredEvent]:
-        """Return the next events of one actor after a revision, at most ``limit``."""
+        """Return at most ``limit`` events of one actor that follow the revision ``after``."""
 
     @abstractmethod
     async def last_events(self, kind: str, entity_id: str, limit: int) -> list[StoredEvent]:
@@ -246,8 +251,8 @@ class StateStore(MemberStore):
         ``limit`` timers that have not fired yet. Messages that are set aside are left out.
 
         Messages of other actors have the order of their positions, and timers that of their due times. A timer precedes a
-        message only if it was set and was due before the message was stored. Two failures do not change this order. If the
-        clock jumps back, messages of other actors stay due.
+        message only if it was set and was due before the message was stored. A message keeps its place in this order after
+        its first two failures. If the clock jumps back, messages of other actors stay due.
 
         After more than two failures, a message is *postponed* until it is due again. It is left out, and so are the later
         messages of its sender. A postponed timer counts as one that has not fired yet.
@@ -323,8 +328,8 @@ class StateStore(MemberStore):
     async def take_messages(self, kind: str, entity_id: str, limit: int) -> list[StoredMessage]:
         """Delete and return the next messages for an entity that is not durable.
 
-        The result contains those of `messages` that are due. A timer stays in the store until its time. There are timers
-        if an earlier version of the entity was durable.
+        The result contains the due part of what the method `messages` returns. A timer stays in the store until it is due.
+        There are timers if an earlier version of the entity was durable.
         """
 
     @abstractmethod
@@ -341,22 +346,25 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def set_aside(self, after: int, limit: int) -> list[StoredMessage]:
-        """Return the next messages that are set aside, after a position."""
+        """Return at most ``limit`` messages that are set aside, after the position ``after``."""
 
     @abstractmethod
     async def count_set_aside(self, limit: int) -> int:
-        """Count the messages that are set aside, up to a limit.
+        """Count the messages that are set aside, up to ``limit``.
 
         All nodes call this method every five seconds, so it must not read the other messages.
         """
 
     @abstractmethod
     async def retrying(self, after: int, limit: int) -> list[StoredMessage]:
-        """Return the next messages that have failed and are not set aside, after a position; see `list_messages`."""
+        """Return at most ``limit`` messages that have failed and are not set aside, after the position ``after``.
+
+        See `list_messages` for their ``delay``.
+        """
 
     @abstractmethod
     async def count_retrying(self, limit: int) -> int:
-        """Count the messages that have failed and are tried again, up to a limit. It must not read the other messages."""
+        """Count the messages that have failed and are tried again, up to ``limit``. It must not scan all stored messages."""
 
     @abstractmethod
     async def list_messages(self, key: tuple[str, str] | None, after: int, limit: int) -> list[StoredMessage]:
@@ -372,9 +380,10 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def resolve(self, position: int, *, retry: bool) -> bool:
-        """Retry a failed or set-aside message now, or delete it if ``retry`` is False. Returns whether there was one.
+        """Retry the failed or set-aside message at ``position`` now, or delete it if ``retry`` is False.
 
-        A message that was set aside starts again without failures, attempts and error. Another one keeps them.
+        Returns whether such a message exists. The retry of a set-aside message resets its ``failures``, ``attempts`` and
+        ``error``. A message that was not set aside keeps these fields.
         """
 
     @abstractmethod
@@ -389,9 +398,9 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def states(self, kind: str | None, after: tuple[str, str], limit: int) -> list[StateSummary]:
-        """Return the next actors after a pair of kind and id, in any fixed order; None stands for all kinds.
+        """List at most ``limit`` stored actors of ``kind``, in any fixed order. If ``kind`` is None, all kinds are listed.
 
-        The first call has two empty strings, and each further one the last actor of the call before.
+        ``after`` is the kind and id of the last actor of the previous page. For the first page, it has two empty strings.
         """
 
     @abstractmethod
@@ -411,8 +420,8 @@ class StateStore(MemberStore):
     async def read_with_mail(self, kind: str, entity_id: str) -> tuple[StoredState | None, bool]:
         """Return the row of an actor as `read` does, and whether a message waits for it in the store or in the outbox.
 
-        Timers and the messages that `messages` leaves out do not count. If none waits, the row contains the effect of
-        each other message that was stored before this call.
+        Timers do not count as waiting. Neither do the set-aside and postponed messages that `messages` leaves out. Apart
+        from these, False guarantees that the row contains the effect of every message that was stored before this call.
         """
         has_mail = any(not message.name for message in await self.messages([(kind, entity_id)], 100))
         return await self.read(kind, entity_id), has_mail  # in this order, a commit between the two calls hides nothing
@@ -427,10 +436,10 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def unindexed(self, kind: str, fields: Sequence[str], after: str, limit: int) -> list[UnindexedState]:
-        """Return the next actors after an id that have a state whose index lacks one of the fields, in the order of `find`.
+        """Return the next actors whose state is not indexed by all of ``fields``, after the id ``after``.
 
-        If the states are large, it may return fewer than ``limit``. Nodes call this method every few seconds, so it must not
-        read the other actors.
+        The order is that of `find`. If the states are large, it may return fewer than ``limit``. Nodes call this method
+        every few seconds, so it must not read the actors that are fully indexed.
         """
 
     @abstractmethod
@@ -444,9 +453,9 @@ class StateStore(MemberStore):
     async def delete(self, kind: str, entity_id: str) -> bool:
         """Delete everything about an actor. Returns whether there was anything.
 
-        This deletes its state and index, its id in `running`, and all that `StateCommit.erases_until` names, with all
-        messages. It raises the revision by one, and sets ``state_revision`` to it and ``last_commit`` to 0. The claim ends.
-        If there was nothing, the row and its claim stay as they are.
+        This deletes its state and index, its id in `running`, its events, its timers and all its messages. Its stored
+        replies stay. It raises the revision by one, and sets ``state_revision`` to it and ``last_commit`` to 0. The claim
+        ends. If there was nothing, the row and its claim stay as they are.
 
         If the row was claimed or the id was in `running`, the store adds a `Deletion`. The owner finds it within a second,
         and forgets the state.
@@ -458,7 +467,7 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def confirm_deletion(self, position: int) -> None:
-        """Remove a `Deletion`, because the owner of the actor has forgotten it."""
+        """Remove the `Deletion` at ``position``, after the owner of the deleted actor has dropped the state from memory."""
 
     @abstractmethod
     async def remove_empty(self, age: int, limit: int) -> int:

@@ -14,7 +14,7 @@ from casty_trio.stores.sqlite_store import SqliteStore
 from casty_trio.stores.state_store import StateStore
 
 CRASHED_AFTER: Final = 7.0
-"""Seconds after which a node counts as crashed if its counter has not moved. A running node increases it every second."""
+"""Seconds after which a node counts as crashed if its heartbeat counter, which rises every second, has not moved."""
 
 POLL_INTERVAL: Final = 0.25
 
@@ -54,10 +54,11 @@ async def rename_system(store: StateStore, old: str, new: str) -> None:
 
 
 async def _remove_crashed_nodes(store: StateStore, system: str, table: MemberTable) -> None:
-    """Empty the table of members after `CRASHED_AFTER` seconds without a heartbeat; otherwise raise a `SettingsError`.
+    """Watch the table of members for `CRASHED_AFTER` seconds, and empty it if it still equals ``table``.
 
-    A node that was only paused can commit nothing without its row.
+    A heartbeat or any other change shows that a node runs, and raises a `SettingsError`.
     """
+    # This is safe for a node that was only paused: it can commit nothing without its row.
     deadline = anyio.current_time() + CRASHED_AFTER
     while anyio.current_time() < deadline and await store.members(system) == table:  # noqa: ASYNC110 - other processes write
         await anyio.sleep(POLL_INTERVAL)

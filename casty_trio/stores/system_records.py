@@ -24,10 +24,13 @@ DELETED_EVENTS: Final = ("event retention", "deleted")
 KINDS: Final = (PROJECTIONS, DELETED_EVENTS[0])
 
 MAX_CLAIMS: Final = 10
-"""How often `update_record` claims a row that others claim, too."""
+"""The maximum number of attempts of `update_record`, when other nodes keep claiming the same row."""
 
 FIRST_PAUSE: Final = 0.02
-"""The longest pause before the second claim, in seconds. It doubles, because nodes that claim in turns all fail."""
+"""The maximum seconds that `update_record` pauses before its second attempt.
+
+The pause doubles with each attempt, so that competing nodes stop taking the claim from each other.
+"""
 
 
 def decode_record(row: StoredState | None, cls: type[T]) -> T | None:
