@@ -38,13 +38,16 @@ from casty_trio.serialization.protocol_messages import StrictDecoder, encode_mes
 T = TypeVar("T")
 
 KEPT_BYTES: Final = 4 * 1024 * 1024
-"""The size of the last edits, which a node keeps for others. A node that has missed more gets all entries."""
+"""How many bytes of recent edits a node keeps for nodes that have missed them. A node that lacks more gets a snapshot."""
 
 KEPT_AUTHORS: Final = 1_000
-"""The number of forgotten authors that a node does not accept back from others, which forget them a little later."""
+"""How many uids of removed members a node remembers after dropping them from its version vector.
+
+Other nodes drop these uids a little later, and must not bring them back meanwhile.
+"""
 
 MAX_MEMORY: Final = 512 * 1024 * 1024
-"""The memory of all entries in bytes, after which values cannot grow."""
+"""The limit for the memory of all shared values on a node, in bytes. At this limit, values cannot grow."""
 
 MAX_COUNT: Final = 2**63
 """The limit for the sum of one node's changes of a counter, which is encoded in 64 bits."""
@@ -53,13 +56,13 @@ MAX_REMOVED: Final = 1_000
 """The largest number of entries that one edit removes."""
 
 MAX_SCANNED: Final = 100
-"""The number of entries of a set, after which an `ItemIndex` finds those that a change replaces."""
+"""A set with more entries than this gets an `ItemIndex`, so that a change finds an item without scanning the set."""
 
 VersionMap: TypeAlias = dict[int, int]
-"""The number of the last edit of each author."""
+"""A version vector: for the uid of each node that has changed shared values, the sequence number of its last edit."""
 
 Place: TypeAlias = tuple[str, str]
-"""The key and the field of a value."""
+"""The name of a shared value (key), and the name of a value inside it if it is a map (field; otherwise "")."""
 
 
 class Edit(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -317,7 +320,7 @@ class Replica:
         return {each: entries[each] for each in self._indexes[key, field].find(item)}
 
     def receive(self, edits: Iterable[Edit]) -> bool:
-        """Apply changes from other nodes. Returns False if some were skipped, because earlier ones have not arrived."""
+        """Apply ``edits`` from other nodes. Returns False if an edit was skipped because the edit before it is missing."""
         complete = True
         for edit in edits:
             if edit.author in self._forgotten:
@@ -390,11 +393,12 @@ class Replica:
         )
 
     def versions_for(self, others: VersionMap) -> VersionMap:
-        """The version vector to send in reply to a node whose own vector is ``others``.
+        """The version vector to send in reply to a node that has sent the version vector ``others``.
 
-        Long-removed members that this node has dropped from its vector are copied from ``others``. Otherwise, the other node
-        would wait for this one to confirm their changes.
+        It is this node's vector. For removed members that this node has dropped from it, the numbers are copied from
+        ``others``.
         """
+        # Without these numbers, the other node would wait for this node to confirm the changes of the removed members.
         return {author: number for author, number in others.items() if author in self._forgotten} | self.versions
 
     def missing_at(self, versions: VersionMap, part: int) -> Iterable[Message]:

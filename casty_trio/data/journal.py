@@ -39,7 +39,8 @@ class Shape(NamedTuple):
 def shape_of(entry: Entry, field: str) -> Shape:
     """The type of an entry: its kind (set, counter and so on), its item's class, and whether a client wrote it.
 
-    For an entry in a map, ``field`` names the inner value. If ``field`` is empty, the kind of such an entry is "map".
+    ``field`` matters for an entry in a map. If ``field`` names the inner value, the result has the kind of that value. If
+    ``field`` is empty, the kind is "map".
     """
     kind = entry.kind_under(field)
     return Shape(kind, stored_name(entry.payload) if kind in ("set", "register") else "", entry.by_client)
@@ -132,7 +133,7 @@ def delta_since(known: Position | None, entries: Entries, journal: ValueJournal 
 def _page(entries: Entries, after: EntryId | None, room: float) -> tuple[dict[EntryId, Entry], EntryId | None]:
     """Return the entries with ids above ``after`` that fit into ``room`` bytes, but at least one.
 
-    The second result is the ``after`` for the next page; None if this page is the last. Pass None for the first page.
+    Pass ``after=None`` for the first page. The second result is the ``after`` for the next page; None after the last page.
     """
     ids = sorted(each for each in entries if after is None or each > after)
     page: dict[EntryId, Entry] = {}

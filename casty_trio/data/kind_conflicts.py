@@ -27,7 +27,7 @@ from casty_trio.model.shared_data import Kind, ValueChange, ValueName, classes_o
 from casty_trio.serialization.state_codec import stored_name
 
 MAX_USES: Final = 10_000
-"""The number of names whose use a node remembers. It forgets the least recently used one."""
+"""For how many shared values a node remembers the type that its program expects. The least recently used is dropped."""
 
 
 class _Use(msgspec.Struct):
@@ -55,7 +55,10 @@ class KindChecker:
         self._uses = OrderedDict[tuple[str, str], _Use]()  # the first use of each name by the program of this node
 
     def declare(self, name: ValueName) -> None:
-        """Record the type, such as a set of strings, with which this node's program uses a value. The first use counts."""
+        """Record the type, such as a set of strings, with which this node's program uses the value ``name``.
+
+        If a type is already recorded for the value, it stays.
+        """
         key, field, kind, item_types = name
         if field:
             self.declare(ValueName(key, "", "map"))
@@ -68,7 +71,8 @@ class KindChecker:
     def on_changed(self, key: str, field: str) -> None:
         """Record whether a changed value now has content of the type that this node's program expects.
 
-        From then on, that type takes precedence over other types that are written under the same name.
+        Once it has had such content, `check` compares changes with the expected type, even if other nodes write other types
+        under the same name.
         """
         use = self._uses.get((key, field))
         if use is not None and not use.is_established:
@@ -96,8 +100,8 @@ class KindChecker:
     def _check(self, key: str, field: str, new: Shape, expected: _Use) -> None:
         """Raise `UsageError` if a new entry, of the type ``new``, does not match the type of the value that it changes.
 
-        ``expected`` is the type that the writer expects the value to have. If the value was used with several types, those
-        of nodes take precedence over those of clients.
+        ``expected`` is the type that the writer expects the value to have. A value may have entries of several types. The
+        entries that nodes have written take precedence over those that clients have written.
         """
         use, shapes = self._uses.get((key, field)), self._shapes(key, field)
         owners = [shape for shape in shapes if not shape.by_client]

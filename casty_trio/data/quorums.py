@@ -132,7 +132,8 @@ class Quorums:
     async def _wait_stored(self, level: Level, deadline: float, versions: VersionMap) -> dict[int, VersionMap]:
         """Request a commit of the shared values that includes all changes up to ``versions``, and wait for it.
 
-        Returns an empty dict immediately if there is no store, or if ``level`` is neither "majority" nor "all".
+        Only the levels "majority" and "all" need a commit. For any other ``level``, or without a store, it returns an empty
+        dict immediately.
 
         Returns:
             The versions in the store, by the node that has written them.
@@ -152,9 +153,9 @@ class Quorums:
         return replies
 
     async def hand_over(self, timeout: float) -> None:
-        """Wait until a member that stays has the current values, because this node leaves.
+        """Wait up to ``timeout`` seconds until a member that stays in the cluster has the values of this leaving node.
 
-        Returns immediately if no other member stays or can be reached.
+        Returns immediately if all other members are leaving or unreachable.
         """
         versions = {
             author: number for author, number in self._replica.versions.items() if author not in self._replicator.unused

@@ -29,20 +29,22 @@ from casty_trio.remote.connection import PeerConnection
 from casty_trio.transport.frames import FrameKind
 
 MAX_PART: Final = 128 * 1024
-"""The size of a message in bytes, after which the next changes go into another one."""
+"""The size in bytes at which a message with changes is full. Further changes go into the next message."""
 
 COMPARE_INTERVAL: Final = 2.0
-"""Seconds between two comparisons with a random other node."""
+"""Seconds between two comparisons of this node's shared values with those of a random member, which find lost changes."""
 
 STORING_TIMEOUT: Final = 0.9
-"""Seconds without a message of the storing node after which a node makes the commits for its own calls. That is slower,
-because each of the two nodes has to read all rows again after a commit of the other one."""
+"""Seconds for which a node that needs a commit waits for any message from the node that usually writes to the store.
+
+After that, the waiting node commits by itself. This is slower: each change of the writer requires reading all rows again.
+"""
 
 ROOM_INTERVAL: Final = 0.01
-"""Seconds between two checks whether a connection has room for the next part of what another node lacks."""
+"""Seconds between two checks whether a full connection has room again, while a node sends missed changes to a member."""
 
 FORGET_AFTER: Final = 86_400.0
-"""A node that was away for so many seconds starts from the data of the others. Its own would bring back deleted values."""
+"""A node that rejoins after this many seconds discards its shared values, so that deleted items do not come back."""
 
 STORING: Final = (MemberStatus.UP, MemberStatus.LEAVING)
 """The statuses of members that may write to the store."""
@@ -106,7 +108,10 @@ class Replicator:
             self._timer.wake()
 
     def change_here(self, change: ValueChange, *, by_client: bool = False) -> None:
-        """Change a value in this node's copy, and queue the change for the other nodes. The caller has it sent."""
+        """Change a value in this node's copy, and queue the change for the other nodes. This method sends nothing.
+
+        ``by_client`` tells whether a client has requested the change.
+        """
         self._unsent += self._replica.change(change, int(self._runtime.env.wall_time() * 1000), by_client=by_client)
 
     def send_soon(self) -> None:
@@ -165,11 +170,13 @@ class Replicator:
             self._compare(uid)
 
     def _check_complete(self) -> None:
-        """Set `is_caught_up` once this node has all changes that a majority has confirmed before it joined.
+        """Set `is_caught_up` if this node has received the shared values that existed when it joined.
 
-        So it has to compare its copy with all other members. A member that cannot be reached will be removed. If the
-        cluster has a store, this node also needs the values that were stored when the cluster started.
+        Every other member must have reported which changes it has, and this node must have all these changes. If the
+        cluster has a store, this node must also have the values that were stored when the cluster started.
         """
+        # Only all members together are sure to have each change that a majority has confirmed. A member that cannot be
+        # reached will be removed.
         if self.is_caught_up or not self._cluster.members:
             return
         compared = [each for each in self.reported.values() if not self._replica.lacks(each.versions)]
@@ -184,8 +191,8 @@ class Replicator:
     def request_commit(self, storage: DataStorage, number: int, versions: VersionMap) -> None:
         """Ask the node that writes to the store to commit all changes up to the version vector ``versions``.
 
-        The reply carries ``number``. This node commits through ``storage`` itself if no other node writes to the store, or
-        if that node has not responded for `STORING_TIMEOUT` seconds.
+        ``number`` identifies the request, and comes back in the reply. If no other node is the writer, this node commits
+        through ``storage``. It also does so if the writer has been silent for `STORING_TIMEOUT` seconds.
         """
         now, uid = self._now(), self._storing_node
         if uid in self.others:
@@ -241,10 +248,8 @@ class Replicator:
             self._forget_removed_members(now)
 
     def _forget_removed_members(self, now: float) -> None:
-        """Drop removed members from the version vector, a day after the last entry that they wrote has disappeared.
-
-        No other node can still have their entries: a node that was away for a day starts from the data of the others.
-        """
+        """Drop removed members from the version vector, a day after the last entry that they wrote has disappeared."""
+        # No node can still have their entries: a node that was away for a day discards its copy.
         unused = self._replica.unused_authors() - {*self.others}
         self.unused = {uid: self.unused.get(uid, now) for uid in unused}
         self._replica.forget_authors([uid for uid, since in self.unused.items() if now - since > FORGET_AFTER])
@@ -341,7 +346,10 @@ class Replicator:
             self.send(protocol.Missing(self._replica.versions), uid)
 
     def _request_rest(self) -> None:
-        """Note that a member has finished sending missed changes. If any member has still more, request them from it."""
+        """Record that a transfer of missed changes to this node has ended.
+
+        If a member has reported changes that this node still lacks, request them from that member.
+        """
         self._sender, self._sending_until = 0, -math.inf
         for uid, known in self.reported.items():
             if self._replica.lacks(known.versions):

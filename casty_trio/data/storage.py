@@ -37,10 +37,10 @@ ROWS: Final = 512
 """The number of rows over which the values are spread. A commit writes only the changed ones."""
 
 INTERVAL: Final = 1.0
-"""Seconds between two writes."""
+"""Seconds between two regular writes of the changed shared values to the store."""
 
 CONFLICT_PAUSE: Final = 0.5
-"""Seconds after a failed write. Another node that has claimed the rows needs time for its own write."""
+"""Seconds to wait after a failed write to the store, so that another node that has claimed the rows can finish writing."""
 
 RETRY: Final = 10.0
 """Seconds after which this node reads all rows again if one was unreadable. An operator may need hours to repair it."""
@@ -146,7 +146,11 @@ class DataStorage:
                 self._pause.cancel()
 
     async def run(self) -> None:
-        """Write changed values to the store until cancelled: regularly if this node is the writer, and else on request."""
+        """Write changed values to the store until cancelled.
+
+        The node that `set_storing` has made the writer does so regularly. Any other node writes only after
+        `request_commit`.
+        """
         while True:
             await self._wakeup.wait()
             self._wakeup = anyio.Event()

@@ -25,9 +25,9 @@ class ViewCache:
         self._current: dict[Place, dict[ValueName, View]] = {}  # the kept views that have all changes
 
     def value(self, name: ValueName, *, in_own_thread: bool) -> Any:
-        """Return a shared value, decoded.
+        """Return the shared value ``name``, decoded.
 
-        ``in_own_thread`` tells whether the caller runs in the node's thread. Only then is it safe to update the cache.
+        ``in_own_thread`` tells whether the caller runs in the node's thread. The cache is updated only if it is True.
         """
         place = name.key, name.field
         view = self._current.get(place, {}).get(name)

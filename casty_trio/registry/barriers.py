@@ -35,10 +35,10 @@ from casty_trio.registry.registry import RegistryEntry
 from casty_trio.registry.replication import RegistryService
 
 BARRIERS: Final = "$barriers"
-"""The key of all parties and releases, among the topics."""
+"""The key in the topic registry under which nodes announce their waiting `barrier` calls, and which calls may continue."""
 
 PartyId: TypeAlias = tuple[str, int]
-"""The uid of the node of a party, and the number of the party there."""
+"""Identifies one `barrier` call: the uid of its node, and the number of the call on that node."""
 
 
 class BarrierCall(msgspec.Struct, eq=False):
@@ -127,7 +127,7 @@ class BarrierService:
             call.end(type(error)(*error.args))  # a copy for each caller, because raising an exception changes its traceback
 
     def _review(self) -> None:
-        """Read which calls wait at barriers. On the oldest member, also release them where enough have arrived."""
+        """Read from the registry which `barrier` calls wait. The oldest member also releases each group of ``n`` calls."""
         self._update_parties()
         if self._is_coordinator():
             self._release_rounds()
@@ -165,7 +165,10 @@ class BarrierService:
     # --- Coordinator --------------------------------------------------------------------------------------------------
 
     def _is_coordinator(self) -> bool:
-        """Whether this node is the oldest member that is up or, if there is none, the oldest that leaves."""
+        """Whether this node decides when `barrier` calls may continue.
+
+        That is the task of the oldest member that is up. If no member is up, it is the task of the oldest leaving member.
+        """
         cluster = self._cluster
         candidates = [member for member in cluster.members if member.up_number and member.status < MemberStatus.EXITING]
         oldest = min(candidates, key=lambda member: (member.status, member.age), default=None)
@@ -192,10 +195,8 @@ class BarrierService:
                 arrived.clear()
 
     def _add_releases(self) -> None:
-        """Tell the nodes of released `barrier` calls that these may continue, by adding a registry entry for each.
-
-        This includes calls that a previous coordinator has released, because its entries have disappeared with it.
-        """
+        """Add a registry entry for each released `barrier` call. The entry tells the call's node that it may continue."""
+        # This includes calls that a previous coordinator has released, because its entries have disappeared with it.
         try:
             for party, path in self._released.items():
                 if party in self._waiting and party not in self.releases:
@@ -211,7 +212,7 @@ class BarrierService:
 def _refusal(path: str, expected: str) -> SettingsError:
     """The error for a `barrier` call whose ``n`` differs from that of the calls that already wait.
 
-    ``path`` describes this call and ``expected`` the others, both as ``"<barrier>/<n>"``.
+    ``path`` describes the refused call, and ``expected`` the waiting calls. Both have the form ``"<barrier>/<n>"``.
     """
     (name, n), (_, others) = path.split("/"), expected.split("/")
     return SettingsError(f"others wait at {name!r} for {others} parties, not for {n}")

@@ -31,7 +31,10 @@ from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.messages import Follow, Unfollow
 
 CONFIRM_TIMEOUT: Final = 2.0
-"""Seconds that a member has to confirm a feed, and that a new member has to connect. Clients wait longer than this."""
+"""Seconds that a member has to confirm a subscription to a topic, and that a new member has to connect.
+
+Clients wait longer than this.
+"""
 
 
 class Source(msgspec.Struct, eq=False):
@@ -126,15 +129,19 @@ class Feeds:
     def is_ready(self, topic: str) -> bool:
         """Whether this node has subscribed to a topic, and all other members have confirmed that or have timed out.
 
-        Before that, followers must get no message, because they would take it as the confirmation.
+        While this is False, the clients and tasks that follow ``topic`` must get no message. They would conclude from it
+        that their subscription is complete.
         """
         return topic in self._by_topic and self._by_topic[topic].is_ready
 
     def on_report(self, connection: PeerConnection, number: int, missed: int | None) -> str | None:
-        """Record that a member has confirmed the subscription ``number``, and tell followers if it has dropped messages.
+        """Record that the member at ``connection`` has confirmed this node's subscription ``number``.
 
-        ``missed`` is their count; None if unknown. Returns the topic if its messages may be passed on. Returns None if the
-        subscription has ended, or still waits for other members.
+        ``missed`` is the number of messages that the member could not send; None if unknown. The clients and tasks that
+        follow the topic are told about such a loss.
+
+        Returns the topic of the subscription. Returns None if the subscription has ended, or if other members still have to
+        confirm it.
         """
         feed, source = self._by_number.get(number), self._sources.get(connection.link.peer.uid)
         if feed is None or source is None:

@@ -41,7 +41,10 @@ from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.messages import Follow, Following, FollowRefused, PublishedFrame, PublisherStopped, Unfollow
 
 MAX_REMEMBERED: Final = 1_000
-"""How many topics a node remembers as those to which it has published. Beyond that, it assumes all topics."""
+"""How many names of topics to which it has published a node remembers, to warn late subscribers of missed messages.
+
+Beyond this number, the node warns the late subscribers of every topic.
+"""
 
 
 class RegisteredTopics:
@@ -109,9 +112,10 @@ class FollowService:
         self._registered.setdefault(receptionist, RegisteredTopics()).add(text, prefix=prefix)
 
     def unregister(self, receptionist: str, text: str, *, prefix: bool) -> None:
-        """Stop letting clients follow the topic named ``text`` or, with ``prefix``, the topics that start with it.
+        """Stop letting the clients of ``receptionist`` follow the topic named ``text``.
 
-        Existing subscriptions end, unless another registration of their receptionist still covers them.
+        With ``prefix``, ``text`` is a registered prefix of topic names. An existing subscription ends if no remaining
+        registration covers its topic.
         """
         if receptionist in self._registered:
             self._registered[receptionist].remove(text, prefix=prefix)
@@ -143,7 +147,8 @@ class FollowService:
     async def follow(self, topic: str, capacity: int) -> AsyncGenerator[AsyncIterator[Any]]:
         """Follow a topic for a task of this node while the block runs. Yields an iterator over the published messages.
 
-        Up to ``capacity`` messages may wait in it. A `Lagged` replaces further ones.
+        Up to ``capacity`` messages may wait in the iterator. Further messages are dropped, and it yields a `Lagged`
+        instead.
         """
         follower = LocalFollower(capacity)
         feed = self.feeds.follow(topic)

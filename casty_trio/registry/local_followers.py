@@ -27,7 +27,7 @@ class LocalFollower(BufferedEvents):
     def report(self, missed: int | None, in_gap: bool) -> None:
         """Queue a `Lagged` if messages were lost. The first call also lets the task enter its ``follow`` block.
 
-        ``missed`` is their number; None if unknown. ``in_gap`` means that messages are still being lost.
+        ``missed`` is the number of lost messages; None if unknown. ``in_gap`` means that messages are still being lost.
         """
         if missed != 0 or in_gap:
             self.lag(missed or None)

@@ -29,13 +29,13 @@ from casty_trio.serialization.protocol_messages import StrictDecoder, encode_mes
 from casty_trio.transport.messages import MAX_ENTRIES, MAX_NAME_LENGTH, MAX_PATH_LENGTH
 
 MAX_TEXT: Final = 2**20
-"""The largest number of bytes of text in a bucket. Such a bucket always fits into one message."""
+"""The most bytes of text in all registry entries of one node. With this limit, they always fit into one message."""
 
 MAX_NODES: Final = 10_000
-"""The largest number of buckets that a message names."""
+"""The largest number of nodes that one registry message may list."""
 
 LAST_VERSION: Final = 2**62
-"""The highest version of a bucket."""
+"""The highest version that the registry entries of a node can have. Each change raises their version."""
 
 Name: TypeAlias = Annotated[str, Meta(max_length=MAX_NAME_LENGTH)]
 Uid: TypeAlias = Annotated[int, Meta(ge=1, le=2**63 - 1)]
@@ -67,7 +67,10 @@ class RegistryEntry(msgspec.Struct, frozen=True, array_like=True, order=True):
 
     @property
     def lookup_key(self) -> str:
-        """The key under which nodes look up the entry: its service or topic or, if it has none, "$" and the actor's path."""
+        """The key under which nodes look up the entry: the name of its service or topic.
+
+        For an actor that is registered by its path, the key is "$" followed by the path.
+        """
         return self.key or path_key(self.path)
 
 
@@ -211,8 +214,9 @@ class Registry:
     def versions(self) -> tuple[tuple[int, int], ...]:
         """Pairs of a node's uid and the version of its entries in this copy, sorted. Nodes at version 0 are left out.
 
-        For this node, it is the last version that was sent. Otherwise, members would take unsent changes for lost ones.
+        The version of this node's entries includes only the changes that `flush` has sent.
         """
+        # If unsent changes counted, members would take them for lost ones.
         versions = {uid: bucket.version for uid, bucket in self._buckets.items()} | {self.uid: self._sent_version}
         return tuple(sorted(each for each in versions.items() if each[1]))
 
@@ -249,8 +253,8 @@ class Registry:
     def _record(self, entry: RegistryEntry, opposite: dict[RegistryEntry, None], changes: dict[RegistryEntry, None]) -> None:
         """Record the addition or removal of an entry for the next `flush`, and raise this node's version.
 
-        ``changes`` has the unsent changes of the same kind, and ``opposite`` those of the other kind. If the entry is in
-        ``opposite``, the two changes cancel out.
+        For an addition, ``changes`` has the unsent additions, and ``opposite`` the unsent removals. For a removal, they are
+        swapped. If ``entry`` is in ``opposite``, the two changes cancel out.
         """
         if opposite.pop(entry, self) is self:
             changes[entry] = None
@@ -294,7 +298,7 @@ class Registry:
             self._send(uid, BucketVersions(((self.uid, self._sent_version),), whole=False))
 
     def tick(self, now: float) -> None:
-        """If it is due, send the versions of all nodes' entries to one member, each in turn, to detect lost updates."""
+        """If a comparison is due, send `versions` to one member, to detect lost updates. The members take turns."""
         if now >= self.next_wakeup:
             self.next_wakeup = now + self._interval
             versions = self.versions()
@@ -331,9 +335,10 @@ class Registry:
                 pass  # an old delta
 
     def _compare(self, sender: int, theirs: dict[int, int], *, whole: bool) -> None:
-        """Request the entries of all nodes of which ``sender`` has a newer version. ``theirs`` has its versions by uid.
+        """Compare this registry with the copy on the node ``sender``, and request the entries that are newer in that copy.
 
-        ``whole`` means that ``theirs`` covers all nodes. Then the sender also gets the entries that are newer here.
+        ``theirs`` has the version of each node's entries in that copy, by uid. ``whole`` means that ``theirs`` covers all
+        nodes. With ``whole``, this node also sends ``sender`` the entries that ``sender`` lacks.
         """
         if whole:
             newer = [uid for uid, version in self.versions() if version > theirs.get(uid, 0)]

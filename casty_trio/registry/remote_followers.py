@@ -182,7 +182,10 @@ class Followers:
         self._outboxes.pop(connection, None)
 
     def report(self, topic: str, missed: int | None, in_gap: bool) -> None:
-        """Tell all followers of a topic how many messages they missed (None if unknown), and if the loss continues."""
+        """Tell all followers of ``topic`` that they have missed messages.
+
+        ``missed`` is the number of lost messages; None if unknown. ``in_gap`` means that messages are still being lost.
+        """
         for subscription in self.of(topic):
             subscription.in_gap = in_gap
             subscription.report(missed)

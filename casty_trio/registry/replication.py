@@ -16,7 +16,7 @@ from casty_trio.registry.registry import Message, Registry, RegistryEntry
 from casty_trio.remote.connection import PeerConnection
 
 COMPARE_INTERVAL: Final = 1.0
-"""Seconds between two comparisons with another member, each in turn. They find changes that were lost."""
+"""Seconds between two comparisons of this node's registry with that of another member, which find lost changes."""
 
 
 class RegistryService:
@@ -73,11 +73,11 @@ class RegistryService:
             yield entry, ActorAddress(name, entry.path, *self.members[uid].address, uid, entry.incarnation)
 
     def cluster_changed(self) -> None:
-        """Update the members. The entries of exiting, down and removed ones are dropped.
+        """Pass the current members to the registry. It drops the entries of exiting, down and removed members.
 
-        After this node has left, its actors still send messages while they stop. So it keeps the entries of another member
-        until the connection to it ends.
+        After this node has left the cluster, it keeps the entries of each member to which it is still connected.
         """
+        # After this node has left, its actors still send messages while they stop.
         uid, node = self._cluster.runtime.uid, self._cluster.node
         if self.state.uid != uid:
             self._rejoin()

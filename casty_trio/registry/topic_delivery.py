@@ -64,10 +64,11 @@ class TopicDelivery:
             confirm_delivery(connection, frame.number, count)
 
     def _deliver_here(self, connection: PeerConnection, frame: Deliver) -> int:
-        """Deliver a publication of another node to actors of this one, and return how many have received it.
+        """Deliver a message that another node has published to actors on this node. Returns how many have received it.
 
-        All get the same object, as on the publishing node. Decoding it for each of them could block this node for seconds.
+        All actors get the same decoded object.
         """
+        # Decoding the message for each actor could block this node for seconds.
         node, count = self._cluster.node, 0
         try:
             message = node.codec.decode(frame.name, frame.body, connection.read_ref)

@@ -25,7 +25,7 @@ PATHS: Final = ""
 """The key in the entries of actors that are reached by their path. Nodes look them up by `path_key`."""
 
 RESERVED: Final = "$"
-"""The first character of keys for clients. Names of topics cannot start with it."""
+"""The first character of the registry keys for internal use, such as those for clients. No topic may start with it."""
 
 Subscriber: TypeAlias = LocalRef[Any] | AdapterRef[Any]
 """An actor of this node."""
@@ -136,9 +136,10 @@ class SubscriberTable:
     def at_path(self, key: str) -> list[Recipient]:
         """The actors that are registered at one path, on all nodes. ``key`` is the registry key of that path.
 
-        If several nodes have registered the same singleton or sharded type, only this node's ref is used: each message must
-        arrive once, and by way of other nodes, messages could overtake each other.
+        If this node has registered a singleton or a sharded type at the path, the result has only that ref.
         """
+        # The refs of other nodes would lead to the same actor. Each message must arrive once, and by way of other nodes,
+        # messages could overtake each other.
         found = self.subscribers(key).all
         return [each for each in found if is_forwarding_ref(each)] or found
 

@@ -188,8 +188,9 @@ class TopicService(PubSub):
     def _prepare(self, topic: str, message: object) -> tuple[list[Recipient], int]:
         """Check that a message can be published. Returns the actors that are to get it, and the number of copies.
 
-        There is one copy for each actor, and one for each node whose clients or tasks follow the topic. With no copies, the
-        message becomes a dead letter, unless the topic is registered for clients.
+        Each of these actors counts as one copy. So does each node whose clients or tasks follow ``topic``.
+
+        A message with no copies becomes a dead letter. Topics that are registered for clients produce no such dead letters.
         """
         check_usable(self.cluster.runtime)
         self.followed.check(topic, message)

@@ -78,7 +78,7 @@ from casty_trio.sharding.messages import (
 
 
 def can_host(member: Member, role: str) -> bool:
-    """Whether a member can host the shards of types with this role. If the role is "", each member that is up can."""
+    """Whether ``member`` can host the types that are limited to ``role``. If ``role`` is "", each member that is up can."""
     return member.status == MemberStatus.UP and (not role or role in member.roles)
 
 
@@ -117,7 +117,7 @@ CoordinatorEffect: TypeAlias = SendToNode | MoveStarted | MoveEnded | StrategyFa
 # --- Throttling of moves ----------------------------------------------------------------------------------------------
 
 FORGET_FACTOR: Final = 2.0
-"""Attempts to move a shard are forgotten after this many times the longest stay."""
+"""Attempts to move a shard are forgotten after this factor times ``max_stay``, the longest pause between two attempts."""
 
 LEAVING_PAUSE: Final = 1.0
 """The longest pause between two attempts to move a shard of a leaving node, in seconds."""
@@ -197,21 +197,23 @@ class AllocationStability:
     def reset(self, now: float) -> None:
         """Start a new period of rebalancing, after a change of the members or hosts.
 
-        In this period, even shards with entities may move. It ends when the strategy wants no more moves.
+        In this period, even shards with entities may move. The period ends when the allocation strategy wants no more
+        moves.
         """
         self.is_final, self.movable_before, self.changed_at = False, math.inf, now
 
     def has_waited(self, now: float) -> bool:
         """Whether `rebalance_interval` has passed since the last change of the members or hosts.
 
-        Until then, a rebalance moves only shards without entities, and waits for members that have not spawned the type.
+        While this is False, a rebalance moves only shards without entities. It also waits for members that have not spawned
+        the type yet.
         """
         return now >= self.changed_at + self._settings.rebalance_interval
 
     def rebalanced(self, now: float, strategy: AllocationStrategy, *, wants_more: bool) -> None:
         """Update `is_final`, which tells regions that shards stay where they are. Called when no shard is moving.
 
-        ``wants_more`` is True if the strategy wants further moves, which are not allowed yet.
+        ``wants_more`` is True if ``strategy`` wants to move further shards, but these may not move yet.
         """
         final_by = self.changed_at + self._settings.hand_off_timeout
         # A strategy of the program may want moves for ever, so `is_final` does not wait for the end of its moves.
@@ -224,7 +226,7 @@ class AllocationStability:
 
 
 def rejection(num_shards: int, role: str) -> RejectRegion:
-    """The message that rejects regions with another number of shards or another role than these."""
+    """Build the message that rejects a region. ``num_shards`` and ``role`` are the values that all regions must have."""
     return RejectRegion(f"others have it with {describe_config(num_shards, role)}, and so has its coordinator")
 
 
@@ -436,7 +438,7 @@ class ShardCoordinator:
             self._request_report(sender)
 
     def _yield_to(self, message: RegisterRegion) -> None:
-        """Stop coordinating, because another number of shards or another role, given in ``message``, has won.
+        """Stop coordinating, because the cluster will use the number of shards and the role in ``message`` instead.
 
         All regions that have registered here get a rejection. Regions that already run the type ignore it.
         """
@@ -486,7 +488,7 @@ class ShardCoordinator:
             self._stability.is_final, self._must_rebalance = False, self.active
 
     def _mark_used(self, now: float, sender: int, shards: Iterable[int]) -> None:
-        """Record that a member has started entities in these shards, so that a move would lose their state."""
+        """Record that the node with the uid ``sender`` has started entities in ``shards``. A move would lose their state."""
         for shard in shards:
             is_new = shard < self._num_shards and shard not in self._used
             if is_new and (not self.active or self.assignments[shard].owner == sender):
@@ -572,7 +574,8 @@ class ShardCoordinator:
     def _hand_off(self, now: float, old: Assignment) -> None:
         """Order the hand-off of a shard whose entities have finished their work. ``old`` is its current assignment.
 
-        If the planned target cannot host shards any more, choose another one, or cancel the move.
+        If ``old.target`` cannot host shards any more, the strategy chooses a new target. The move is cancelled if there is
+        no possible host, or if the strategy chooses the current owner.
         """
         target, hosts = old.target, self._possible_hosts
         if target not in hosts and hosts:
@@ -584,10 +587,12 @@ class ShardCoordinator:
             self._assign(now, old.shard, AssignmentPhase.MOVING, old.owner, target)
 
     def _return_shard(self, now: float, shard: int, owner: int, target: int = 0) -> None:
-        """Assign a shard back to the node with the uid ``owner`` after a failed move; 0 leaves it unassigned.
+        """Assign ``shard`` back to the node with the uid ``owner`` after a failed move.
 
-        ``target`` is the uid of a node that may have hosted the shard meanwhile, or 0. In that case, the owner must not
-        deliver the messages that it has forwarded there.
+        If ``owner`` is 0, the shard becomes unassigned.
+
+        ``target`` is the uid of a node that may have run the shard during the move; 0 for none. The owner will not deliver
+        the messages that it has forwarded to ``target``, because they may have been handled.
         """
         if owner:
             self._assign(now, shard, AssignmentPhase.RETURNING, owner, target)
@@ -617,8 +622,9 @@ class ShardCoordinator:
     ) -> None:
         """Update the phase of a shard from what the node with the uid ``sender`` has reported about it.
 
-        ``old`` is the shard's current assignment, which that node must have applied. ``hosted`` means that the shard runs
-        there. ``handed_off`` means that the node has stopped it for a move, and still has its unhandled messages.
+        ``old`` is the shard's current assignment, which ``sender`` must have applied. ``hosted`` means that ``sender`` runs
+        the shard. ``handed_off`` means that ``sender`` has stopped the shard for a move, and still has its unhandled
+        messages.
         """
         shard, owner, target = old.shard, old.owner, old.target
         match old.phase:
@@ -672,7 +678,11 @@ class ShardCoordinator:
         return all(uid in running for uid, member in self._members.items() if can_host(member, self._role))
 
     def _allocate(self, now: float) -> None:
-        """Give unassigned shards to hosts. A new type waits, for a limited time, until all members have spawned it."""
+        """Give unassigned shards to hosts.
+
+        The first allocation of a type is delayed until all possible hosts have spawned the type. It is delayed for at
+        most `rebalance_interval` seconds.
+        """
         if self._is_new_type and not self._is_complete:
             return
         hosts = self._hosts(now) if self._unassigned else []
@@ -696,7 +706,8 @@ class ShardCoordinator:
     def _allocate_anew(self, now: float, hosts: list[ShardHost], new: AbstractSet[int]) -> None:
         """Give new hosts their share of the shards in which no entity has started yet.
 
-        The strategy chooses among all ``hosts`` for each such shard. The shard moves only if the chosen uid is in ``new``.
+        ``hosts`` has all possible hosts, and ``new`` the uids of the new ones. The strategy chooses a host for each such
+        shard. The shard moves only if the chosen host is in ``new``.
         """
         loads = {host.uid: cast("list[int]", host.shards) for host in hosts}
         fixed = self._used.keys() | self._pending.keys()  # these come first in each list
@@ -711,10 +722,10 @@ class ShardCoordinator:
             loads[owner].insert(0, shard)  # not at the end, from where the next ones are taken
 
     def _rebalance(self, now: float) -> None:
-        """Start the moves that are due, unless a member is unreachable.
+        """Start to move shards between hosts. Does nothing while a member is unreachable.
 
-        New hosts get shards in which no entity has started, nodes that stop hosting lose all their shards, and the
-        allocation strategy may pick further moves.
+        New hosts get shards in which no entity has started. Nodes that stop hosting lose all their shards. The allocation
+        strategy may pick further moves.
         """
         hosts = self._hosts(now)
         if not hosts:  # the last hosts leave, and their entities handle their messages themselves
@@ -738,7 +749,7 @@ class ShardCoordinator:
         self._end_rebalance(now, wants_more=self._start_moves(now, owners) or bool(leaving))
 
     def _start_moves(self, now: float, owners: dict[int, int]) -> bool:
-        """Start the moves that the allocation strategy wants. Returns True if some of them are not allowed yet.
+        """Start the moves that the allocation strategy wants. Returns True if some of these shards may not move yet.
 
         ``owners`` has the uid of the owner of each shard that is not moving.
         """
@@ -760,10 +771,14 @@ class ShardCoordinator:
         return wants_more
 
     def _is_worth_moving(self, shard: int, target: int) -> bool:
-        """Whether a rebalance may move a shard to the node ``target``, although entities lose their state in memory.
+        """Whether a rebalance may move ``shard`` to the node with the uid ``target``.
 
-        It may if no entity has started in the shard, or after a change of the members. A custom strategy may also move it
-        later, but only to a node that was already a host when the shard's first entity started.
+        A move loses the state that entities have in memory, so it is allowed in four cases only:
+
+        - No entity has started in the shard.
+        - The rebalance after the last change of the members or hosts is still going on.
+        - The first entity of the shard started before that change.
+        - The strategy is a custom one, and ``target`` was already a host when the shard's first entity started.
         """
         since = self._used.get(shard)
         if since is None or since < self._stability.movable_before:
@@ -773,7 +788,7 @@ class ShardCoordinator:
     def _end_rebalance(self, now: float, *, wants_more: bool) -> None:
         """Record whether rebalancing is finished, and schedule the next rebalance.
 
-        ``wants_more`` is True if further moves are wanted, but not allowed yet.
+        ``wants_more`` is True if the allocation strategy wants to move further shards, but these may not move yet.
         """
         self._must_rebalance = bool(self._pending)
         if self._unassigned or any(self.assignments[shard].phase != AssignmentPhase.PREPARING for shard in self._pending):
@@ -791,7 +806,7 @@ class ShardCoordinator:
     # --- Messages to regions ------------------------------------------------------------------------------------------
 
     def _prepare_retry(self) -> None:
-        """Ask silent members for their shards again, and have unconfirmed assignments sent again."""
+        """Repeat the request to members that have not reported their shards, and mark unconfirmed assignments as unsent."""
         for uid in self._members:
             if uid not in self._reported:
                 self._request_report(uid)
@@ -803,9 +818,10 @@ class ShardCoordinator:
                 waited_for.sent = 0
 
     def _send_assignments(self) -> None:
-        """Send each region the assignments that it has not confirmed, if some of them are new.
+        """Send each region all shard assignments that it has not confirmed yet.
 
-        All regions get a message if the members have changed, or if rebalancing has started or finished.
+        A region is skipped if nothing has changed since the last message to it. Besides new assignments, a change of the
+        members counts, and so does the start or end of a rebalance.
         """
         regions = tuple(self._regions)
         others = tuple(uid for uid in self._members if uid not in self._regions)

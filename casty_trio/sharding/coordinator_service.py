@@ -88,7 +88,10 @@ class CoordinatorService:
             self._node.cluster_log.info("the %d shards of %r: %s", self.config[0], self._name, shares)
 
     def _publish_progress(self) -> None:
-        """Publish `TakeOverAdvanced` when this new coordinator asks members for their shards, gets a reply, or has all."""
+        """Publish `TakeOverAdvanced` if this new coordinator has made progress in learning where the shards are.
+
+        The steps are "requested" (it has asked the members), "reported" (a member has replied) and "activated" (all have).
+        """
         coordinator, (term, missing) = self.machine, self._published
         self._published = coordinator.term[0], -1 if coordinator.active else coordinator.missing_reports
         if coordinator.term[0] != term:
@@ -158,7 +161,7 @@ class LocalCoordinators:
                 self._last_term = max(self._last_term, coordinator.machine.term[0])
 
     def _new_coordinator(self, name: str, message: RegisterRegion) -> CoordinatorService | None:
-        """Create the coordinator of the type ``name``. Returns None unless this node is the oldest member with its role."""
+        """Create the coordinator of the type ``name``. Returns None unless this node is the oldest with ``message.role``."""
         if self._node.oldest_host(message.role) != self._node.runtime.uid:
             return None
         config, region = (message.num_shards, message.role), self._regions.get(name)
@@ -173,11 +176,13 @@ class LocalCoordinators:
         return coordinator
 
     def _limit_of_forgotten_terms(self) -> int:
-        """A lower bound for the term number of a new coordinator, even if no member remembers the previous term.
+        """A number above the terms of all previous coordinators, even of those that no member remembers.
 
-        Terms are part of fencing tokens, so the store would refuse a lower one. The bound rises with each change of the
-        members. It also rises with time, in case the type was stopped on all nodes while the members stayed the same.
+        Each coordinator has a term number, which is part of its fencing tokens. A new coordinator starts from this result,
+        so that the store accepts its tokens.
         """
+        # The result rises with each change of the members. It also rises with time, in case the type was stopped on all
+        # nodes while the members stayed the same.
         view, table = self._node.cluster.gossip.view, self._node.cluster.gossip.table
         if table is not None:
             return table.version * TERMS_PER_GENERATION + sum(row.counter for row in table.rows)

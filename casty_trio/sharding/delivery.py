@@ -46,7 +46,10 @@ class EntityDelivery:
 
     @property
     def current(self) -> EntityDelivery:
-        """This object or, if its region has ended, the `EntityDelivery` of the region that has replaced it, if any."""
+        """The `EntityDelivery` to use for this type now.
+
+        Usually, that is this object. If the type's region has ended and was replaced, it is that of the new region.
+        """
         return (self._find_current() or self) if self.router.has_ended else self
 
     def open_envelope(self, message: Any) -> tuple[Any, Any]:
@@ -105,7 +108,7 @@ class EntityDelivery:
             self.router.route((entity_id, message, slot))
 
     async def send(self, entity_id: str, message: object) -> None:
-        """Like `deliver`, but wait for room in the entity's mailbox, and on the way there."""
+        """Like `deliver`, but wait while the entity's mailbox, this node's buffer or the connection is full."""
         self.node.runtime.check_thread()
         await checkpoint()
         check_entity_message(self.shard_type, entity_id, message)

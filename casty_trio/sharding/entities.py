@@ -204,9 +204,12 @@ class HostedEntity(HostedActor):
     # --- The planned stop ---------------------------------------------------------------------------------------------
 
     def has_open_work(self, waited: float) -> bool:
-        """Whether the stopping actor must still wait for its tasks or pending replies, after ``waited`` seconds.
+        """Whether this actor, which was asked to stop ``waited`` seconds ago, still has work that delays its stop.
 
-        An automatic passivation also waits for queued and stashed messages, and counts the seconds from the last of them.
+        Pending replies count as work. Tasks and busy children count for a limited time.
+
+        In an automatic passivation, queued and stashed messages count, too. The time limit for tasks and children starts
+        again whenever this method finds such messages.
         """
         is_optional = self.paused is not None and self.paused.can_continue and not self.paused.requested
         now = current_time()
@@ -218,7 +221,7 @@ class HostedEntity(HostedActor):
     def waits_longer(self, request: StopAfterQueue, waited: float) -> bool:
         """Whether the actor must keep running, although it was asked to stop ``waited`` seconds ago.
 
-        If new messages have arrived during a passivation, this call may cancel the stop. Then it returns True, too.
+        If new messages have arrived during a passivation, this call may cancel the passivation and return True.
         """
         waits, cell = super().waits_longer(request, waited), self.cell
         is_idle = not (self.mailbox.items or cell.extras.is_storing) and cell.busy_since is None  # else it may reply soon
@@ -267,10 +270,10 @@ class HostedEntity(HostedActor):
         return await self.entities.router.claim(self.shard, self.fencing_token, attempt)
 
     def check_start(self) -> Awaitable[None] | None:
-        """Keep an entity that is not durable here from ignoring a state that another version of the program has stored.
+        """Return an awaitable that raises if the store has a state for this entity, which the entity would ignore.
 
-        Returns an awaitable that raises if there is such a state. Returns None, for no check, unless the type is durable on
-        other nodes only.
+        That can happen in a rolling upgrade, when the type is durable on other nodes but not on this node. In all other
+        situations, no check is needed, and the result is None.
         """
         persistence = self.entities.node.runtime.persistence
         if persistence is None or not self.entities.only_others_are_durable:
@@ -332,8 +335,9 @@ class HostedEntity(HostedActor):
     def takes_over(self, item: object, failure: Exception | None) -> bool:
         """Take a mailbox item that the ending actor has not handled, and keep it for the entity's next actor.
 
-        Returns False if the caller has to discard the item. ``failure`` is the error that has ended the actor, if any.
-        Nothing is kept if the actor has ended by itself before its first message, because the next actor would do so, too.
+        Returns False if the caller has to discard ``item``. ``failure`` is the error that has ended the actor, if any.
+
+        Nothing is kept if the actor has stopped itself or failed before its first message.
         """
         message, slot = content_of(item)
         self._leave_to_next_owner(slot, failure)
@@ -534,9 +538,10 @@ class EntityChildren(Children[ActorCell[Any]]):
         target.deliver(message, slot)
 
     def deliver_accepted(self, entity_id: str, message: object, slot: ReplySlot | None, *, has_moved: bool = True) -> None:
-        """Deliver a message that an earlier actor of the entity has left. A full mailbox does not refuse it.
+        """Deliver a message that the entity's previous actor has not handled. A full mailbox does not refuse it.
 
-        ``has_moved`` tells whether it has waited for a move of the shard. Then it takes no room from later messages.
+        ``has_moved`` is True if the message has waited for a move of the shard. Such a message is not counted when the
+        mailbox decides whether new messages fit.
         """
         is_exempt = isinstance(message, MessagesWaiting | RoomQuery)
         self.deliver(entity_id, message if is_exempt else AcceptedMessage(unwrapped(message), has_moved), slot)
@@ -649,7 +654,10 @@ class EntityChildren(Children[ActorCell[Any]]):
         self.bind_watches()
 
     def unstored_ids(self, shard: int | None) -> list[str]:
-        """The remembered entities that have messages, but cannot start until their ids are stored. None means all shards."""
+        """The ids of the remembered entities of ``shard`` that have messages, but cannot start until their ids are stored.
+
+        If ``shard`` is None, the result covers all shards.
+        """
         return [entity_id for entity_id in self._unstored if shard in (None, self.router.shard_of(entity_id))]
 
     def take_unstored(self, entity_ids: Iterable[str]) -> list[EntityMessage]:
@@ -660,9 +668,10 @@ class EntityChildren(Children[ActorCell[Any]]):
         return messages
 
     def passivate(self, entity: HostedEntity, *, leave_queued: bool = False) -> None:
-        """Stop an actor when it has handled its queued messages; with ``leave_queued``, only the current one.
+        """Tell the actor of ``entity`` to stop when it has handled its queued messages.
 
-        If the actor is stopping already, it only checks again whether it still has to wait.
+        With ``leave_queued``, it stops after the current message. An actor that is stopping already gets no second request.
+        It only checks again whether its open work still delays the stop.
         """
         if entity.paused is not None or entity.cell.has_to_stop:
             entity.review_stop()  # there may be another reason now, which does not wait for stashed messages
@@ -673,7 +682,10 @@ class EntityChildren(Children[ActorCell[Any]]):
             entity.leave_queued_messages()
 
     def forget_deleted(self, entity_id: str, has_new_state: bool) -> None:
-        """Stop and forget an entity that an operator has deleted, unless its actor has stored a new state since."""
+        """Stop and forget an entity that an operator has deleted.
+
+        ``has_new_state`` means that the entity has stored a state again since the deletion. Such an entity keeps running.
+        """
         shard, target = self.router.shard_of(entity_id), self.targets.get(entity_id)
         if isinstance(self.behavior, Daemons) or entity_id in self._unstored:
             return
@@ -698,10 +710,10 @@ class EntityChildren(Children[ActorCell[Any]]):
             self.direct[entity.entity_id] = target
 
     def use_again(self, paused: PausedEntity) -> None:
-        """Cancel the passivation of an entity because new messages have arrived, unless it has to leave this node.
+        """Try to cancel the passivation of an entity, because new messages have arrived for it.
 
-        If the entity itself has called `passivate`, the stop continues, and its next actor gets the messages. The exception
-        is an entity that may need them to reply to an open ask.
+        An automatic passivation is cancelled. A passivation that the entity has requested is cancelled only if the entity
+        may need the messages to reply to an open ask. An entity that has to leave this node always stops.
         """
         if paused.can_continue and (paused.entity.work.needs_messages or not paused.requested):
             self.resume(paused)
@@ -751,10 +763,8 @@ class EntityChildren(Children[ActorCell[Any]]):
             self.on_shard_stopped(shard)
 
     def _update_remembered(self, entity: HostedEntity, remembering: RememberedEntities) -> None:
-        """Forget the id of a remembered entity that has ended, or start the entity again, depending on why it ended.
-
-        The reason for the end is known only now: a stopping actor may fail, and its shard may stay after all.
-        """
+        """Forget the id of a remembered entity that has ended, or start the entity again, depending on why it ended."""
+        # The reason for the end is known only now: a stopping actor may fail, and its shard may stay after all.
         if self.is_draining(entity.shard) or self.stopping:
             return
         was_passivated = entity.planned_stop is not None and entity.paused is not None and entity.paused.refusal is None

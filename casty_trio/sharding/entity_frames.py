@@ -86,7 +86,7 @@ class EntityFrameReceiver:
     def take_back(self, peer: Peer, lost: list[BufferedMessage]) -> list[BufferedMessage]:
         """Route again the messages for entities that were still queued for ``peer`` when that node was removed.
 
-        ``lost`` has all its unsent messages. Returns the ones that this method has not taken.
+        ``lost`` has all unsent messages for ``peer``. Returns the rest of ``lost``, which the caller has to handle.
         """
         rest, returned = list[BufferedMessage](), dict[str, list[tuple[int, EntityMessage]]]()
         running = {name: region for name, region in self._regions.items() if not region.router.has_ended}

@@ -39,13 +39,16 @@ DEFAULT_CAPACITY: Final = 10_000
 DEFAULT_BYTES: Final = 32 * 1024 * 1024
 
 DEFAULT_BURST: Final = 100_000
-"""Up to this number of messages, the default mailbox takes tells and asks while it has memory. They cannot wait for room."""
+"""The number of messages up to which tells and asks may fill an entity's default mailbox, beyond its capacity.
+
+Unlike `send`, they cannot wait for room. The mailbox's ``max_bytes`` still applies.
+"""
 
 RESERVE_COUNT: Final = 100_000
-"""The number of messages between the bound of a mailbox and its hard limit."""
+"""How many messages beyond its capacity an entity's mailbox takes if they bypass the overflow rule, as after a move."""
 
 RESERVE_BYTES: Final = 128 * 1024 * 1024
-"""The memory between the bound of a mailbox and its hard limit: enough for the credit of about 500 senders."""
+"""Like `RESERVE_COUNT`, in bytes beyond ``max_bytes``. It covers the room granted to about 500 callers of `send`."""
 
 
 def entity_bound(mailbox: Mailbox | None) -> Mailbox:
@@ -154,12 +157,12 @@ class EntityMailbox(MailboxChannel[Any]):
         return load.count < load.capacity + RESERVE_COUNT and load.bytes < load.max_bytes + RESERVE_BYTES
 
     def _may_exceed(self, item: object) -> bool:
-        """Whether the full mailbox takes a tell or an ask. It does so in four cases.
+        """Whether the mailbox takes ``item`` although it is full. It does so in four cases:
 
-        - The entity or its open work sends it, and could not wait for room.
-        - It only reports that messages wait in the store.
-        - There would be room without the messages that wait, or have waited, for a move. ``drop_oldest`` applies anyway.
-        - It is the one ask that may follow a `send` that has filled the mailbox. ``reject`` allows none.
+        - The sender is the entity itself or its open work, which could not wait for room.
+        - ``item`` is `MessagesWaiting`, the notice that messages wait in the store.
+        - The mailbox is full only because a move of the shard has delayed messages (not with the rule ``drop_oldest``).
+        - ``item`` is an ask after a `send`. Each `send` that leaves the mailbox full allows one ask (not with ``reject``).
         """
         entity, task = self._entity, self._entity.cell.task
         is_own = entity.work.includes_caller or (task is not None and running_task() is task)
@@ -180,8 +183,9 @@ class EntityMailbox(MailboxChannel[Any]):
     def hurry(self, slot: ReplySlot) -> None:
         """Move the queued ask with this reply slot forward, because the move of a shard waits for its reply.
 
-        It overtakes only other asks, and no urgent ones. Their senders wait, so the order of each sender's messages stays.
+        The ask overtakes only ordinary asks. It stays behind tells, and behind other asks for which a move waits.
         """
+        # The senders of the overtaken asks wait for their replies, so the order of each sender's messages stays.
         queue, place = self._items, 0
         for index, item in enumerate(queue):
             if type(item) is AskedMessage and item.slot is slot:
@@ -207,7 +211,8 @@ class EntityMailbox(MailboxChannel[Any]):
     def _take_oldest(self) -> list[object]:
         """Remove the oldest message, for ``drop_oldest``. Returns a list with that message, or an empty list.
 
-        Messages that wait for a move of the shard go first, then queued ones, then those kept for the entity's next actor.
+        It looks first among the messages that are held back for a move of the shard, next in the queue, and last among the
+        messages that are kept for the entity's next actor.
         """
         deferred = self._entity.deferred
         oldest: list[object] = [] if deferred is None else deferred.take_oldest(self._may_drop)

@@ -41,13 +41,13 @@ QueryHandler: TypeAlias = Callable[[str, Any], Awaitable[object]]
 """Gets the id of the entity and the query, and returns the reply. It is cancelled when nobody waits for the reply."""
 
 QUERY_TIMEOUT: Final = 240.0
-"""Seconds after which a query is sent again; up to a quarter less, so that many queries do not come together."""
+"""The timeout of one attempt of a query, in seconds. It is randomly up to a quarter shorter, to spread the retries."""
 
 RETRY: Final = Backoff(0.02, 2.0, jitter=0.5)
 """The delays after a query has failed."""
 
 MAX_LASTING_FAILURES: Final = 10
-"""Failures in a row after which a query ends, if they may be permanent. The delays add up to about five seconds."""
+"""A query gives up after this many errors in a row that may be permanent. The retries take about five seconds in all."""
 
 
 async def ask_query(ask: Callable[[float], Awaitable[Any]], rng: Random, *, is_known: bool = False) -> Any:

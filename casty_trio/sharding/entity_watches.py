@@ -62,7 +62,10 @@ class EntityWatches:
         return self._node.remote.peers.ref(replace(address, path=f"{address.path}{ADAPTER}"), dial=True)
 
     def take_over(self, previous: EntityWatches) -> None:
-        """Adopt the watches that wait for entities to start from ``previous``, after the type was spawned again here."""
+        """Adopt the watches of entities that have not started yet, after the type was spawned again on this node.
+
+        ``previous`` is the `EntityWatches` of the type's old region.
+        """
         self.expected, previous.expected = previous.expected, {}
         self.bind()
 

@@ -43,7 +43,7 @@ Reason: TypeAlias = Callable[[], tuple[WaitedFor, str]]
 """Returns the reason why messages wait; see `ReplySlot.kept_for`."""
 
 MAX_HELD_BYTES: Final = 128 * 1024 * 1024
-"""The memory with which a `ShardMessageBuffer` is full."""
+"""A `ShardMessageBuffer` is full when its messages take this many bytes."""
 
 
 class AcceptedMessage(msgspec.Struct, eq=False):
@@ -85,8 +85,8 @@ def keep_for(message: EntityMessage | None, reason: Reason | None) -> None:
 def fail_if_not_joined(cluster: ClusterService, message: EntityMessage) -> bool:
     """Fail an ask with `NotJoinedError` if this node cannot join a cluster. Returns whether the ask was failed.
 
-    Its caller can then try another node. Tells and `send` keep waiting, because nobody would get the error. So does a
-    repeated ask, whose first attempt may have taken effect (D6).
+    Tells and the messages of `send` are not failed, because nobody would get the error. A repeated ask is not failed
+    either, because its first attempt may have taken effect (D6).
     """
     _, content, slot = message
     if cluster.join_problem and slot is not None and slot.ask_id is None and type(content) is not RoomQuery:
@@ -228,7 +228,7 @@ class ShardMessageBuffer:
 
     @property
     def waits_since(self) -> float:
-        """The time since when the first message waits; infinity if there is none."""
+        """The time at which the oldest message was added; infinity if the buffer is empty."""
         return min((messages[0][0] for messages in self._messages.values()), default=math.inf)
 
 
@@ -255,7 +255,10 @@ class IncomingHandOff:
             self._received[frame.shard] = frame.epoch, messages
 
     def is_complete(self, frame: HandOffComplete) -> bool:
-        """Whether all messages have arrived. If not, the shard does not start here, and the old owner keeps them."""
+        """Whether all messages that the old owner has forwarded before ``frame`` have arrived.
+
+        If not, the shard does not start on this node, and the old owner keeps the messages.
+        """
         epoch, messages = self._received.get(frame.shard, (frame.epoch, []))
         return not frame.count or (epoch == frame.epoch and len(messages) == frame.count)
 
@@ -293,9 +296,9 @@ class OutgoingHandOff:
     def add(self, shard: int, message: EntityMessage) -> None:
         """Keep an unhandled message of a leaving shard, to forward it to the new owner.
 
-        An ask from another node is returned to that node instead, which sends it again. Otherwise, its reply would have to
-        pass through this node, which may be about to stop.
+        An ask from another node is not kept. It is returned to that node, which sends it again.
         """
+        # The reply to a forwarded ask would have to pass through this node, which may be about to stop.
         slot = message[2]
         if slot is not None and not slot.closed and getattr(slot, "returnable", False):
             slot.fail(ShardMovedError("its shard moves to another node"))
@@ -321,10 +324,11 @@ class OutgoingHandOff:
                 yield message, index < sent
 
     def send(self, uid: int, shard: int, epoch: Epoch) -> None:
-        """Send the messages of a shard that were not sent yet, and then `HandOffComplete`, as fast as the connection allows.
+        """Forward the unhandled messages of ``shard`` to its new owner, followed by `HandOffComplete`.
 
-        It is called repeatedly until the new owner hosts the shard. On another connection, all messages are sent again,
-        except asks that have failed with the connection. Messages that can never be sent become dead letters.
+        It returns early if the connection is full, and the next call continues. If the connection or ``epoch`` differs from
+        that of the last call, it starts again from the first message. Asks that have ended, and messages that cannot be
+        encoded, become dead letters.
 
         Parameters:
             uid: the new owner.

@@ -15,7 +15,7 @@ ABANDONED_INTERVAL: Final = 0.1
 """Seconds between two searches of a leaving node for asks that no node can serve."""
 
 MOVE_RESERVE: Final = 5.0
-"""The last seconds of `leave_timeout`. Entities that still work use half of them to stop, and the rest is for the move."""
+"""The most seconds at the end of `leave_timeout` that are reserved for stopping entities and moving their shards."""
 
 
 class ShardHandOver:
@@ -43,7 +43,10 @@ class ShardHandOver:
             region.stop_hosting(work_for=left - reserve, cancel_after=left - reserve / 2)
 
     async def hand_over(self, until: float) -> None:
-        """Wait until the shards of this node have moved, or until a point in scheduler time, and stop all entities."""
+        """Move this node's shards to other members, and stop the entities that remain. Called when the node leaves.
+
+        ``until`` is the deadline for the moves, on the loop's clock.
+        """
         self.stop_hosting(until)
         started = current_time()
         await wait_shards_moved(self._node, self._running(), until)
@@ -73,7 +76,7 @@ class ShardHandOver:
             await anyio.sleep(ABANDONED_INTERVAL)
 
     async def _finish_entities(self) -> None:
-        """Let entities that no other member takes finish, and handle their stop message."""
+        """Stop the entities that no other member will take, with their stop message. Waits up to `drain_timeout` seconds."""
         until = current_time() + self._node.settings.drain_timeout
         async with open_nursery() as nursery:
             for region in self._running():

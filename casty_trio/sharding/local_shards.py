@@ -146,8 +146,8 @@ class LocalShards:
     async def finish(self, until: float) -> None:
         """Stop all entities with the type's stop message, and wait for them up to the time ``until``.
 
-        Does nothing if the type has no stop message. After half of the time, entities skip their queued messages. The caller
-        has to stop the entities that still run at the end.
+        Does nothing if the type has no stop message. Halfway between now and ``until``, entities start to skip their queued
+        messages. The caller has to stop the entities that still run at ``until``.
         """
         if self._entities.behavior.stop_message is None or self._entities.empty:
             return
@@ -171,9 +171,10 @@ class LocalShards:
                     entity.paused.refusal = self._entities.why_stopping
 
     def stop_entities(self, reason: str, *, immediately: bool = False) -> None:
-        """Stop all entities after the current message. Messages that wait for them become dead letters with the reason.
+        """Stop all entities after the current message. Messages that wait for them become dead letters with ``reason``.
 
-        ``immediately`` shortens the grace period and limits clean-up, because another node is about to start the entities.
+        Pass ``immediately`` if another node is about to start the entities. It shortens the grace period of their handlers,
+        and limits the time for their clean-up.
         """
         grace = self._node.runtime.settings.grace
         self._entities.direct.clear()

@@ -34,9 +34,9 @@ NumShards: TypeAlias = Annotated[int, Meta(ge=1, le=MAX_SHARDS)]
 Uid: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 Name: TypeAlias = Annotated[str, Meta(min_length=1, max_length=255)]
 Term: TypeAlias = tuple[Natural, Uid]
-"""Number of the term, and uid of its coordinator. Regions obey the higher of two terms."""
+"""Identifies a coordinator: a number that rises with each new coordinator, and its uid. Regions obey the highest term."""
 Epoch: TypeAlias = tuple[Natural, Uid, Natural]
-"""The two values of the `Term`, and the number of the assignment."""
+"""Identifies one assignment of a shard: the coordinator's term number, its uid, and the assignment's sequence number."""
 
 
 class AssignmentPhase(IntEnum):
@@ -82,7 +82,7 @@ class Assignment(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def holder(self) -> int:
-        """The uid of the node that has the shard, or has to start it; 0 for none. During a move, this is the owner."""
+        """The uid of the node that has the shard, or has to start it; 0 for none. During a move, this is the old owner."""
         return self.target if self.phase == AssignmentPhase.STARTING else self.owner
 
     @property

@@ -34,13 +34,13 @@ from casty_trio.actors.refs import ReplySlot
 from casty_trio.event_loop import current_time
 
 FIRST_PAUSE: Final = 0.25
-"""Seconds of the first pause. Each further one takes twice as long."""
+"""Seconds for which entities are first kept from starting new work before their shard moves. Each later pause doubles."""
 
 MAX_PAUSE: Final = 1.0
-"""Seconds of the longest pause in a rebalance. A node that leaves has no such limit, because it would cancel the work."""
+"""The most seconds for which a rebalance keeps entities from starting new work. A leaving node has no such limit."""
 
 HURRY_INTERVAL: Final = 0.05
-"""Seconds between two searches for urgent asks. A search may send a message for each ask that the entities wait for."""
+"""Seconds between two searches for the asks that delay a move. A search may send one message per ask, to mark it urgent."""
 
 SCAN_INTERVAL: Final = 0.5
 """Seconds between two searches for entities that have started long work. A shard may have thousands of entities."""
@@ -75,8 +75,9 @@ class ShardPreparation:
     def add(self, entity: HostedActor) -> None:
         """Track an entity that starts while its shard prepares to move.
 
-        If the entities are paused right now, the move does not wait for this one: new entities could delay it for ever.
+        If ``entity`` starts during a pause, in which the shard's entities start no new work, the move does not wait for it.
         """
+        # If the move waited for new entities, they could delay it for ever.
         self._attach(entity)
         if self.rules.mode is Mode.PAUSED:
             self._starting.add(entity)
@@ -86,10 +87,10 @@ class ShardPreparation:
         del self._entities[entity]
 
     def check(self, *, must_move: bool) -> None:
-        """Check which entities still work, and set the mode to READY if none does.
+        """Check which entities still work. If none does, set the mode to READY, so that the shard can move.
 
-        Until then, the shard alternates between pauses, in which entities start no new work, and normal service. Each pause
-        is twice as long as the last, up to `MAX_PAUSE`. With ``must_move``, for a leaving node, there is no limit.
+        While entities work, the shard alternates between normal service and pauses, in which they start no new work. Each
+        pause is twice as long as the last, up to `MAX_PAUSE` seconds. ``must_move`` lifts that limit, for a leaving node.
         """
         if self.rules.mode not in (Mode.SERVING, Mode.PAUSED):
             return
@@ -118,7 +119,8 @@ class ShardPreparation:
     def _accept_backlog(self, entity: HostedActor, deferred: DeferredMessages) -> None:
         """Let an entity still handle the messages that are in its mailbox when the preparation of the move starts.
 
-        It has `FIRST_PAUSE` seconds for them. An entity with tasks or children has longer: their results may be among them.
+        The entity has `FIRST_PAUSE` seconds for these messages. An entity with tasks or children has longer, because it may
+        wait for a result that is queued. ``deferred`` holds back the entity's later messages.
         """
         deferred.admit_queued()
         (self._backlogs if entity.cell.children is None else self._long_backlogs).append(deferred)
@@ -149,7 +151,10 @@ class ShardPreparation:
             self._end_pause()
 
     def _hurry_asks(self) -> None:
-        """Mark the asks for which working entities wait as urgent. Their receivers handle them even if they move, too."""
+        """Mark the asks whose replies this shard's entities await as urgent.
+
+        An entity handles an urgent ask even while its shard prepares to move.
+        """
         if current_time() >= self._hurry_at:
             self._hurry_at = current_time() + HURRY_INTERVAL
             tasks = [task for entity in self._working for task in (entity.cell.task, *entity.work.tasks) if task is not None]

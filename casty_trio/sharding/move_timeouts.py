@@ -20,10 +20,10 @@ CHECK_INTERVAL: Final = 0.02
 """Seconds between two checks of the moving shards. Nothing reports the end of open work."""
 
 FIRST_DRAIN: Final = 0.25
-"""Seconds for which stopping entities may wait for others in the first attempt. The time doubles with each attempt."""
+"""Seconds that entities have to stop in the first attempt to move their shard. The time doubles with each attempt."""
 
 MAX_DRAIN: Final = 2.0
-"""The longest such time. It is shorter than the default timeout of asks, because all messages for the shard are held."""
+"""The limit for the doubling of `FIRST_DRAIN`, in seconds. It is below the default timeout of asks, which wait meanwhile."""
 
 FORGET_AFTER: Final = 60.0
 """Seconds that an attempt to move a shard is remembered, in addition to the longest pause between two attempts."""
@@ -56,7 +56,7 @@ class MoveSchedule:
         return list(self._limits)
 
     def leave(self, now: float, work_for: float, cancel_after: float) -> None:
-        """Set the deadlines by which all shards have to leave this node. Earlier deadlines stay.
+        """Set the deadlines for the entities of this leaving node. A second call can only bring a deadline forward.
 
         Parameters:
             now: the time.
@@ -102,14 +102,17 @@ class MoveSchedule:
         return now >= self._limits[shard]
 
     def has_drained_long(self, now: float, shard: int) -> bool:
-        """Whether the entities of a moving shard have exceeded their time for stopping. If so, restart that timeout."""
+        """Whether the time that `start_drain` has given the entities of ``shard`` for stopping is over.
+
+        If it is, this call also starts that timeout again.
+        """
         if now < self._limits[shard]:
             return False
         self.start_drain(now, shard)
         return True
 
     def is_short_of_time(self, now: float) -> bool:
-        """Whether this node leaves, and its entities have used half of their time to finish their work."""
+        """Whether this node leaves, and half of the ``work_for`` seconds that were passed to `leave` are over."""
         return now >= self._short_from
 
     def is_work_over(self, now: float) -> bool:

@@ -101,7 +101,7 @@ class NodeContext:
         return next(hosts, 0)
 
     def is_only_host(self, role: str) -> bool:
-        """Whether no other member could host shards of the types of a role."""
+        """Whether no member but this node could host the types that are limited to ``role`` ("" for no limit)."""
         return not any(can_host(member, role) for uid, member in self.members.items() if uid != self.runtime.uid)
 
     def possible_owners(self, shard_type: str) -> dict[int, Member]:

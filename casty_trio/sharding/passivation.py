@@ -18,13 +18,13 @@ from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.model.entity import Passivation
 
 CHECKS: Final = 4
-"""Number of checks within the idle time. So an idle entity is found after that time, or up to a quarter later."""
+"""How often entities are checked per idle timeout. With 4, an entity is passivated up to a quarter of the timeout late."""
 
 MIN_INTERVAL: Final = 0.01
 """Shortest time between two checks for idle entities, in seconds."""
 
 CHECKED_TOGETHER: Final = 200
-"""Number of entities that are checked in one turn of the event loop, because all of them may have to stop."""
+"""How many entities are checked for idleness before other tasks get a turn."""
 
 
 class PassivationCandidate(Protocol):
@@ -70,10 +70,8 @@ class Passivator(Generic[E]):
         nursery.start_soon(self._passivate_idle, f"passivates idle entities of {shard_type}")
 
     async def _passivate_idle(self) -> None:
-        """Passivate entities that have got no message for some time, as long as there are entities.
-
-        Messages cost nothing extra: every actor counts them in any case, and the counts are compared now and then.
-        """
+        """Regularly passivate the entities that have got no message within the idle timeout. Ends when no entity is left."""
+        # Messages cost nothing extra: every actor counts them in any case, and each check compares the counts.
         unchanged: dict[E, tuple[int, int]] = {}  # number of messages, and for how many checks it has been the same
         while self._entities():
             await anyio.sleep(max(self._idle_time / CHECKS, MIN_INTERVAL))

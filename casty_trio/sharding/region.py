@@ -96,9 +96,9 @@ class RegionPolicy(ActorPolicy):
             await self._hand_off(stop_at if stop_at < math.inf else current_time() + cell.runtime.settings.grace)
 
     async def _hand_off(self, until: float) -> None:
-        """Move the shards to other members, if there are any, and stop the remaining entities, by the time ``until``.
+        """Move the shards to other members, and stop the entities that remain. ``until`` is the deadline for both.
 
-        Entities get half of that time to finish their open work.
+        Entities get half of the time from now to ``until`` to finish their open work.
         """
         left = until - current_time()
         self.region.stop_hosting(work_for=left / 2, cancel_after=left)
@@ -106,9 +106,9 @@ class RegionPolicy(ActorPolicy):
         await self.region.shards.finish(until)
 
     async def after_close(self) -> None:
-        """Tell the coordinator that the type has stopped on this node, and wait briefly for its confirmation.
+        """Wait briefly until the new owners have the entities' unhandled messages, and report the type's end on this node.
 
-        Before that, wait briefly until the new owners have the entities' unhandled messages.
+        The report goes to the coordinator. This method also waits briefly for its confirmation.
         """
         await wait_shards_moved(self.region.node, [self.region], current_time() + TYPE_END_TIMEOUT)
         self.region.close()
@@ -255,9 +255,9 @@ class Region:
         self._perform(self.router.assignments.tick(now))
 
     def _check_preparation(self, now: float, shard: int) -> None:
-        """Report a shard as ready to move if its entities have finished their work, or if this node cannot wait.
+        """Report ``shard`` as ready to move if its entities have finished their work.
 
-        In a rebalance, postpone the move if the entities work for too long.
+        If they work for too long, a rebalance postpones the move. A leaving node reports the shard as ready anyway.
         """
         preparation, moves = self.entities.preparations[shard], self._moves
         preparation.rules.is_short_of_time = moves.is_short_of_time(now)
@@ -412,7 +412,10 @@ class Region:
 
     @property
     def is_unknown(self) -> bool:
-        """Whether this region only buffers messages for a type that neither this node nor any coordinator has announced."""
+        """Whether the type is unknown: this node has not spawned it, and no coordinator has announced it.
+
+        Such a region only buffers messages.
+        """
         return self.router.forwards and self.router.assignments.term == (0, 0)
 
     @property
@@ -515,5 +518,8 @@ class Region:
 
 
 async def wait_shards_moved(node: NodeContext, regions: Sequence[Region], until: float) -> None:
-    """Wait until the shards of types have moved to other members, if there are any, or until a point in scheduler time."""
+    """Wait until ``regions`` have no shards or messages left that another member can take.
+
+    It returns at the time ``until``, on the loop's clock, at the latest.
+    """
     await node.wait_until(lambda: not any(region.must_hand_off for region in regions), until)

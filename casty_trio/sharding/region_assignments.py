@@ -291,11 +291,9 @@ class RegionAssignments:
         return own.token if own is not None else (0, 0)
 
     def may_be_overtaken(self, shard: int, uid: int) -> bool:
-        """Whether this node has routed a shard to another node since it queued messages for the removed owner ``uid``.
+        """Whether newer messages for ``shard`` may have overtaken those that are still queued for its removed owner ``uid``.
 
-        If so, sending those queued messages now would break their order.
-
-        Call it before `set_members` removes the node.
+        That is so if this node has routed the shard to another node already. Call it before `set_members` removes ``uid``.
         """
         return self._last_routes[shard] != uid
 
@@ -441,7 +439,7 @@ class RegionAssignments:
         return self._take_effects(now)
 
     def postpone_move(self, now: float, shard: int) -> list[RegionEffect]:
-        """The entities of a shard have not finished their work in time. Ask the coordinator to move the shard later."""
+        """Ask the coordinator to move ``shard`` later, because its entities have not finished their work in time."""
         own = self._owned.get(shard)
         if own is not None and own.stage in (ShardStage.PREPARING, ShardStage.DRAINING):
             if own.stage == ShardStage.PREPARING:
@@ -506,7 +504,10 @@ class RegionAssignments:
         self._report()
 
     def _follow_term(self, term: Term) -> None:
-        """Switch to a new coordinator, and cancel the moves of the previous one. Messages still go to the known owners."""
+        """Obey the new coordinator that ``term`` identifies, and cancel the moves that the old coordinator has started.
+
+        Messages still go to the known owners of the shards.
+        """
         self.term, self._up_to, self.has_assignments, self.settled = term, 0, False, 0
         self._last_report = self._confirmed_report = self._first_report = 0
         self._pending.clear()
@@ -646,7 +647,8 @@ class RegionAssignments:
     def _cancel_move(self, shard: int, own: OwnedShard) -> None:
         """Cancel the move of a shard of this node, and let its entities continue.
 
-        If the shard was already handed off, the target may run it. Then it stays stopped until the coordinator returns it.
+        A shard that was already handed off stays stopped, because the move's target may run it. It starts again only when
+        the coordinator assigns it back to this node.
         """
         own.number, own.refuses_move = 0, False
         if ShardStage.HOSTING < own.stage < ShardStage.HANDED_OFF:
@@ -679,12 +681,14 @@ class RegionAssignments:
             self._effects.append(RouteTo(shard, 0))
 
     def _open_routes(self) -> None:
-        """Stop buffering the messages for shards that have a new owner, and send them there.
+        """Send the buffered and all later messages of each newly assigned shard to its new owner.
 
-        A shard keeps waiting until this node sees its owner as a member. It also waits if the coordinator has removed the
-        previous owner, but this node has not yet. Older messages may still be queued for that owner. They come back at its
-        removal, and must be sent first.
+        The messages of a shard stay buffered in two cases:
+
+        - This node does not see the new owner as a member yet.
+        - This node still sees the old owner as a member, although the coordinator does not.
         """
+        # Older messages may still be queued for the old owner. They come back at its removal, and must be sent first.
         for assignment in [each for each in self._pending.values() if each.phase == AssignmentPhase.HOSTED]:
             shard, owner = assignment.shard, assignment.owner
             last = self._last_routes[shard]

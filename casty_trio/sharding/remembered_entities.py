@@ -37,7 +37,7 @@ from casty_trio.sharding.node_context import NodeContext
 from casty_trio.sharding.routing import ShardRouter
 
 FORGET_FACTOR: Final = 2.0
-"""Failures are forgotten after this many times the longest delay."""
+"""The failures of an entity are forgotten after this factor times the longest delay of a restart."""
 
 
 class DelayedRestarts:
@@ -62,7 +62,7 @@ class DelayedRestarts:
         self.start_later(entity_id, self._backoff.delay(times, self._runtime.env.rng))
 
     def start_later(self, entity_id: str, delay: float) -> None:
-        """Start an entity after some seconds; infinity means never. This replaces an earlier delay."""
+        """Start an entity after ``delay`` seconds; infinity means never. This replaces a start that is already scheduled."""
         self._cancel(entity_id)
         if delay < math.inf:
             due = self._waiting[entity_id] = ScheduledCall(current_time() + delay, lambda: self._on_due(entity_id))
@@ -147,7 +147,7 @@ class RememberedEntities:
 
     @property
     def unremembered(self) -> int:
-        """How often the id of a started entity was left out, because it is too long or invalid for the store."""
+        """How often the id of a started entity was not stored, because it is too long or invalid for the store."""
         return self._store.unremembered
 
     # --- Shards -------------------------------------------------------------------------------------------------------
@@ -209,7 +209,7 @@ class RememberedEntities:
         self._call_store(shard)
 
     def failed(self, entity_id: str) -> None:
-        """Schedule the restart of a failed entity. A message starts it earlier."""
+        """Schedule the restart of a failed entity. A message for the entity starts it without waiting for that restart."""
         self._restarts.failed(entity_id)
 
     def revive(self, entity_id: str) -> bool:

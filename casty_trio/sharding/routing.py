@@ -60,13 +60,19 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 TERMS_PER_GENERATION: Final = 10**10
-"""Each change of the members raises the terms of later coordinators by this number: more seconds than a clock is wrong."""
+"""By how much each change of the members raises the term numbers of later coordinators.
+
+A term number may also include the wall time in seconds. This step is larger than any error of a clock.
+"""
 
 TERM_LEAP: Final = 20 * TERMS_PER_GENERATION
-"""By how much a refused fencing token raises the term: as much as the removal of ten members on the other side does."""
+"""By how much the coordinator's term number rises after the store has refused a fencing token.
+
+That is enough to catch up with the other side of a split brain, if that side has removed up to ten members.
+"""
 
 LAST_TERM: Final = 2**62
-"""Refusals raise no term above this number, because stores keep terms in 64 bits."""
+"""A refused fencing token never raises the coordinator's term number above this limit: stores keep it in 64 bits."""
 
 TOKEN_RENEWALS: Final = 2
 """How often a refused claim is repeated with a higher fencing token."""
@@ -75,10 +81,13 @@ TOKEN_TIMEOUT: Final = 3.0
 """Seconds for which a refused claim waits for a higher fencing token."""
 
 NO_HOST_TIMEOUT: Final = 5.0
-"""Seconds until a warning that no member hosts the type of waiting messages. After it, they continue to wait."""
+"""Seconds for which messages are buffered before a warning says that no member hosts their type. They stay buffered."""
 
 UNKNOWN_TYPE_TIMEOUT: Final = 3.0
-"""Seconds for which messages of a type that this node has not spawned wait for a host. Shorter than the usual ask."""
+"""Seconds after which messages are refused if their type has no host, and was not spawned on this node.
+
+It is shorter than the default timeout of asks, so that callers learn the reason.
+"""
 
 OVERTAKEN: Final = "it waited for a removed owner, and later messages may have been handled elsewhere since"
 
@@ -112,7 +121,7 @@ class LocalEntities(Protocol):
         """Deliver the messages that have waited until the ids of these remembered entities were stored."""
 
     def refuse_unstored(self, reason: str, shard: int) -> None:
-        """The ids of some entities of a shard cannot be stored: refuse the messages that wait for these entities."""
+        """Refuse the messages for the entities of ``shard`` whose ids could not be stored. ``reason`` is the error text."""
 
 
 class SentEntityAsk(msgspec.Struct):
@@ -140,13 +149,15 @@ class SentEntityAsk(msgspec.Struct):
         return self.since + REPEAT_FOR - self.router.node.runtime.env.now()
 
     def repeat(self, error: Exception) -> bool:
-        """Schedule another attempt of an ask that has failed with ``error``, or fail it if it would time out before.
+        """Schedule another attempt of this ask, which has failed with ``error``.
 
-        Returns False if the ask must not be repeated. Then the caller has to fail it with the error.
+        Returns False if the ask must not be repeated. The caller has to fail such an ask with ``error``.
 
-        All repetitions on a node pass here, also for asks that the node forwards for a client. A client also repeats asks by
-        itself: see `ClientAsks.repeat`.
+        If the ask would time out before the next attempt, this method fails it with `OutcomeUnknownError`, and returns
+        True.
         """
+        # All repetitions on a node pass here, also for asks that the node forwards for a client. A client also repeats asks
+        # by itself: see `ClientAsks.repeat`.
         router, slot = self.router, self.message[2]
         if self.is_waiting:
             return True
@@ -249,7 +260,9 @@ class ShardRouter:
     # --- Fencing tokens -----------------------------------------------------------------------------------------------
 
     async def claim(self, shard: int, token: tuple[int, int], attempt: Callable[[tuple[int, int]], Awaitable[T]]) -> T:
-        """Call ``attempt`` with a fencing token of a shard, and again with a higher one if the store refuses that.
+        """Call ``attempt`` with the fencing ``token`` of ``shard``, and return its result.
+
+        If the store refuses the token, this method asks the coordinator for a higher token, and calls ``attempt`` again.
 
         Raises:
             StaleOwnerError: this node has got no token that is high enough.
@@ -266,11 +279,11 @@ class ShardRouter:
         return await attempt(token)
 
     def request_higher_token(self, shard: int, refused: tuple[int, int]) -> None:
-        """Ask the coordinator for new fencing tokens, because the store has refused this node's token for a shard.
+        """Ask the coordinator for higher fencing tokens, because the store has rejected the token ``refused`` for ``shard``.
 
-        This is needed after a split brain in which the other side had higher tokens. A removed owner cannot win its shard
-        back in this way: the coordinator first asks all members which shards they have.
+        This is needed after a split brain in which the other side had higher tokens.
         """
+        # A removed owner cannot win its shard back in this way: the coordinator first asks all members for their shards.
         term, coordinator = refused[0] + TERM_LEAP, self.assignments.term[1]
         if self.assignments.accepts(shard) and self.assignments.fencing_token(shard) == refused and term < LAST_TERM:
             text = "the store has a later owner for a shard of %r that this node owns; requesting higher fencing tokens"
@@ -287,11 +300,12 @@ class ShardRouter:
     # --- Messages -----------------------------------------------------------------------------------------------------
 
     def route(self, message: EntityMessage, *, is_new: bool = True) -> bytes:
-        """Deliver a message to its entity here, send it to the owner of its shard, or buffer it until there is one.
+        """Deliver a message to its entity here, send it to the owner of its shard, or buffer it until an owner is known.
 
-        A new message is refused if the buffer or the connection is full. Pass ``is_new=False`` for a message that was
-        accepted earlier, and must not be refused. If the connection is full, its encoded frame is returned, and the caller
-        tries again later. In all other cases, the result is empty.
+        With ``is_new``, the message is refused if the buffer or the connection is full.
+
+        Without ``is_new``, a full buffer still takes the message. A full connection makes this method return the encoded
+        frame, so that the caller can wait for room and try again. In all other cases, it returns empty bytes.
 
         Raises:
             EncodeError: the entity is on another node, and the message cannot be encoded.
@@ -316,7 +330,10 @@ class ShardRouter:
             self.entities.lose(*message, AskError(str(error)))
 
     def as_sent_ask(self, message: EntityMessage) -> SentEntityAsk | None:
-        """A record with which a local ask can be sent again. None if the type is not durable, or stops on this node."""
+        """Create the record with which the ask in ``message`` can be sent again.
+
+        Returns None if the type is not durable, or if the type is stopping or refuses all messages on this node.
+        """
         if self.shard_type not in self.node.durable_types or self.entities.stopping or self.rejection is not None:
             return None
         return SentEntityAsk(self, message, self.node.runtime.uid, 0, self.node.now())
@@ -382,7 +399,8 @@ class ShardRouter:
     def _deliver(self, message: EntityMessage, *, is_new: bool) -> None:
         """Pass a message to its entity on this node, and decode it first if necessary.
 
-        With ``is_new``, it is dropped if it must wait until the entity's id is stored, and the buffer is full.
+        The message is buffered while the id of a remembered entity is being stored. If that buffer is full and ``is_new``
+        is True, the message is dropped.
         """
         entity_id, content, slot = message
         if slot is not None and slot.repeated and self._end_if_too_old(slot):
@@ -410,8 +428,9 @@ class ShardRouter:
     def _send(self, uid: int, message: EntityMessage, *, is_new: bool) -> bytes:
         """Send a message to the node ``uid``, which owns its shard. Buffer it if that node is gone.
 
-        If the connection is full, a new message is refused. Without ``is_new``, its encoded frame is returned instead, and
-        the caller tries again later. In all other cases, the result is empty.
+        ``is_new`` decides what happens if the connection is full. If it is True, the message is refused. If it is False,
+        the encoded frame is returned, so that the caller can wait for room and try again. In all other cases, the result is
+        empty.
         """
         entity_id, content, slot = message
         peer = self.node.cluster.connections.peer_of(uid)
@@ -458,9 +477,10 @@ class ShardRouter:
     # --- Held messages ------------------------------------------------------------------------------------------------
 
     def _hold(self, message: EntityMessage, *, is_new: bool = False) -> None:
-        """Buffer a message until its shard has an owner. A full buffer drops it only if it ``is_new``.
+        """Buffer a message until its shard has an owner.
 
-        Read-only queries, which their senders repeat, are refused as soon as a tenth of the buffer is used.
+        If the buffer is full and ``is_new`` is True, the message is dropped. A read-only query is refused as soon as a
+        tenth of the buffer is used. Its sender repeats it.
         """
         if fail_if_not_joined(self.node.cluster, message):
             return
@@ -494,7 +514,8 @@ class ShardRouter:
     def hold_returned(self, messages: Iterable[tuple[int, EntityMessage]]) -> None:
         """Route again the messages that were still queued for a removed node. Each is paired with that node's uid.
 
-        They go ahead of buffered messages. A message fails if later ones may have reached the new owner already.
+        They go ahead of buffered messages. A message fails if this node has already routed its shard to a new owner,
+        because it would arrive out of order.
         """
         returned = list[EntityMessage]()
         for uid, message in messages:
@@ -547,9 +568,10 @@ class ShardRouter:
                     slot.fail(error)
 
     def check_hosts(self, now: float) -> None:
-        """Log a warning if messages are buffered because no member hosts the type. They keep waiting.
+        """Check whether messages are buffered because no member hosts the type.
 
-        If the type was not spawned on this node either, they are refused after `UNKNOWN_TYPE_TIMEOUT` seconds instead.
+        If this node has spawned the type, log a warning, and keep the messages. Otherwise, refuse the messages that have
+        waited for `UNKNOWN_TYPE_TIMEOUT` seconds.
         """
         no_hosts = self.assignments.has_no_hosts
         self.check_hosts_at = math.inf

@@ -20,19 +20,19 @@ import msgspec
 from casty_trio.errors import CastyError, CircularAskError, MailboxFullError, OverloadedError
 
 FIRST_CREDIT: Final = 16
-"""The number of messages that a sender may send to an entity before its first query."""
+"""How many messages `send` may pass to an entity before it first asks the entity's mailbox for room."""
 
 MAX_CREDIT: Final = 256
-"""The largest number of messages that one reply allows."""
+"""The largest number of messages for which a mailbox grants room to one sender at a time."""
 
 CREDIT_BYTES: Final = 256 * 1024
-"""The bytes after which a sender has to ask again, whatever the number of messages."""
+"""After sending this many bytes to an entity, `send` asks the mailbox for room again, whatever the number of messages."""
 
 MAX_WINDOWS: Final = 10_000
-"""For how many entities a sender remembers its credit. It forgets the least recently used one first."""
+"""For how many entities a sender remembers the room that it was granted. It forgets the least recently used entity first."""
 
 QUERY_PAUSE: Final = 0.05
-"""Seconds before a query is repeated that has found no room on its way."""
+"""Seconds before `send` asks a mailbox for room again, after a full buffer or connection has refused the request."""
 
 EntityKey: TypeAlias = tuple[str, str]
 """The type and the id of an entity."""

@@ -142,7 +142,7 @@ class ShardingService:
         return cell.ref
 
     def _add_region(self, region: Region) -> None:
-        """Register the region of a type. It takes over from the previous one, if there is one."""
+        """Register ``region``. If its type already has a region, ``region`` replaces it, and gets its held messages."""
         previous = self._regions.get(region.shard_type)
         self._regions[region.shard_type] = region  # first, because this node handles its messages to itself immediately
         if previous is not None:
@@ -166,9 +166,10 @@ class ShardingService:
         return region
 
     def _region_for(self, shard_type: str) -> Region | None:
-        """Find the region of a type, or create one that forwards messages, or holds them until the type is known.
+        """Return the region of ``shard_type``. If there is none, create a region that only buffers and forwards messages.
 
-        None for a type without a region if this node is the only member, or if `MAX_UNKNOWN_TYPES` is reached.
+        Returns None instead of creating a region in two cases: this node is the only member, or it already has
+        `MAX_UNKNOWN_TYPES` regions of unknown types.
         """
         region, has_others = self._regions.get(shard_type), len(self._node.members) > 1
         if region is not None and region.router.has_ended and has_others:
@@ -275,7 +276,7 @@ class ShardingService:
     def _on_durable_type(self) -> None:
         """Update regions, coordinators and clients after a type has turned out to be durable.
 
-        Its shards need not wait for members whose process has ended, and clients may repeat its asks.
+        The shards of a durable type are reassigned as soon as their owner's process has ended. Clients may repeat its asks.
         """
         self.cluster_changed()
         self.topology.changed()

@@ -59,12 +59,14 @@ FORWARD_TIMEOUT: Final = 10.0
 """Seconds for which a leaving node waits for another host to take the messages that it holds."""
 
 RELOAD_DELAY: Final = 1.0
-"""Seconds after which a durable actor that has lost its changes loads its state again. Two clusters that use the same state
-take turns, but not in a tight loop."""
+"""Seconds after a failed commit until a durable singleton restarts from its stored state.
+
+The delay keeps two clusters with the same store from taking the state from each other in a tight loop.
+"""
 
 
 WARN_AFTER: Final = 5.0
-"""Seconds for which messages are held before a warning."""
+"""Seconds for which messages wait for the singleton's host before a warning is logged."""
 
 M = TypeVar("M", contravariant=True)
 
@@ -196,10 +198,8 @@ class SingletonInstance(HostedActor):
         return load_state()
 
     def recovers_lost_changes(self, error: AskError) -> bool:
-        """Restart the actor from its stored state after a failed commit. Always returns True: the actor need not stop.
-
-        A stopped entity would start again with its next message, but a singleton would not.
-        """
+        """Restart the actor from its stored state after a failed commit. Always returns True: the actor need not stop."""
+        # A stopped entity would start again with its next message, but a singleton would not.
         self.cell.signal(RestartOrder(error, RELOAD_DELAY))
         return True
 
@@ -219,8 +219,8 @@ class SingletonInstance(HostedActor):
 async def stop_in_steps(instance: SingletonInstance, patience: float) -> None:
     """Enforce the time limits for a singleton's actor that was asked to stop.
 
-    1. The actor has some time to handle its queued messages.
-    2. After that, it leaves them, and stops after the current message, or after the stop message.
+    1. The actor has ``patience`` seconds to handle its queued messages.
+    2. After that, it skips the rest of the queue. It still handles the current message and the stop message, if any.
     3. A handler that does not return within the grace period is cancelled.
 
     Parameters:
@@ -375,7 +375,10 @@ class SingletonManager:
         self._perform(self._state.receive(current_time(), sender, message))
 
     def node_removed(self, reason: str | None = None) -> None:
-        """Stop hosting, because this node is no member any more. With a reason, all messages are refused for good."""
+        """Stop hosting the singleton, because this node is no member any more.
+
+        If ``reason`` is given, all held and later messages are refused with that text.
+        """
         if reason is not None:
             self.router.refuse_all(reason)
         self._perform(self._state.set_members(current_time(), ()))
@@ -432,7 +435,10 @@ class SingletonManager:
     # --- The actor ----------------------------------------------------------------------------------------------------
 
     def _start(self) -> None:
-        """Start the actor if the last one has ended and the lease is held."""
+        """Start the singleton's actor on this node, unless an actor of the singleton still runs here.
+
+        If the singleton needs a lease that this node lacks, only start to acquire the lease.
+        """
         if not self.is_empty or self.cell.stopping:
             return
         if self._behavior.lease is not None:
@@ -488,7 +494,11 @@ class SingletonManager:
             await self._changed.wait()
 
     def on_actor_ended(self) -> None:
-        """Release a lost lease, continue a move, and warn if the actor has failed and will not start again."""
+        """React to the end of the singleton's actor on this node.
+
+        If the lease was lost, release it. If the singleton is moving, pass it to the next host. If the actor has failed and
+        will not start again, log a warning.
+        """
         if self._lease is not None and not self._lease.is_held:
             self._lease.release()
         self.update()
@@ -511,7 +521,10 @@ class SingletonManager:
         self._end_if_unused()
 
     def _stop_without_lease(self) -> None:
-        """Stop the actor immediately, because the lease is lost. It restarts on another node, or here if there is none."""
+        """Stop the actor immediately, because the lease is lost.
+
+        The singleton restarts on another node. If no other node can host it, it restarts on this node.
+        """
         assert self._instance is not None  # the lease was lost while it ran
         if not self._instance.cell.has_to_stop:  # else it ends by itself, or the singleton moves already
             self._instance.keeps_messages = True

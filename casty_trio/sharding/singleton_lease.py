@@ -19,7 +19,7 @@ from casty_trio.remote.node import Node
 from casty_trio.validation import check_flag
 
 LEASE_MARGIN: Final = 2.0
-"""Seconds in which an actor stops after its lease is lost."""
+"""Seconds that a singleton's actor has for stopping after its lease is lost."""
 
 
 class LeaseHolder:

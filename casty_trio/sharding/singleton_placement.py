@@ -121,10 +121,10 @@ unpack: Final[StrictDecoder[SingletonMessage]] = strict_decoder(SingletonMessage
 # --- State machine ----------------------------------------------------------------------------------------------------
 
 CHECK_FACTOR: Final = 10
-"""After so many retry intervals, a node asks the host whether it still is the host."""
+"""After this many retry intervals, a node asks the singleton's host whether it still runs the singleton."""
 
 HOLD_FOR: Final = 2.0
-"""Seconds for which a stopping host waits at most until the members have confirmed that they hold their messages."""
+"""The most seconds for which a singleton's stopping host waits until all members confirm that they have stopped sending."""
 
 
 class SingletonPhase(Enum):
@@ -440,7 +440,8 @@ def reply_without_singleton(
 ) -> list[SendToMember]:
     """Return the replies to a control message about a singleton that this node has not spawned.
 
-    The node agrees that any other one hosts it. ``me`` and ``sender`` are the uids of this node and of the sending one.
+    This node agrees to each request to host the singleton. ``me`` is the uid of this node, and ``sender`` the uid of the
+    node that has sent ``message``.
     """
     state = SingletonState(message.name, me)
     state.retire(0.0)

@@ -29,7 +29,7 @@ from casty_trio.transport import messages as wire
 from casty_trio.transport.frames import FrameKind
 
 REMAINING: Final = "left"
-"""Name of the child that receives remaining messages. Other nodes use it, too."""
+"""The last part of the path to which a singleton's old host sends its unhandled messages. It is part of the protocol."""
 
 NO_HOST: Final[tuple[WaitedFor, str]] = "host", "the message waited for a node that runs the singleton"
 
@@ -84,7 +84,7 @@ class SingletonRouter:
 
     @property
     def _is_routed(self) -> bool:
-        """Whether messages go to the host immediately: it is known, and no earlier ones wait here."""
+        """Whether messages go to the singleton's host immediately: the host is known, and no messages are buffered."""
         return self.host != 0 and not self._remaining.count and not self._held.count
 
     @property
@@ -127,7 +127,7 @@ class SingletonRouter:
             self.deliver(message, None)
 
     def keep(self, message: object, slot: ReplySlot | None) -> None:
-        """Queue a message that the singleton's previous actor has not handled, for the next one, ahead of newer messages."""
+        """Keep a message that the singleton's stopped actor has not handled. The next actor gets it before newer ones."""
         if self._refusal is not None:
             self._refuse(message, slot, self._refusal)
         elif type(message) is AdaptedMessage:  # only the actor that has created the adapter can use it
@@ -174,11 +174,13 @@ class SingletonRouter:
 
     @property
     def _takes_messages(self) -> bool:
-        """Whether a sender can continue even if the buffer is full.
+        """Whether `send` can continue even if the buffer is full. It can in three cases:
 
-        This is so if messages go straight to the host, or are all refused. It is also so while the actor stops here: it may
-        send to itself, and must not wait for its own end.
+        - Messages go straight to the host.
+        - All messages are refused.
+        - The actor is stopping on this node.
         """
+        # A stopping actor may send to itself, and must not wait for its own end.
         return self._state().phase is SingletonPhase.STOPPING or self._is_routed or self._refusal is not None
 
     def _hold(self, message: object, slot: ReplySlot | None) -> None:
@@ -213,9 +215,10 @@ class SingletonRouter:
             self._send_all(self.host, self._path, self._held)
 
     def send_remaining(self, successor: int) -> bool:
-        """Forward all buffered messages to the next host, whose uid is ``successor``. With 0, they stay here.
+        """Forward all buffered messages to the next host, whose uid is ``successor``.
 
-        Returns False if some have to wait because the connection is full.
+        If ``successor`` is 0, the messages stay on this node. Returns False if some have to wait because the connection is
+        full.
         """
         for message in self._held.take(0):  # all earlier messages of other nodes have arrived
             self._remaining.put(0, message)

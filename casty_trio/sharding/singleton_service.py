@@ -134,7 +134,7 @@ class SingletonService:
     def take_back(self, peer: Peer, lost: list[BufferedMessage]) -> list[BufferedMessage]:
         """Route again the messages for singletons that were still queued for ``peer`` when that node was removed.
 
-        ``lost`` has all its unsent messages. Returns the ones that this method has not taken.
+        ``lost`` has all unsent messages for ``peer``. Returns the rest of ``lost``, which the caller has to handle.
         """
         for each in self._managers.values():
             each.router.find_host()
