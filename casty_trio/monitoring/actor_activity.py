@@ -49,10 +49,10 @@ CELLS_PER_BATCH: Final = 10_000
 """The number of actors that are examined in one turn of the event loop. This takes a few milliseconds."""
 
 ALWAYS_MARKED: Final = 20_000
-"""The number of actors up to which a node takes marks even if nobody asks."""
+"""Up to this number of actors, a node takes snapshots of their message counts even if nobody queries their rates."""
 
 MARKED_FOR: Final = 60.0
-"""Seconds after a query for which a node with more actors takes marks."""
+"""Seconds after a query for which a node with more than `ALWAYS_MARKED` actors takes snapshots of their message counts."""
 
 MIN_WINDOW: Final = 0.1
 """The shortest time over which a rate is measured, in seconds."""
@@ -97,8 +97,9 @@ class Activities:
     async def mark(self, actors: int, *, was_idle: bool) -> None:
         """Take a snapshot of each actor's count of handled messages, from which rates are computed.
 
-        ``actors`` is their number; a node with many takes no snapshots without a recent query. ``was_idle`` is whether no
-        message was handled since the last call.
+        ``actors`` is the number of actors on this node. Above `ALWAYS_MARKED`, snapshots are taken only for `MARKED_FOR`
+        seconds after a query. ``was_idle`` means that no message was handled since the last call, so the last snapshot is
+        reused.
         """
         now = self._runtime.clock()
         if actors > ALWAYS_MARKED and now > self._asked_at + MARKED_FOR:
@@ -182,7 +183,7 @@ class Activities:
         return Tree(self._runtime.node_id, tuple(rows), len(root.cells) - len(shown[root]))
 
     def _choose_rows(self, root: Children[Cell]) -> dict[Children[Cell], list[Cell]]:
-        """Select the actors that the tree shows, grouped by parent. Upper levels get the `MAX_ROWS` rows first."""
+        """Select up to `MAX_ROWS` actors for the displayed tree, breadth first. Returns them grouped by parent."""
         shown: dict[Children[Cell], list[Cell]] = {}
         parents, left = deque([root]), MAX_ROWS
         while parents and left:
@@ -195,7 +196,10 @@ class Activities:
     # --- One actor ----------------------------------------------------------------------------------------------------
 
     def at(self, path: str, failures: dict[str, RecentFailure]) -> Activity:
-        """The status of the actor with a path. For one that has stopped, it has only the recent failures."""
+        """Return the status of the actor at ``path``.
+
+        ``failures`` has the recent failures by path. For a stopped actor, the result shows only its failures.
+        """
         ref = self._runtime.lookup(path)
         return self.of(ref.cell, failures) if isinstance(ref, LocalRef) else self._stopped(path, failures)
 

@@ -98,7 +98,7 @@ def _decode(result: bytes) -> object:
 
 
 def _parse(text: str) -> object:
-    """Return the value of a JSON string, or the string itself if it has none that a node can send."""
+    """Decode ``text`` as JSON. Returns ``text`` itself if it is invalid, or if MessagePack cannot encode its value."""
     try:
         value = msgspec.json.decode(text)
         msgspec.msgpack.encode(value)

@@ -155,7 +155,7 @@ class ClusterView:
         return sorted(self._cluster.members, key=lambda each: each.node_id) if is_member else [self._cluster.self_node]
 
     def _named(self, node_id: str) -> list[Member]:
-        """The members with a node id. There are two while a node starts again."""
+        """Return the members named ``node_id``. After a restart, the old and the new member may both have that id."""
         found = [member for member in self._members if member.node_id == node_id]
         if not found:
             known = ", ".join(member.node_id for member in self._members)

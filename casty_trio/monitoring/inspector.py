@@ -93,7 +93,10 @@ class Inspector:
         return await self._ask(requests.GetEntity(type, id), EntityDetail)
 
     async def tree(self, node: str | None = None) -> Tree:
-        """Return the actors of the member with a node id; by default those of this node, or of the client's contact."""
+        """Return the tree of the actors on the member whose node id is ``node``.
+
+        By default, a node returns its own tree, and a client returns the tree of its contact.
+        """
         if node is not None:
             check_text("node", node)
         return await self._ask(requests.GetTree(node), Tree)
@@ -170,7 +173,8 @@ class Inspector:
     ) -> Resumed:
         """Resume the paused workflows of a type, 20 at a time, in the order of their ids.
 
-        It stops early once 100 requests were not confirmed. It may be repeated after an error.
+        It stops early once 100 workflows have not confirmed their resume; `Resumed.unconfirmed` lists them. It is safe to
+        call it again after an error.
 
         Parameters:
             type: the name of the type.
@@ -217,7 +221,7 @@ class Inspector:
     async def set_queue_limits(
         self, name: str, *, limit: int | UnsetType | None = UNSET, limit_per_key: int | UnsetType | None = UNSET
     ) -> None:
-        """Change the limits of a queue, as `Queues.set_limits` does. None is no limit, and one that is left out stays."""
+        """Change the limits of a queue, as `Queues.set_limits` does. None is unlimited. An omitted limit is unchanged."""
         check_text("name", name)
         if limit is UNSET and limit_per_key is UNSET:
             raise SettingsError("no limit is given: name limit, limit_per_key or both")
@@ -271,24 +275,24 @@ class Inspector:
         await self._send(requests.Resolve(number, retry=True))
 
     async def discard(self, number: int) -> None:
-        """Delete a message that has failed or was set aside. ``number`` is that of its `MessageDetail`.
+        """Delete a message that has failed or was set aside. ``number`` is `MessageDetail.number`.
 
-        An attempt that its entity has already read may still take effect.
+        If the receiving entity has already loaded the message for a retry, it may still handle it.
         """
         check_count("number", number, 0, LAST_NUMBER)
         await self._send(requests.Resolve(number, retry=False))
 
     async def drain(self, node: str) -> None:
-        """Let the member with a node id hand over its shards, singletons and clients, and leave the cluster.
+        """Let the member whose node id is ``node`` hand over its shards, singletons and clients, and leave the cluster.
 
-        The call returns when the member starts to leave. As after `ClusteredActorSystem.leave`, its process keeps running
-        without a cluster, and never joins again: stop it when it is no longer a member. The last member is not drained.
+        The call returns when the member starts to leave. As after `ClusteredActorSystem.leave`, its process keeps running,
+        and never joins again. Stop the process when it is no longer a member. Draining the last member is refused.
         """
         check_text("node", node)
         await self._send(requests.Drain(node))
 
     async def down(self, node: str) -> None:
-        """Declare the member with a node id down, as `ClusteredActorSystem.down` does. It need not reply."""
+        """Declare the member whose node id is ``node`` down, as `ClusteredActorSystem.down` does. It may be unreachable."""
         check_text("node", node)
         await self._send(requests.Down(node))
 
@@ -297,7 +301,7 @@ class Inspector:
 
 
 def _check_id(what: str, value: str) -> None:
-    """Refuse a workflow id or a schedule name that is empty or cannot be stored. It may be longer than other names."""
+    """Raise if ``value``, a workflow id or a schedule name, is empty or cannot be stored. ``what`` names it in the error."""
     if not (isinstance(value, str) and value and is_storable(value)):
         refuse(what, value, f"a string of 1 to {MAX_KEY_BYTES} bytes without NUL characters")
 

@@ -61,8 +61,8 @@ class Samples:
     def add(self, report: NodeReport, steps: int) -> None:
         """Append a sample with the difference between ``report`` and the previous report.
 
-        ``steps`` is the number of sampling intervals since then: 1, or more if the node was blocked. Each gets a copy of the
-        sample.
+        ``steps`` is the number of sampling intervals between the two reports: 1, or more if the node was blocked. The sample
+        is appended ``steps`` times.
         """
         last, self._last = self._last, report
         seconds = max(report.uptime - last.uptime, STEP / 10)

@@ -45,10 +45,10 @@ class EntityPart(msgspec.Struct, frozen=True):
 
     @property
     def rank(self) -> tuple[bool, bool, float, bool]:
-        """The sort key that selects the best reply among the nodes.
+        """Return the sort key of this node's reply about an entity. The reply with the highest key is shown.
 
-        The node that runs the entity wins, then the one with its latest failure, and then one that knows the owner of its
-        shard.
+        A node that runs the entity ranks highest. Next is the node on which the entity has failed most recently. Next is any
+        node that knows the owner of the entity's shard.
         """
         activity = self.activity
         failed_at = 0.0 if activity is None or activity.last_failure is None else activity.last_failure.at

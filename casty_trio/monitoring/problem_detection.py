@@ -15,7 +15,7 @@ from casty_trio.monitoring.reports import NodeReport, QueueReport
 from casty_trio.monitoring.requests import MAX_ROWS
 
 STALLED_AFTER: Final = 1.0
-"""Seconds for which a change or a load may wait for the store."""
+"""Seconds after which a commit or a load that still waits for the store is reported as a problem."""
 
 FLOODED_FROM: Final = 100
 """The number of messages in one mailbox from which it is reported."""
@@ -29,10 +29,10 @@ RECOVERED_AFTER: Final = 60.0
 """Seconds after its last failure from which an actor no longer counts as failing."""
 
 STANDSTILL_AFTER: Final = 900.0
-"""Seconds for which workflows may wait in a queue that admits none. The alert has the same number."""
+"""Seconds without an admission after which a queue with waiting workflows is reported, as in the Prometheus alert."""
 
 OUTBOX_LATE_AFTER: Final = 60.0
-"""Seconds for which no node has emptied the outbox. The alert has the same number."""
+"""Seconds after which an outbox that no node has emptied is reported, as in the Prometheus alert."""
 
 CERTIFICATE_NOTICE: Final = 14 * 86_400.0
 """Seconds before the expiry of a certificate from which it is reported."""
@@ -84,7 +84,10 @@ class Problem(msgspec.Struct, frozen=True):
 
 
 def find_problems(cluster: ClusterDetail, top: Top) -> list[Problem]:
-    """The severe problems, and then the warnings. The store and members come first, because entities suffer from them."""
+    """Return the problems of a cluster, severe problems before warnings.
+
+    Within each group, problems of the store and of members come first, because they often cause those of entities.
+    """
     reports = [each.report for each in cluster.members if each.report]
     now = max((report.time for report in reports), default=0.0)
     actors = {(each.node, each.path): each for each in (*top.stuck, *top.queued, *top.failing)}
@@ -110,7 +113,10 @@ def problems_of_actor(each: Activity, now: float) -> Iterator[Problem]:
 
 
 def queues_of(cluster: ClusterDetail) -> tuple[QueueReport, ...]:
-    """The queues in the report of one member. Each member that serves workflows reports those of the whole cluster."""
+    """Return the reports of all queues in the cluster.
+
+    Each member that serves workflows reports all queues. This picks one member, preferably with an available store.
+    """
     reports = [each.report for each in cluster.members if each.report and each.report.queues]
     reports.sort(key=lambda report: report.store is not None and not report.store.available)  # their numbers are old
     return reports[0].queues if reports else ()
@@ -130,7 +136,7 @@ def status_of_queue(queue: QueueReport) -> Literal["paused", "blocked", "stalled
 
 
 def problem_of_queue(queue: QueueReport) -> Problem | None:
-    """The reason why a queue admits none of its waiting workflows, with the remedy; None if it moves or is empty."""
+    """Return why ``queue`` admits none of its waiting workflows, with the remedy; None if it admits some, or none waits."""
     waiting, paused = count(queue.queued, "queued workflow"), count(queue.paused, "paused workflow")
     if queue.is_paused and queue.queued:
         return Problem("queue", queue.name, "", f"is paused, and has {waiting}. Resume it to start them", is_severe=False)

@@ -154,12 +154,10 @@ def _report_method(name: str, meter: MethodMeter) -> MethodReport:
 
 
 def _add_region(report: TypeReport, region: Region) -> TypeReport:
-    """Return a copy of a type's report, with the shard and routing counts of its region added.
-
-    They are added and not set, because a node with very many types reports several of them together as ``(other)``.
-    """
+    """Return a copy of ``report`` with the shard and routing counts of ``region`` added."""
     router, remembering = region.router, region.entities.remembering
     coordinator = region.node.members.get(region.node.oldest_host(router.role))
+    # Added and not set, because a node with very many types reports several of them together as `(other)`.
     return replace(
         report,
         num_shards=report.num_shards + router.num_shards,

@@ -50,7 +50,7 @@ class Histogram(msgspec.Struct, frozen=True):
         return self.sum / self.count if self.count else None
 
     def quantile(self, fraction: float) -> float | None:
-        """Estimate the duration that a fraction of all, such as 0.99, does not exceed; None if there is none.
+        """Estimate a quantile of the durations, such as the 99th percentile for ``fraction=0.99``; None without durations.
 
         As in Prometheus, the result is interpolated within its bucket, and is at most the last of the `BUCKETS`.
         """

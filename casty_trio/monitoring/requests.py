@@ -24,7 +24,7 @@ MAX_ROWS: Final = 100
 """The largest ``limit`` of a request."""
 
 INSPECTION_TIMEOUT: Final = 3.0
-"""Seconds that a client waits for its contact, which needs less than one unless it is frozen."""
+"""Seconds that a client waits for its contact to reply to a query. A healthy node replies within one second."""
 
 ACTION_TIMEOUT: Final = 10.0
 

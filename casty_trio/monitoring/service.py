@@ -56,15 +56,11 @@ class InspectionService:
         node.incoming.endpoints[requests.PATH] = self._receive
 
     def start(self) -> None:
-        """Start the task that samples the metrics. It ends with the node's connections, so it runs while the node leaves."""
+        """Start the task that samples the metrics. It keeps running while the node leaves the cluster."""
         self._node.nursery.start_soon(partial(self._own.take_samples, self._read_store), "history")
 
     def _read_store(self) -> None:
-        """Start tasks that update the counts of paused workflows and the states of queues, for the report of this node.
-
-        Only the store has these numbers. If the owner of a queue reported them, they would vanish while its entity is
-        passivated, moves or hangs, which is when the alert is needed.
-        """
+        """Start tasks that count the paused workflows and read the queues in the store, for the node's report."""
 
         async def count(store: StoreView, name: str, meter: WorkflowMeter) -> None:
             page = await store.workflows(requests.GetWorkflows(name, "paused", "", requests.MAX_ROWS))
@@ -76,6 +72,8 @@ class InspectionService:
             if found.store_error is None:
                 self.queues, self._may_have_queues = found.queues, bool(found.queues)
 
+        # If the owner of a queue reported its numbers, they would vanish while its entity is passivated, moves or hangs,
+        # which is when the alert is needed.
         if self._store is not None and self._workflows.served:
             if self._may_have_queues or self._workflows.queues:
                 self._node.nursery.start_soon(partial(read_queues, self._store), "reads the queues")

@@ -47,13 +47,13 @@ READ_TIMEOUT: Final = 0.7
 CHANGE_TIMEOUT: Final = 5.0
 
 COUNTING_TIME: Final = 5.0
-"""Seconds after which the counting of messages ends, and again that of states."""
+"""The time limit for counting the stored messages, in seconds. Counting the states has a separate limit of this length."""
 
 QUICK_COUNT: Final = 0.1
-"""Seconds up to which a count is repeated for each query."""
+"""If counting the contents of the store takes fewer seconds than this, the counts are not cached."""
 
 COUNTING_SHARE: Final = 0.05
-"""The largest share of its time that the store spends on counting. In between, the last counts are shown."""
+"""The largest fraction of the time that is spent on counting the store's contents. Queries reuse the counts meanwhile."""
 
 MAX_EVENT_LENGTH: Final = 2_000
 MAX_EVENTS: Final = 20
@@ -152,7 +152,10 @@ class StoreView:
             raise RequestRefusedError(f"the workflow {name} has ended already: its status is {state.status}")
 
     async def contents(self) -> StoreDetail:
-        """The kind, the location and the counts of the store. While a large one is counted, the last counts are shown."""
+        """Return the class and the location of the store, and the numbers of its states and messages by type.
+
+        If counting takes longer than `READ_TIMEOUT`, the result has the numbers of the previous count, or partial numbers.
+        """
         if self._count is None or self._count.is_outdated:
             self._last_count, self._count = self._count, _Count(self._store)
             self._nursery.start_soon(self._count.run, "counts the store")

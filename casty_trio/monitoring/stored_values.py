@@ -29,7 +29,7 @@ from casty_trio.stores.state_store import MAX_ATTEMPTS
 CALL: Final = wire_name(Call)
 
 MAX_DECODED: Final = 8
-"""A value is not decoded if its bytes are this many times the characters that may be shown. That would block the loop."""
+"""A value with more than ``MAX_DECODED * max_length`` bytes is not decoded for display. That would block the event loop."""
 
 MAX_STATE_LENGTH: Final = 32_000
 """The characters of JSON that are shown of one state."""

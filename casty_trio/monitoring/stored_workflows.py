@@ -37,7 +37,7 @@ from casty_trio.workflows.workflow_entity import WorkflowEntity
 
 MAX_ENTRIES: Final = 50
 MAX_OPEN: Final = 20
-"""The number of failing steps that are shown, and again of messages."""
+"""The maximum number of failing steps that are shown for a workflow. The messages in its inbox have the same limit."""
 
 PAGE_ENTRIES: Final = 1_000
 PAGE_BYTES: Final = 512 * 1024
@@ -100,7 +100,7 @@ class StoredWorkflows:
         return await self._store.find(StateQuery(kind, values, after=after, limit=limit))
 
     async def journal(self, kind: str, workflow_id: str, state: WorkflowState) -> list[JournalEntry] | None:
-        """Read the journal up to the length that ``state`` records; None if the workflow has ended since."""
+        """Read the first ``state.entries`` journal entries; None if the workflow has ended since ``state`` was read."""
         entries, after = list[JournalEntry](), 0
         while len(entries) < state.entries:
             events = (await self._store.history(kind, workflow_id, after, PAGE_ENTRIES, PAGE_BYTES)).events

@@ -95,10 +95,11 @@ class AnswerWaiter(ExternalEventWaiter):
 
 
 def _mistake_in(payload: object, pending: DeferredToolRequests) -> str:
-    """Describe why a payload does not decide exactly the pending tool calls; empty if it does.
+    """Return an error message if ``payload`` is no ``DeferredToolResults`` for exactly the tool calls in ``pending``.
 
-    pydantic-ai would raise an error for such a payload. The `Answer` is in the journal, so each replay would raise it again.
+    Returns an empty string if it is valid.
     """
+    # pydantic-ai would raise for an invalid payload. The `Answer` is in the journal, so each replay would raise again.
     try:
         results = _RESULTS.validate_python(payload)
     except (ValueError, TypeError) as error:

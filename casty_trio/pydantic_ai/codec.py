@@ -32,9 +32,7 @@ CODEC: Final = _Codec()
 
 @cache
 def _adapter(tp: Any) -> TypeAdapter[list[Any]]:
-    """The pydantic adapter for ``list[tp]``, with bytes as Base64.
-
-    The list is needed because pydantic takes no configuration for a dataclass.
-    """
+    """The pydantic adapter for ``list[tp]``, with bytes as Base64."""
+    # The list is needed because pydantic takes no configuration for a dataclass.
     list_type: Any = GenericAlias(list, (tp,))
     return TypeAdapter(list_type, config=ConfigDict(ser_json_bytes="base64", val_json_bytes="base64"))

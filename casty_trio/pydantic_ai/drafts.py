@@ -32,10 +32,10 @@ CHARACTERS_PER_SECOND: Final = 200_000
 """The maximum rate at which one response is published. Otherwise, the traffic would grow with the square of its length."""
 
 MAX_CHARACTERS: Final = 500_000
-"""The length of a draft. With four bytes for each character, it still fits into a message."""
+"""The maximum length of a draft. With four bytes for each character, it still fits into a message."""
 
 MAX_RUNS: Final = 1_000
-"""The number of runs of which a reader remembers the latest attempt."""
+"""The maximum number of agent runs whose latest attempt `follow_drafts` remembers, to drop drafts of older attempts."""
 
 
 @message("casty_trio.pydantic_ai.Draft")

@@ -153,7 +153,7 @@ def _prepare_schemas() -> None:
 def _import_model_libraries(name: str) -> None:
     """Import the provider's SDK for a model such as ``"openai:gpt-5"``, and the prices of all models.
 
-    A durable agent creates a named model only in its runs. There, these imports would block the node for seconds.
+    Otherwise, the agent's first run would import them, and block the node for seconds.
     """
     TestModel()  # the first model of any kind loads the prices, and this one needs no credentials
     with suppress(ImportError, ValueError):  # a resolver of the program may know the name; otherwise, the run reports it

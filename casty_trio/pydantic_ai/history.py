@@ -12,7 +12,10 @@ LoadHistory: TypeAlias = Callable[[RunContext[Any]], Awaitable[Sequence[ModelMes
 
 
 def after_history(history: Sequence[ModelMessage], messages: list[ModelMessage]) -> list[ModelMessage]:
-    """Join the earlier turns and the current one. Each run has its own system prompt, and only the current one is kept."""
+    """Return ``history`` followed by ``messages``, the current turn of the conversation.
+
+    The system prompts in ``history`` are dropped, and the system prompt in ``messages`` moves to the front.
+    """
     if not history:
         return messages
     system = [part for each in messages for part in each.parts if isinstance(part, SystemPromptPart)]

@@ -84,10 +84,8 @@ def _members(error: BaseException) -> Iterator[BaseException]:
 
 
 def _name_of(cls: type) -> str:
-    """The name under which the class of an error is stored.
-
-    HTTP errors get a suffix, because their classes have the same names as their categories.
-    """
+    """The name under which the class of an error is stored."""
+    # HTTP errors get a suffix, because their classes have the same names as their categories.
     return f"{cls.__module__}.{cls.__qualname__}{' (HTTP)' * issubclass(cls, ModelHTTPError)}"
 
 
@@ -105,7 +103,7 @@ def _fields_of(error: BaseException) -> dict[str, Any]:
 def _restore(fields: dict[str, Any]) -> Exception:
     """Recreate an error of pydantic-ai from its stored fields, without calling its constructor.
 
-    Only classes that are loaded count, so the store never decides what is imported.
+    The class is looked up only among those already imported, so stored data never causes an import.
     """
     if "members" in fields:
         return FallbackExceptionGroup(fields["message"], [_restore(each) for each in fields["members"]])

@@ -53,7 +53,7 @@ DEFAULT_ATTEMPTS: Final = 16
 """The default of ``attempts=`` in `step`."""
 
 MIN_DELAY: Final = 0.5
-"""Seconds after a ``Retry-After`` of 0, which would otherwise cause a busy loop."""
+"""The minimum number of seconds to wait for a ``Retry-After``. A value of 0 would otherwise cause a busy loop."""
 
 LOOP_REMEDIES: Final = {
     "no running event loop": (
@@ -111,11 +111,9 @@ class StepBackend(DurableOperationBackend[StepKeywords]):
 
 
 def _attempt_number() -> int:
-    """A number that grows with each attempt of the current step.
-
-    It includes the time, because ``ctx.attempt`` counts only failures, and not crashes or ``Retry-After``.
-    """
+    """A number that grows with each attempt of the current step."""
     workflow = current_workflow()
+    # The time is included because `attempt` counts only failures, and not crashes or `Retry-After`.
     return int(workflow.now().timestamp() * 1_000) + workflow.attempt
 
 
@@ -233,10 +231,8 @@ class BoundStep:
 
 
 def _snapshots(run: RunContext[Any]) -> dict[str, object]:
-    """Capture the deps, metadata and messages of a run, to detect whether a tool changes them.
-
-    The parts of the messages are compared by identity, because a conversation may be large.
-    """
+    """Capture the deps, metadata and messages of a run, to detect whether a tool changes them."""
+    # The parts are compared by identity, because a conversation may be large.
     parts = [id(part) for each in run.messages for part in each.parts]
     return {"deps": repr(run.deps), "metadata": repr(run.metadata), "messages": parts}
 
@@ -281,13 +277,15 @@ def _step_failure(error: Exception, options: StepKeywords, *, is_offered: bool) 
 
 
 def _key(params: object, run: RunContext[Any]) -> str:
-    """The value by which a replay finds a step: a hash of the agent's prompt, and the position in the agent's run.
+    """Return the string by which a replay finds a model request or a tool call in the journal.
 
-    Without the prompt, two runs that a deploy has reordered would get each other's results. The id of the run is left out,
-    because it depends on that order. If two runs have the same keys, a replay matches them by their order.
+    It has a hash of the prompt, ``run.run_step``, and the id of the tool call, if any. A replay matches steps with equal
+    keys by their order.
     """
     prompt = [run.prompt] if isinstance(run.prompt, str) else [each for each in run.prompt or () if isinstance(each, str)]
     subject = run.deps if isinstance(run.deps, str | int) else None  # other deps have clients and secrets, which change
+    # Without the prompt, two runs that a deploy has reordered would get each other's results. The id of the run is left out,
+    # because it depends on that order.
     key = f"{sha256(ascii((prompt, subject)).encode()).hexdigest()[:12]} #{run.run_step}"
     if isinstance(params, ModelRequestParams):
         return key if params.attempt == 1 else f"{key} attempt {params.attempt}"
@@ -295,10 +293,8 @@ def _key(params: object, run: RunContext[Any]) -> str:
 
 
 def _json_text(value: object) -> str:
-    """Encode the result of a step as compact JSON.
-
-    Stored as a value without an annotation, each part would carry its type, which takes more than twice the space.
-    """
+    """Encode the result of a step as compact JSON."""
+    # Stored as a value without an annotation, each part would carry its type, which takes more than twice the space.
     text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
     return text.encode(errors="backslashreplace").decode()  # a lone surrogate becomes its escape sequence in JSON
 

@@ -62,7 +62,9 @@ class Queues:
         limit: int | EllipsisType | None = ...,
         limit_per_key: int | EllipsisType | None = ...,
     ) -> None:
-        """Replace limits of the class until `reset_limits`, also across deploys. A lower limit stops no running workflow.
+        """Override the limits that the workflow class declares for its queue.
+
+        The new limits last until `reset_limits`, also across deploys. A lower limit stops no running workflow.
 
         Parameters:
             queue: the queue.

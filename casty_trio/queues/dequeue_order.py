@@ -94,19 +94,20 @@ class DequeueOrder:
         self._now = now
 
     async def prefetch(self, ticket: Ticket, following: Callable[[], list[Ticket]]) -> None:
-        """Load the counters for the queue key of one workflow into the cache, unless they are there.
+        """Cache the row that counts the workflows with the queue key ``ticket.key``.
 
-        The same read loads those for ``following()``, the requests that still wait in the mailbox. Each read waits behind
-        the commits of the node. One for each message would let the jobs pass one by one, and they could no longer share
-        their commits.
+        If that needs a read of the store, the same read also loads the rows for ``following()``. That function returns the
+        requests for places that still wait in the queue's mailbox.
         """
         if not self._items.is_cached(_lane_key(ticket)):
+            # Each read waits behind the commits of the node. With a read for each message, the jobs would pass one by one,
+            # and could no longer share their commits.
             await self._items.prefetch(map(_lane_key, [ticket, *following()]))
 
     async def enqueue(self, ticket: Ticket) -> None:
         """Add a workflow's request for a place to the queue. A duplicate is ignored.
 
-        It goes behind the delayed workflows whose delay was over when this one was started (J2).
+        A delayed workflow whose delay has ended by ``ticket.since`` keeps its position ahead of this request (J2).
         """
         if await self._find(ticket.id) is not None:
             return
@@ -123,9 +124,9 @@ class DequeueOrder:
             await self._join_lane(ticket, self._now)
 
     async def end_delays(self, until: float, max_count: int) -> float | None:
-        """Move up to ``max_count`` workflows whose start delay ends by ``until`` to those that wait for a place.
+        """Let the delayed workflows whose delay ends by the time ``until`` wait for a place, at most ``max_count`` of them.
 
-        Returns the time at which the next remaining delay ends; None if there is none.
+        Returns the time at which the next remaining delay ends; None if no workflow is still delayed.
         """
         while self._state.delayed:
             if (item := await self._items.first(ENDS)) is None:
@@ -223,10 +224,10 @@ class DequeueOrder:
         await self._store_lane(name, lane)
 
     async def _take_turn(self, turn: bytes, name: bytes) -> TicketRow | None:
-        """Take the next lane (the workflows of one key) out of the round robin, and return its first waiting workflow.
+        """Take a lane (the workflows of one key) out of the round robin of keys, and return its first waiting workflow.
 
-        ``turn`` is the row key of its position in the round robin, and ``name`` that of the lane. Returns None if a lowered
-        ``limit_per_key`` no longer lets the workflow start.
+        ``turn`` is the row key of the lane's entry in the round robin. ``name`` is the row key of the lane itself. Returns
+        None if a lowered ``limit_per_key`` no longer lets the workflow start.
         """
         if not self._items.is_cached(name):  # see `prefetch`
             await self._items.prefetch([name, *(lane for _, lane in await self._range(TURNS, turn, READ_AHEAD))])
@@ -253,8 +254,8 @@ class DequeueOrder:
     async def _store_lane(self, name: bytes, lane: _Lane) -> None:
         """Write the counters of a lane (the workflows of one key) to the row ``name``, or delete an empty lane.
 
-        The lane also joins or leaves the round robin of keys, according to whether its first workflow could start. It keeps
-        its position there, unless the priority of its first workflow has changed.
+        This also updates the round robin of keys, which contains a lane only while its first workflow could start. If the
+        priority of the first workflow has changed, the lane goes behind all lanes with the new priority.
         """
         first = await self._next_of(name, lane)
         rank = None if first is None else TURNS + _sortable(MAX_PRIORITY - first.priority)
@@ -350,10 +351,11 @@ def _end_key(entry: TicketRow) -> bytes:
 
 
 def _lane_key(ticket: Ticket) -> bytes:
-    """Return the row key of a workflow's lane: all workflows with its key, or those without a key that have its priority.
+    """Return the row key of the lane, the line of waiting workflows, to which ``ticket`` belongs.
 
-    It ends with NUL, which no key contains. So it is no prefix of another lane.
+    Workflows with the same ``ticket.key`` share a lane. Workflows without a key have one lane for each priority.
     """
+    # No key contains NUL, so the row key of one lane is never a prefix of another lane's.
     return LANES + (f"k{ticket.key}\0" if ticket.key else f"p{ticket.priority}\0").encode()
 
 

@@ -27,19 +27,19 @@ from casty_trio.queues.records import QUEUE_TYPE, Limits, QueueState, Ticket, ti
 from casty_trio.queues.row_cache import RowCache
 
 BATCH: Final = 100
-"""The tickets that one method admits or examines. A timer continues with the others."""
+"""The maximum number of workflows that one transaction of a queue admits or examines. A timer starts the next batch."""
 
 FIRST_REVIEW: Final = 10.0
-"""Seconds between two reviews of a queue that moves. A review also skips the tickets that are younger."""
+"""The minimum number of seconds between two searches for leaked places. A place younger than this is not checked."""
 
 MAX_REVIEW_DELAY: Final = 600.0
-"""Seconds between two reviews of a queue that stands still."""
+"""The maximum number of seconds between two searches for leaked places. The delay grows while no workflow is admitted."""
 
 LONG_ADMISSION: Final = 60.0
-"""Seconds after which a review logs a workflow that has not taken its place."""
+"""Seconds after which the queue logs an admitted workflow that has not yet handled its admission."""
 
 REVIEW_PAUSE: Final = 1.0
-"""Seconds between two batches of one review."""
+"""Seconds between two batches of one search for leaked places."""
 
 
 class QueueDependencies(NamedTuple):
@@ -113,12 +113,11 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         await self._commit(order)
 
     async def override(self, limits: dict[str, int | None] | None, default: Limits | None) -> None:
-        """Store an operator's ``limits``, by name, in place of those that the workflow class declares.
+        """Store an operator's overrides of the limits that the workflow class declares.
 
-        None removes them all.
-
-        ``default`` has the declared limits as the caller knows them. They are used if neither this node nor the state has
-        any.
+        ``limits`` maps ``"limit"`` or ``"limit_per_key"`` to its new value, where None is unlimited. ``limits=None`` removes
+        all overrides. ``default`` has the declared limits as the caller knows them. It is used only if neither this node nor
+        the queue's state knows the declared limits.
         """
         order, before = await self._start_transaction(self._known_limits(default)), self.state.limits
         self.state.overrides = {} if limits is None else self.state.overrides | limits
@@ -131,13 +130,16 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         await self._commit(await self._start_transaction(None))
 
     async def end_delays(self, due: float) -> None:
-        """Handle the timer ``delays``: let the workflows whose start delay ends by ``due`` wait for a place.
+        """Handle the timer ``delays``: let the delayed workflows whose delay ends by ``due`` wait for a place (J2).
 
-        Only this timer ends delays, and only up to its own time: earlier starts may still wait in the store (J2). If each
-        workflow had a timer for this, those that are due together, as after a downtime, would arrive in any order.
+        ``due`` is the time for which the timer was set, in seconds since 1970.
         """
+        # The queue has one timer for all delays. With a timer for each workflow, those that are due together, as after a
+        # downtime, would arrive in any order.
         order = await self._start_transaction(self._node.declared.get(self.ctx.id))
         self.state.next_due = None
+        # Not up to the current time: workflows that were started after `due` may still have their `enqueue` in the store,
+        # and a delay that ended after their start must not overtake them.
         await self._commit(order, due)
 
     async def refresh_lanes(self, after: str) -> None:
@@ -157,9 +159,8 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
     async def review(self, after: str) -> None:
         """Find and free the places that deleted workflows have never released (J3). A timer calls this while workflows wait.
 
-        It checks one page of the admitted workflows, with ticket ids greater than ``after``. One whose stored state does not
-        show the admission gets ``admit`` again, because the store may be behind. It releases the place if it has not
-        requested it.
+        It checks up to `BATCH` admitted workflows, whose ticket ids are greater than ``after``. If a workflow's stored state
+        does not show the admission, the queue sends it ``admit`` again. A deleted workflow responds by releasing the place.
         """
         state, now = self.state, self._now()
         order = await self._start_transaction(self._node.declared.get(self.ctx.id))
@@ -170,6 +171,7 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
             if uses_ticket is None:
                 self._report_unused_place(entry.ticket, now - entry.since)
             elif not uses_ticket:
+                # The state that was read may be out of date, so only the workflow can release the place.
                 self._admit(entry.ticket)
         state.has_review = len(holders) == BATCH
         if state.has_review:
@@ -191,7 +193,8 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
     async def _commit(self, order: DequeueOrder, due: float = 0.0) -> None:
         """Finish a transaction: admit the next workflows, set the timers, and add the changed rows to the commit.
 
-        Before that, the workflows whose start delay ends by the time ``due`` join the waiting ones.
+        First, the delayed workflows whose delay ends by the time ``due`` start to wait for a place. The default ends no
+        delay.
         """
         state, now = self.state, self._now()
         next_due = await order.end_delays(due, BATCH)

@@ -134,9 +134,9 @@ class QueueState(msgspec.Struct, omit_defaults=True):
 
     @property
     def has_too_many_paused(self) -> bool:
-        """Whether ``limit`` or more workflows are paused.
+        """Whether the number of paused workflows has reached the queue's ``limit``.
 
-        Then the queue admits only resumed ones, so that an outage does not use up the backlog.
+        While this is True, the queue admits only resumed workflows. So an outage cannot start and pause the whole backlog.
         """
         limit = self.limits.limit
         return limit is not None and self.paused >= limit

@@ -11,13 +11,13 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, TypeAlias
 
 READ_AHEAD: Final = 32
-"""The rows of one read."""
+"""The number of consecutive rows that one read of the store loads into the cache."""
 
 LOOK_AROUND: Final = 3
-"""The rows for each key of a `prefetch`. They usually include the first tickets of a lane."""
+"""The number of rows that `prefetch` loads from each key on: usually a queue key's counters and its first workflows."""
 
 MAX_CACHED: Final = 20_000
-"""The rows and written keys after which a cache is replaced. They take about 5 MB."""
+"""The number of entries above which a cache is replaced by an empty one. So many take about 5 MB."""
 
 END: Final = b"\xff"
 """No key starts with this byte."""

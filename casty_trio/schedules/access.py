@@ -63,7 +63,10 @@ class Schedules:
         key: str | None = None,
         priority: int = 0,
     ) -> None:
-        """Create or change a schedule. It keeps its counts and its pause, and with the same times also its next run.
+        """Create or change a schedule.
+
+        An existing schedule keeps its counts of runs, and stays paused if it was. If ``when`` has the same times as before,
+        the next planned time stays, too.
 
         Parameters:
             name: a string of 1 to 900 bytes.

@@ -23,13 +23,13 @@ import msgspec
 from casty_trio.model.cron_and_intervals import Cron, Every, Recurrence
 
 ROLLBACK_DELAY: Final = 300.0
-"""Seconds for which no member must declare the current rule before an earlier one returns.
+"""Seconds after which a ``schedule=`` that no member declares any more is replaced by a value that a member declares.
 
-So the only node of a new release may restart, and the old nodes do not roll its schedule back.
+The delay lets the only node of a new release restart without the old nodes rolling its schedule back.
 """
 
 JOIN_TIME: Final = 60.0
-"""Seconds for which the report of an unknown node is kept, because gossip about a new member may come later."""
+"""Seconds for which the ``schedule=`` of a node that is no known member is kept. Gossip about its join may come later."""
 
 MAX_EARLIER: Final = 20
 
@@ -58,9 +58,10 @@ class Declarations(msgspec.Struct, omit_defaults=True):
     outdated_since: float = 0.0
 
     def add(self, report: NodeRule, is_member: Callable[[int], bool], *, is_starting: bool) -> None:
-        """Record the ``schedule=`` that one node declares, and decide which one is in effect.
+        """Record ``report``, the ``schedule=`` that one node declares, and update ``current``, the value in effect.
 
-        ``is_starting`` is whether the node has just started to serve the class. ``is_member`` tests the uid of a node.
+        ``is_starting`` is whether the node has just started to serve the workflow class. ``is_member`` tells whether the
+        node with a given uid is in the cluster.
         """
         if any((each.uid, each.when) == (report.uid, report.when) for each in self.reports):
             return

@@ -65,7 +65,7 @@ class ScheduleState(msgspec.Struct, omit_defaults=True):
 
     @property
     def exists(self) -> bool:
-        """Whether the state has a schedule. A removed one may leave a state behind, for which `info` must not be called."""
+        """Whether the schedule is defined. A removed schedule may leave a state behind. Call `info` only if this is True."""
         return self.definition is not None
 
     def info(self, name: str) -> ScheduleInfo:

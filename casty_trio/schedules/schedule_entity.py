@@ -43,7 +43,7 @@ REVIEW_INTERVAL: Final = Every(seconds=30)
 """The interval at which the entity checks which nodes are still members, while they declare different schedules."""
 
 MAX_RUNS: Final = 20
-"""The workflows that a schedule remembers. If more are paused, a forgotten one is no overlap after its resume."""
+"""The maximum number of started workflows that a schedule tracks. An untracked workflow never counts as an overlap."""
 
 
 class ScheduleDependencies(NamedTuple):
@@ -111,10 +111,12 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
     # --- For the nodes and the timers ---------------------------------------------------------------------------------
 
     async def declare(self, uid: int, when: Cron | Every | None, is_starting: bool) -> None:
-        """Record that the node ``uid`` serves the workflow class with ``schedule=when``; None if the class has no schedule.
+        """Record that the node ``uid`` serves the workflow class with ``schedule=when``, and update the schedule.
 
-        A new value takes effect immediately. An earlier value or None does so only when no member declares the current one
-        any more. ``is_starting`` is whether the node has just started to serve the class.
+        A ``when`` that this schedule has not had before takes effect immediately. A ``when`` that it has had before is a
+        rollback, and None is a removal. Both take effect only after all members have stopped declaring the current value.
+
+        ``is_starting`` is whether the node has just started to serve the class.
         """
         state = self.state
         if state.declarations is None and when is None:
@@ -131,7 +133,10 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
             self._follow(declarations)
 
     async def fire(self) -> None:
-        """Start the workflow for the latest planned time that has come, and count the earlier times as missed."""
+        """Start the workflow for the latest planned time that is due, if ``overlap=`` and ``missed=`` allow it.
+
+        If several planned times are due, as after a downtime, all but the latest count as missed.
+        """
         state, timer = self.state, self.ctx.planned_time
         now = max(self._now(), 0.0 if timer is None else timer.timestamp())  # the clock of the store may be ahead
         if state.definition is None or not 0 < state.next_run <= now:
@@ -166,20 +171,18 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
         self._plan(definition)
 
     def _plan(self, definition: Definition) -> None:
-        """Set the next run, and the recurring timer that calls `fire`.
-
-        The timer skips no late call, because `fire` applies ``missed=`` itself.
-        """
+        """Set ``state.next_run`` to the next planned time, and start the recurring timer that calls `fire`."""
         when = definition.when
+        # Without `missed=`: the timer must skip no late call, because `fire` applies that option itself.
         times = Cron(when.expression, when.zone) if isinstance(when, Cron) else Every(seconds=when.interval.total_seconds())
         self.state.next_run = first_time(when, self._now())
         self.ctx.unschedule(FIRE)
         start_ticks(self.ctx, Tick(FIRE, times, self.state.next_run, Call("fire", {}), reports_skips=False))
 
     def _follow(self, declarations: Declarations) -> None:
-        """Create, change or remove the schedule, so that it matches the ``schedule=`` chosen among those of the nodes.
+        """Create, change or remove the schedule, so that it matches ``declarations.current``, the ``schedule=`` in effect.
 
-        While the nodes disagree, a timer checks the choice again.
+        While nodes declare different values, a recurring timer checks whether another value has to take effect.
         """
         state, when = self.state, declarations.current
         if declarations.is_disputed:
@@ -227,8 +230,11 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
     async def _find_obstacle(self, definition: Definition, now: float) -> Literal["missed", "overlap"] | None:
         """Return the reason to skip the current planned time; None if its workflow may start.
 
-        ``overlap`` means that an earlier workflow still runs. ``missed`` means that an earlier start is long overdue, as
-        when no node serves the class. This also drops ended workflows from the state.
+        - ``missed``: a start that this schedule sent at least `MAX_LATENESS` seconds ago is still unhandled, as when no node
+          serves the class.
+        - ``overlap``: the schedule has ``overlap="skip"``, and one of its workflows has neither ended nor paused.
+
+        This also removes ended workflows from ``state.runs``.
         """
         state, when = self.state, definition.when
         found = [(run, await self._status_of(run)) for run in state.runs]
@@ -242,11 +248,9 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
         return "overlap" if has_overlap else None
 
     async def _status_of(self, run: Run) -> Literal["sent", "active", "paused", "over"]:
-        """Read the status of a started workflow from the store. ``sent`` means that it has not handled its start yet.
-
-        A message at the end of each workflow could not replace this read: it would miss pauses and deletions.
-        """
+        """Read the status of a started workflow from the store. ``sent`` means that it has not handled its start yet."""
         node = self._node
+        # A message at the end of each workflow could not replace this read: it would miss pauses and deletions.
         state = await node.read_state(run.workflow, run.id)
         if state is None:
             if await node.calls.retry(partial(node.calls.store.messages, [(run.workflow, run.id)], 1)):

@@ -22,12 +22,15 @@ from casty_trio.schedules.schedule_entity import ScheduleDependencies, ScheduleE
 from casty_trio.workflows.workflow import options_of
 
 CHECK_INTERVAL: Final = 60.0
-"""Seconds between two checks that each schedule has the report of this node. Another release may have created it since."""
+"""Seconds between two checks that each schedule's entity knows the ``schedule=`` that this node declares.
+
+A node of another release may create a schedule for a class that has none on this node.
+"""
 
 FIRST_RETRY: Final = 1.0
 
 MAX_WAIT: Final = 10.0
-"""Seconds for which ``system.schedules`` waits for the reports after ``serve``. The store may be unavailable."""
+"""The maximum number of seconds that ``system.schedules`` waits for this node to declare the schedules of its classes."""
 
 
 class ScheduleService:
@@ -86,7 +89,10 @@ class ScheduleService:
             self._wakeup.set()
 
     async def wait_declared(self) -> None:
-        """Wait until this node has reported ``schedule=`` of all its classes, has failed to, or `MAX_WAIT` is over."""
+        """Wait until this node has tried to send ``schedule=`` of each served class to the entity of that schedule.
+
+        After `MAX_WAIT` seconds, it returns in any case.
+        """
         if self._is_declaring and stored_calls.get() is None:  # ``run`` of a workflow has another event loop
             with anyio.move_on_after(MAX_WAIT):
                 await self._declared.wait()

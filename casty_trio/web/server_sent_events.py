@@ -94,8 +94,8 @@ def event_stream(
     The stream ends when the server stops or reloads. The browser then continues on any server.
 
     For an entity, each message has the number of the event as its id, the name of its class as its type, and the event as
-    JSON. A browser that connects again continues after its last event. If the entity is deleted, or events that the browser
-    has not got, it gets a message of the type ``reset``, and then all events that still exist.
+    JSON. A browser that connects again continues after its last event. A deletion may remove the entity, or events that the
+    browser has not received. The browser then gets a message of the type ``reset``, followed by all remaining events.
 
     For a workflow, the browser gets the values of ``live``, and the following messages. After ``result`` or ``failed``, it
     gets nothing more, and its ``EventSource`` closes.
@@ -105,7 +105,7 @@ def event_stream(
     | ``result`` | the workflow has completed | its result as JSON |
     | ``failed`` | it has failed, was cancelled, or is unknown | the JSON of the error's response; see `install` |
     | ``paused`` | it is paused; each new connection gets this again | ``{}``; the reason is not sent |
-    | ``resumed`` | up to 5 seconds after the pause, unless it has ended by then | ``{}`` |
+    | ``resumed`` | it runs again after a pause; this is checked every 5 seconds | ``{}`` |
 
     Parameters:
         request: the request, whose header ``Last-Event-ID`` takes precedence over ``after``.

@@ -66,7 +66,8 @@ class WorkflowCalls:
     ) -> Coroutine[Any, Any, Any]:
         """Return a coroutine that sends a call to an entity as a stored message, and waits for the result.
 
-        A replay finds the call in the journal by its arguments. If ``identity`` is not None, it is compared in their place.
+        A replay finds the call in the journal by comparing ``args`` and ``kwargs``. If ``identity`` is not None, the replay
+        compares only ``identity``.
         """
         method, target = remote.method, remote.target
         with self.checking():
@@ -97,8 +98,8 @@ class WorkflowCalls:
     ) -> Coroutine[Any, Any, Any]:
         """Return the coroutine that starts a child workflow, and waits for its result.
 
-        An empty ``child_id`` is derived from the parent. ``key`` and ``priority`` apply in the child's queue. A replay finds
-        the child also if a deploy has changed these two.
+        If ``child_id`` is empty, the id is derived from the parent's id. ``key`` and ``priority`` apply in the child's
+        queue. A replay does not compare ``key`` and ``priority``, so a deploy may change them.
         """
         name, encoded = child.options.name, child.encode_argument(argument)
         arguments = Arguments.of(dict.fromkeys(child.run.parameters, encoded), child.run)

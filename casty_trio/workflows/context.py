@@ -162,9 +162,10 @@ class WorkflowContext:
 
     @property
     def is_replaying(self) -> bool:
-        """Whether this code of ``run`` has run before, or runs because the workflow leaves the memory; False in a step.
+        """Whether ``run`` is repeating code that it has executed before. Always False in a step.
 
-        Use it to leave out spans and metrics, as `log` leaves out lines. The operations of ``run`` must not depend on it.
+        It is also True while the tasks of ``run`` are closed to remove the workflow from memory. Use it to avoid duplicate
+        spans and metrics. The operations of ``run`` must not depend on it.
         """
         return not self.in_step and self._execution.is_silent
 
@@ -177,7 +178,7 @@ class WorkflowContext:
 
     @property
     def attempt(self) -> int:
-        """The number of the running step's attempt, from 1. Only failures raise it."""
+        """The number of the running step's attempt, from 1. A failure increases it; a crash or a `RetryAfter` does not."""
         if (step := current_step.get()) is None:
             self._refuse("run uses self.ctx.attempt, which belongs to a step")
         return step.attempt
@@ -212,7 +213,11 @@ class WorkflowContext:
         return ReplayLog(self._node.log, self._execution)
 
     def now(self) -> datetime:
-        """Return the current time in UTC. In ``run``, it is the time of the last input, so each replay gets the same."""
+        """Return the current time in UTC.
+
+        In ``run``, it is the time of the latest journal entry, such as the result of a step. So each replay gets the same
+        time.
+        """
         is_step = current_step.get() is not None
         return datetime.fromtimestamp(self._node.gateway.runtime.env.wall_time() if is_step else anyio.current_time(), UTC)
 
@@ -251,8 +256,10 @@ class WorkflowContext:
     def entity(self, cls: type[E], id: str, /) -> E:  # noqa: A002 - the usual name
         """Return a proxy for an entity.
 
-        In ``run``, a call and its reply are stored messages: it takes effect exactly once, and has no time limit. In a step,
-        it is an ordinary call, and for 30 days a later attempt does not repeat its effect.
+        In ``run``, a call and its reply are stored messages. The call takes effect exactly once, and has no time limit.
+
+        In a step, the proxy makes ordinary calls. If a retry of the step repeats a call within 30 days, the call has no
+        second effect.
 
         Examples:
             >>> await self.ctx.entity(Stock, "tea").reserve(3)
@@ -301,7 +308,8 @@ class WorkflowContext:
             cls: the class of the child.
             argument: the argument of its ``run``.
             id: its id. By default, it is derived from this workflow's run.
-            key: see `WorkflowHandle.start`. The child needs another queue than this workflow and its parents, or none.
+            key: its key in its queue; see `WorkflowHandle.start`. The child must not use the queue of this workflow or of
+                one of its ancestors.
             priority: its priority in its queue.
 
         Raises:
@@ -468,8 +476,8 @@ class WorkflowContext:
         Unlike a task group, it waits for all of them, also if one fails, and raises no group of exceptions.
 
         Raises:
-            Exception: when all have ended, the first failure in the order of the arguments. A bug comes before the others,
-                and then `WorkflowCancelled`.
+            Exception: when all have ended, the first failure in the order of the arguments. Unexpected exceptions take
+                precedence over `WorkflowCancelled`, which takes precedence over an `ApplicationError`.
 
         Examples:
             >>> flight, hotel = await self.ctx.gather(self.book_flight(trip), self.book_hotel(trip))
@@ -513,15 +521,16 @@ def _key_arguments(key: object) -> Arguments:
 
 
 def _rank(failure: BaseException) -> int:
-    """The sort key that selects the failure which ``gather`` raises: bugs, then cancellations, then application errors.
+    """Return the sort key of a failure: 2 for an `ApplicationError`, 1 for a cancellation, and 0 for any other exception.
 
-    An `ApplicationError` must hide neither a bug nor the cancellation, which is not raised again.
+    ``gather`` raises the failure with the lowest key.
     """
+    # An `ApplicationError` must hide neither a bug nor the cancellation, which is not raised again.
     return 2 if isinstance(failure, ApplicationError) else 1 if isinstance(failure, CancelledError) else 0
 
 
 def _wanted_values(classes: tuple[type, ...], where: Where) -> dict[str, object]:
-    """Return ``where=`` of ``receive`` as a dict. Refuses an unknown attribute, for which it would wait for ever."""
+    """Return ``where=`` of ``receive`` as a dict. Raises if it names an attribute that the message ``classes`` lack."""
     if where is not None and not isinstance(where, Mapping):
         raise SettingsError(f'where= of self.ctx.receive needs a dict, as in where={{"order": 7}}: {where!r}')
     wanted = dict(where or {})

@@ -39,7 +39,10 @@ from casty_trio.workflows.replay_matching import Arguments, StoredOperations, is
 from casty_trio.workflows.step_decorator import encode_error
 
 MAX_SKIPPED: Final = 100
-"""The maximum number of timers that a replay fires early to find one operation. It also limits the rounds of a trial run."""
+"""The maximum number of timers that a replay fires early to reach one stored operation.
+
+It also limits how often the dry run in `Execution._run_to_end` delivers cancellations.
+"""
 
 REMEDY: Final = (
     "If a deploy has changed run, put the change under 'if self.ctx.patched(\"name\")', name a removed step in retired=, or "
@@ -241,9 +244,9 @@ class Execution:
     def moved(self) -> tuple[int, ...] | None:
         """The numbers of the operations that changed code has requested in another order than the journal has.
 
-        The entity stores them in a journal entry of the kind ``deploy``, so that later replays take the same path. None
-        means that the replay needs no such entry. An empty tuple means that it needs one for another reason: it has fired
-        timers early, or requested cancelled operations again.
+        A tuple means that the replay has taken a new path. The caller stores it in a ``deploy`` entry of the journal, so
+        that later replays take that path, too. The tuple is empty if the replay has only fired timers early, or requested
+        cancelled operations again. None means that the path is unchanged.
         """
         return tuple(self._stored.moved) if self._stored.moved or self._skipped or self._has_repeated else None
 
@@ -254,8 +257,7 @@ class Execution:
     def _skip_waits(self, is_needed: Callable[[], bool]) -> None:
         """Fire the timers of ``run`` early during a replay, one by one, while ``is_needed`` returns True.
 
-        A deploy may have added or lengthened a sleep before an operation that is stored already. The workflow is past that
-        point, so it must not sleep there.
+        This skips a sleep that a deploy has added or lengthened before an operation that is already in the journal.
         """
         for _ in range(MAX_SKIPPED):
             # The timer might be the timeout of a wanted operation, which would expire before the operation has started.
@@ -280,10 +282,9 @@ class Execution:
         return bool(numbers)
 
     def _check_timers(self, entry: JournalEntry) -> None:
-        """Pause if the replay has lost a timer that was running when ``entry``, the last applied one, was stored.
+        """Pause the workflow if the replayed code no longer waits for a timer that was running when ``entry`` was stored.
 
-        Without this check, a step that a deploy has moved behind a running sleep would cut the sleep short, and a removed
-        sleep would release the next step days early.
+        ``entry`` is the journal entry that the replay has just applied.
         """
         self._may_skip, timers = not entry.timers, self.loop.timers
         if self.phase is not REPLAYING or self._stored.missing or not entry.timers:
@@ -295,6 +296,8 @@ class Execution:
         else:  # harmless if a deploy has only added or removed a timeout
             has_moved_on = timers.count < entry.timers and bool(self.wanted or self._is_finishing)
             is_lost = has_moved_on or self._has_changed_wait
+        # Without this pause, a step that a deploy has moved behind a running sleep would cut the sleep short, and a removed
+        # sleep would release the next step days early.
         if is_lost or (entry.next_timer in self._skipped and not self._missed_timers):
             self._pause_for_difference("waits for a timer")
 
@@ -317,7 +320,7 @@ class Execution:
     def apply(self, entry: JournalEntry, at: float) -> None:
         """Pass a journal entry to ``run``, and let its tasks run until all of them wait.
 
-        ``at`` is the new time of its clock.
+        The workflow's clock advances to ``at``, in seconds since 1970.
         """
         if self.phase not in (REPLAYING, RUNNING):
             return
@@ -446,8 +449,8 @@ class Execution:
     def _check_stuck(self) -> Callable[[], object] | None:
         """Handle a deadlock: tasks of ``run`` wait, but no operation or timer is left that could wake them.
 
-        If a cancellation was postponed during a clean-up, this returns the function that delivers it. Otherwise the workflow
-        pauses, except during a replay. The result is then None, as it is without a deadlock.
+        If a cancellation was postponed during a clean-up, this returns the function that delivers it. In all other cases, it
+        returns None. A deadlock without such a cancellation pauses the workflow. A replay is never paused by this check.
         """
         if self.open or self.wanted or self.loop.timers or not self.loop.tasks:
             return None
@@ -524,10 +527,10 @@ class Execution:
     # --- For the entity -----------------------------------------------------------------------------------------------
 
     def pause_if_bug_escapes(self) -> None:
-        """Pause before a task group cancels and compensates the siblings of a task with a bug (F7).
+        """Pause the workflow if a task has raised an unexpected exception that ``run`` will not catch (F7).
 
-        The rest of ``run`` may still handle the exception. So a second execution, the *trial run*, tries that out, with
-        cancellations that end immediately. Nothing that it does is stored.
+        The pause comes before a task group can cancel the task's siblings and start their compensations. A dry run in a copy
+        of the execution shows whether ``run`` catches the exception.
         """
         failures = [task.failure() for task in self.loop.failed_tasks[self._checked_failures :]]
         self._checked_failures = len(self.loop.failed_tasks)
@@ -546,9 +549,10 @@ class Execution:
             self._set_pause(pause)
 
     def _run_to_end(self, now: float) -> PauseReason | None:
-        """Test whether ``run`` handles the exception of a failed task, in this throwaway copy of the execution.
+        """Replay the journal as a dry run, to test whether ``run`` catches the exception of a failed task.
 
-        Returns the reason for a pause if the copy has paused; otherwise None. Nothing that it does is stored.
+        Call it only on a throwaway execution. Cancelled operations end immediately, and nothing is stored. Returns the
+        reason if the dry run pauses; otherwise None.
         """
         self._is_trial = True
         for _ in self.replay(now):

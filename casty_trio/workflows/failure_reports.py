@@ -15,7 +15,7 @@ from casty_trio.workflows.records import WorkflowState
 from casty_trio.workflows.step_attempts import Attempt
 
 LONG_CALL: Final = 60.0
-"""Seconds without a reply after which each review logs a call. This is twice the default time limit of a method."""
+"""Seconds without a reply after which a workflow warns about its call to an entity: twice a method's default time limit."""
 
 
 class WorkflowFailureReporter:

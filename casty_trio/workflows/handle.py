@@ -158,13 +158,12 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
         """Return the calls for ``ctx.tell(handle.start, ...)``: the start, and an ``enqueue`` if the class has a queue.
 
         ``values`` are the arguments of `WorkflowEntity.start`.
-
-        The starts of one commit reach their workflows in any order, so the sender enqueues them (J2). Sending the start
-        through the queue would save a message, but a later ``send`` or ``cancel`` could overtake it.
         """
         queue, target, options = self._type.options.queue, self._target, values.get("options", PLAIN_START)
         if queue is None:
             return [(self._proxy.start, values)]
+        # The starts of one commit reach their workflows in any order, so the sender enqueues them (J2). Sending the start
+        # through the queue would save a message, but a later `send` or `cancel` could overtake it.
         ticket = new_ticket(target.gateway.runtime.env, queue, target.type.name, target.id, options)
         enqueue = new_proxy(target.gateway, QueueEntity, ticket.queue, None, None).enqueue
         return [(self._proxy.start, values | {"options": replace(options, ticket=ticket)}), (enqueue, {"ticket": ticket})]

@@ -45,9 +45,9 @@ class Journal:
                 self.add_operation(operation, entry.at)
 
     def add(self, entry: JournalEntry) -> None:
-        """Append an entry in memory, and close the operation whose outcome it has, if any.
+        """Append ``entry`` in memory. If it has the outcome of an operation, remove that operation from ``open``.
 
-        The operations that the entry opens are added separately.
+        The caller has to add the new operations in ``entry.opened`` separately.
         """
         self.entries.append(entry)
         if self.open.pop(entry.number, None) is not None and (kind := self.operations[entry.number].kind) in REPLIED:
@@ -66,7 +66,10 @@ class Journal:
             self.calls += operation.kind == "call"
 
     def call_id(self, number: int) -> str:
-        """The id of a step or a call. It follows from its name, its arguments, and its count among equal operations."""
+        """Return the call id of the operation ``number``.
+
+        It is derived from the operation's name and arguments, and from how many operations before it had the same ones.
+        """
         operation = self.operations[self.operations[number].repeats or number]
         return self._call_id(operation, self._counts[operation.number])
 

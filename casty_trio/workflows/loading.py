@@ -29,7 +29,7 @@ from casty_trio.workflows.step_limits import GROUP_SIZES
 from casty_trio.workflows.transaction import Effects, LoadedRun, WorkflowTransaction
 
 IDLE_TIME: Final = 5.0
-"""Seconds for which a workflow that only waits stays in memory."""
+"""Seconds after its last commit for which a workflow without running steps stays in memory."""
 
 ENTRIES_PER_TURN: Final = 20
 """Entries that a replay applies before it lets other tasks run."""
@@ -66,9 +66,10 @@ class RunLoader:
         return StepAttempts(self._cell, self._effects.errors, self._served.limits, self._served.type.run_step, self.notify)
 
     def notify(self) -> None:
-        """Wake the workflow's entity, so that it commits the results of finished steps.
+        """Send ``advance`` to the workflow's entity, so that it commits the results of finished steps.
 
-        At most one such message is in the mailbox. It is handled also while the shard is about to move.
+        Nothing is sent if that message is already in the mailbox. The entity handles it even while its shard is about to
+        move.
         """
         if not self.is_notified and not self._cell.stopping:
             self.is_notified = True
@@ -104,8 +105,9 @@ class RunLoader:
     ) -> WorkflowTransaction:
         """Load and replay the journal if necessary, and start a transaction.
 
-        A paused workflow is replayed only with ``resumes``, or if another process has paused it. ``force`` accepts a replay
-        that differs from the journal. Without ``replays``, the journal is only loaded.
+        ``replays=False`` only loads the journal. ``resumes`` continues a paused workflow, and retries its failed steps and
+        set-aside calls. A workflow that another process has paused is continued even without ``resumes``. ``force`` lets a
+        paused workflow continue although its code differs from the journal.
         """
         if self.run is None or self.turn != state.turn:
             self.run = await self._read_journal(state)
@@ -153,8 +155,8 @@ class RunLoader:
     async def _replay(self, transaction: WorkflowTransaction, *, force: bool) -> None:
         """Replay the journal, and register the steps and receives that are still open.
 
-        After a resume or a change of the code, it appends an entry, so that later replays take the same path. With
-        ``force``, stored operations that the code no longer requests are skipped, and cause no pause.
+        If the workflow was paused, or its code has changed, this adds a journal entry that makes later replays take the same
+        path. With ``force``, stored operations that the code no longer requests are skipped, and cause no pause.
         """
         if force:
             numbers = (await self._execute(transaction, force=True)).left_over
@@ -189,8 +191,9 @@ class RunLoader:
     def on_stored(self, phase: Phase, status: WorkflowStatus, crashes: int) -> None:
         """Update the node's memory after a commit of the workflow. The arguments are the committed values.
 
-        It records for ``result()`` whether the workflow is under way, and restarts the passivation timer unless steps run.
-        ``crashes`` counts the interruptions of steps since the last progress; too many throttle further attempts.
+        It tells the queries of ``result()`` whether the workflow is under way. It restarts the passivation timer, or stops
+        that timer while steps run. ``crashes`` is the number of node crashes that have interrupted steps since the
+        workflow's last progress. It is passed to `StepAttempts.on_stored`.
         """
         if phase is not Phase.NEW and status in UNDER_WAY and not self._cell.ended:
             self._served.results.under_way.add(self._id)

@@ -49,10 +49,10 @@ class PhaseTransitions:
         return end is None and pause is None and execution is not None and self._start_steps(transaction)
 
     def update_status(self, state: WorkflowState, attempts: StepAttempts) -> None:
-        """Set the status to ``paused`` while one step is paused or one call is set aside, and otherwise to ``running``.
+        """Set ``state.status`` to ``paused`` if any step is paused or any call is set aside, and otherwise to ``running``.
 
-        The status stays if ``run`` itself is paused or has ended. In any case, the queue is told if the workflow gives up
-        its place or needs it again.
+        The status changes only in the phases `WORKING` and `WAITING`. In every phase, this tells the workflow's queue if the
+        workflow gives up its place or needs it again.
         """
         if state.phase in (Phase.WORKING, Phase.WAITING):
             reason = next((each.reason for each in state.failures.values() if each.reason), "")

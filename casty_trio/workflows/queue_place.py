@@ -56,10 +56,11 @@ def new_ticket(env: Env, queue: Queue, type_name: str, workflow_id: str, start: 
 
 
 async def uses_ticket(calls: StoreCalls, codec: StateCodec, ticket: Ticket) -> bool | None:
-    """Check whether a workflow knows about the place that its queue has granted for ``ticket``, its request for one.
+    """Read from the store whether a workflow knows that its queue has admitted it. ``ticket`` is its request for a place.
 
-    Returns True if its stored state shows the admission. Returns None if not, but it has unhandled messages, which may
-    include the admission. False means that the place may have leaked. This only reads the store.
+    - True: the workflow's state shows the admission, or cannot be decoded.
+    - None: the state does not show it, but the workflow has unhandled messages, which may include the admission.
+    - False: the state does not show it, and no message waits. The place may have leaked.
     """
     key = ticket.type_name, ticket.workflow_id
     stored = await calls.retry(partial(calls.store.read, *key))
@@ -85,11 +86,7 @@ class QueuePlaces(NamedTuple):
     entity_ref: Callable[[str, str], ActorRef[Any]]
 
     def enqueue(self, env: Env, workflow_id: str, start: StartOptions) -> Place | None:
-        """Send the queue a request for a place, and return the record for the workflow's state; None without a queue.
-
-        The sender of the start may have sent the same request. It is repeated, because the first one is dropped if it is
-        admitted before the workflow exists. The queue ignores a duplicate.
-        """
+        """Ask the queue for a place, and return the value for `WorkflowState.place`; None if the class has no queue."""
         queue, ticket = self.options.queue, start.ticket
         if ticket is not None and (queue is None or queue.name != ticket.queue):  # the sender has another release
             self.send("leave", ticket)
@@ -97,6 +94,8 @@ class QueuePlaces(NamedTuple):
         if queue is None:
             return None
         ticket = ticket or new_ticket(env, queue, self.options.name, workflow_id, start)
+        # The sender of the start may have sent the same request. But that request is dropped if it is admitted before the
+        # workflow exists. The queue ignores a duplicate.
         self.send("enqueue", ticket)
         return Place(ticket)
 

@@ -30,31 +30,34 @@ RATE_TYPE: Final = "casty_trio.Rate"
 
 MARGIN: Final = 0.02
 MAX_MARGIN: Final = 1.0
-"""A period is longer than ``per`` by the fraction `MARGIN`, but at most by so many seconds.
+"""The maximum number of seconds by which `MARGIN` lengthens the period of a rate.
 
-Requests take different times to reach the limited service.
+The margin allows for requests that take different times to reach the limited service.
 """
 
 BURST: Final = 0.2
-"""The fraction of the permits that one node may have, and that a short period hands out together."""
+"""The fraction of `Rate.count` that one node may hold as unused permits. It also limits bursts of evenly spread permits."""
 
 MAX_SPREAD_PERIOD: Final = 10.0
-"""Seconds. The permits of a shorter period are spread evenly. In a longer one, the margin lets all start together."""
+"""Permits are spread evenly if `Rate.per` is below this many seconds. Otherwise, they may all be used together."""
 
 RESERVED_TIME: Final = 3.0
-"""Seconds for which one commit reserves permits. More would save commits, but lengthen the gap after a move."""
+"""One commit of the limiter reserves the permits for this many seconds in advance.
+
+A higher value saves commits, but steps wait longer after the limiter has moved to another node.
+"""
 
 CLOCK_SKEW: Final = 1.0
-"""Seconds by which the clock of the next owner may be ahead."""
+"""Seconds by which the clock of the node that hosts the limiter next may be ahead of this node's clock."""
 
 MAX_DELAY: Final = 60.0
-"""Seconds between two reports of a node whose steps wait. They keep the entity in memory."""
+"""The maximum number of seconds between two requests of a node whose steps wait. So the limiter is not passivated."""
 
 MAX_LATENESS: Final = 1.0
-"""Seconds after which the steps of a node lose their turn if its report is late."""
+"""Seconds by which a node's next request may be overdue before the limiter stops saving permits for its waiting steps."""
 
 GROUPS_PER_PERIOD: Final = 500
-"""Uses within this part of a period are kept as one entry, so a large rate needs no more memory than a small one."""
+"""Permits used within ``per / GROUPS_PER_PERIOD`` seconds share one entry. This bounds the memory for a large rate."""
 
 
 class PermitReport(msgspec.Struct, frozen=True):
@@ -183,11 +186,12 @@ class PermitPool:
     def _forget(self, before: float, caller: _Borrower) -> None:
         """Free the permits that were used or have expired by ``before``, the start of the rate's current window.
 
-        Expired permits count like used ones, because their node may have used them without reporting it. Nodes that have not
-        reported in this window are dropped, except for ``caller``, whose report is being handled.
+        This also removes the nodes that have not reported in the window. ``caller``, the node whose report is being handled,
+        is never removed.
         """
         while self._uses and self._uses[0][0] <= before:
             self._used -= self._uses.pop(0)[1]
+        # Expired permits count like used ones, because their node may have used them without reporting it.
         for uid, each in list(self._nodes.items()):
             if each is not caller and max(each.expires, each.due + MAX_LATENESS) <= before:
                 del self._nodes[uid]
@@ -217,10 +221,10 @@ class PermitPool:
         return min(time - now, _period(rate), MAX_DELAY)
 
     def _reserve(self, new: int, expires: float, rate: Rate, now: float) -> None:
-        """Make sure that ``reservation`` covers ``new`` further permits, which are valid until ``expires``.
+        """Make sure that ``self.reservation`` covers ``new`` further permits, which are valid until ``expires``.
 
-        The reservation is the stored upper bound of used permits, from which the limiter continues after a crash. A new one
-        includes the next seconds in advance, so that most grants need no commit.
+        The reservation is the stored upper bound of used permits, from which the limiter continues after a crash. If it does
+        not cover them, its replacement also includes the permits for the next `RESERVED_TIME` seconds.
         """
         if new <= self._reserved and expires <= self._reserved_until:
             self._reserved -= new

@@ -30,23 +30,23 @@ from casty_trio.model.restart_strategies import Backoff
 from casty_trio.workflows.rate_limiter import RATE_TYPE, Grant, PermitReport, RateLimiterEntity
 
 MIN_INTERVAL: Final = 0.01
-"""Seconds between two reports for one rate."""
+"""The minimum number of seconds between two requests of this node to the limiter of one rate."""
 
 MIN_LOAN: Final = 1.0
-"""Seconds for which a node asks for permits, or four times as long as its last report has taken."""
+"""The minimum number of seconds for which granted permits stay valid. A node asks for longer if the limiter is slow."""
 
 REPORT_TIMEOUT: Final = 5.0
 
 RETRY: Final = Backoff(0.05, 1.0, jitter=0.5)
 
 QUIET_FAILURES: Final = 5
-"""Failed reports in a row that are not logged. A move or a crash causes some."""
+"""The number of consecutive failed requests to a limiter that are not logged. A move or a crash causes a few."""
 
 MAX_REPORTED: Final = 250
-"""The waiting steps that one report names."""
+"""The maximum number of waiting steps that one request to the limiter lists."""
 
 MAX_DEFINITIONS: Final = 10_000
-"""The names whose definitions a node compares. ``ctx.step`` may compute names without end."""
+"""The maximum number of rate names that a node remembers to detect conflicting definitions."""
 
 
 @dataclass(order=True)
@@ -118,7 +118,7 @@ class RateLine:
     def is_busy(self) -> bool:
         """Whether a request to the limiter is due or under way, or granted permits are not yet used and reported.
 
-        A `TestSystem` waits for that before it moves its clock.
+        A `TestSystem` does not advance its clock while this is True.
         """
         return self.due == math.inf or self._changed.is_set() or bool(self._held or self._used)
 
@@ -169,8 +169,8 @@ class RateLine:
     def _accept(self, grant: Grant, sent: float, *, may_take: bool) -> float:
         """Give granted permits to the first waiting steps, and return the seconds until the next request to the limiter.
 
-        ``sent`` is the time of the request, from which the validity of the permits counts. ``may_take`` is whether it has
-        asked for new permits, and not only renewed unused ones.
+        ``sent`` is the time of the request to which ``grant`` replies. The validity of the permits counts from ``sent``.
+        ``may_take`` is True if that request asked for new permits, and False if it only renewed unused permits.
         """
         loan, took = self._loan, self._now() - sent
         self._valid_until, self._loan = sent + loan, max(MIN_LOAN, 4 * min(took, REPORT_TIMEOUT))

@@ -22,10 +22,10 @@ from casty_trio.serialization.secret_values import WithEncodedValues
 from casty_trio.serialization.type_names import message
 
 MAX_BYTES: Final = 2 * 1024 * 1024
-"""The size of one value in the journal, and of all messages that wait: half of the default limit for a message."""
+"""The maximum size of one value in the journal, and of a workflow's whole inbox: half the default limit for a message."""
 
 MAX_CHARACTERS: Final = 2_000
-"""The length of a reason, and of an error message."""
+"""The maximum length of a stored error message, or of the reason for a pause."""
 
 OperationKind: TypeAlias = Literal["step", "call", "child", "result", "receive", "patch"]
 """``result`` waits for an independent workflow. ``patch`` records that ``patched`` was true, and is never open."""

@@ -58,9 +58,10 @@ class Arguments(NamedTuple):
         return sha256(self.encoded).digest()[:DIGEST_BYTES] if self.is_large else self.encoded
 
     def stored_form(self) -> tuple[bytes, bytes, bytes]:
-        """Return the stored form: the encoded arguments, their digest, and hashes of the field names of their classes.
+        """Return what the journal stores of these arguments, as ``(encoded, digest, field_hashes)``.
 
-        Large arguments have only the digest, and small ones have none. Missing parts are empty.
+        Above `MAX_STORED_BYTES`, only ``digest`` is filled. Otherwise, ``digest`` is empty, and ``field_hashes`` identifies
+        the field names of the arguments' classes.
         """
         if self.is_large:
             return b"", self.key + fingerprint(self._decode(self.encoded)), b""
@@ -175,9 +176,9 @@ class StoredOperations:
         self._equals[identity] += 1
 
     def take(self, name: str, arguments: Arguments, after: int) -> Operation | None:
-        """Remove and return the stored operation that matches a request; None if there is none.
+        """Remove and return the stored operation with this ``name`` and these ``arguments``; None if there is none.
 
-        ``after`` is the number of the task's preceding operation.
+        ``after`` is the number of the requesting task's previous operation. It decides between several matches.
         """
         unfound = self._by_name.get(name)
         if not unfound:

@@ -30,9 +30,10 @@ MIN_POLL_DELAY: Final = 2.0
 """The minimum number of seconds between two reads of the store for a workflow that runs."""
 
 MAX_POLL_DELAY: Final = 30.0
-"""The maximum number of seconds between two reads.
+"""The maximum number of seconds between two reads of the store while a caller waits for a result.
 
-At this delay, the store is also read for a workflow in memory, which may have lost its claim unnoticed.
+Once the delay has grown to this value, the store is read even if the workflow is in this node's memory. Another node may
+have claimed the workflow unnoticed.
 """
 
 

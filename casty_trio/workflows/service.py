@@ -97,10 +97,7 @@ class WorkflowService:
             meter.methods.pop(method, None)
 
     def _serve_queues(self, workflow_type: WorkflowType, calls: StoreCalls) -> None:
-        """Register the queue of a class, and host the entities of queues on this node.
-
-        They are hosted also if no class has a queue: a deploy may have removed it, and its workflows still wait there.
-        """
+        """Register the queue of a workflow class, if it has one, and let this node host the entities of queues."""
         if (queue := workflow_type.options.queue) is not None:
             name, limits = queue.name or workflow_type.options.name, Limits.of(queue)
             if (other := self.queues.setdefault(name, limits)) != limits:
@@ -108,6 +105,7 @@ class WorkflowService:
                     f"{workflow_type.cls.__name__} declares the queue {name!r} with {limits}, and another class with "
                     f"{other}: give both classes the same Queue object, or use two names"
                 )
+        # Also if no class has a queue: a deploy may have removed a queue in which workflows still wait.
         if QUEUE_TYPE not in self._entities.served:
             knows = partial(uses_ticket, calls, self._entities.gateway.codec)
             surroundings = QueueDependencies(self.queues, calls, self._entity_ref, knows, self.max_review_delay)

@@ -21,10 +21,13 @@ from casty_trio.stores.records import StoredMessage
 from casty_trio.workflows.journal import PREFIX_LENGTH
 
 MAX_LIST_AGE: Final = 2.0
-"""Seconds for which the list is used, or ten times as long as it took to read."""
+"""Seconds for which the list of set-aside calls is cached. After a slow read, it is ten times the read's duration."""
 
 READ_TIMEOUT: Final = 10.0
-"""Seconds for which a review waits for the store. It must not fail, because its timer would be set aside in the end."""
+"""Seconds after which a search for set-aside calls gives up without an error.
+
+Repeated errors would set aside the workflow's timer ``review``, which runs the search.
+"""
 
 
 class _CallId(msgspec.Struct):

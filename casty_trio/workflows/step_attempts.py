@@ -57,7 +57,7 @@ CALL_LIFETIME: Final = 30 * 24 * 60 * 60
 ROUNDS_PER_STEP: Final = 10_000
 
 HARMLESS_CRASHES: Final = 2
-"""Crashes without progress after which the steps of a workflow start as usual."""
+"""The number of node crashes that may interrupt a workflow without progress before it is suspected of causing them."""
 
 MAX_TURN: Final = 300.0
 """Seconds for which a workflow that is suspected of crashing nodes may make other suspects wait."""
@@ -144,9 +144,9 @@ class Attempt:
         return "" if self.admission is None else self.admission.waits_for
 
     def cancel(self) -> None:
-        """Cancel the attempt, unless it runs in a thread, or is shielded and has started.
+        """Cancel the attempt if it can be interrupted.
 
-        A thread cannot be cancelled, so its result is awaited. A shielded step may have started during the commit.
+        An attempt that runs in a thread continues. So does an attempt with ``shield=True`` that has already started.
         """
         if not (self.is_in_thread or (self.work.options.shield and self.is_admitted)):
             self.scope.cancel()
@@ -209,9 +209,9 @@ class StepAttempts:
                 attempt.task = self._cell.ensure_children().start_task(partial(self._run, attempt), attempt.name, math.inf)
 
     def roll_back(self) -> None:
-        """Undo a failed transaction: drop its unstarted attempts, and mark the results of ended ones as unstored.
+        """Undo a failed transaction: drop the attempts that have not started, and mark all finished results as not stored.
 
-        Call it only when all earlier transactions are stored.
+        Call it only when no commit of the workflow is pending.
         """
         self.active = {number: each for number, each in self.active.items() if each.started}
         for attempt in self.ended:
@@ -229,22 +229,23 @@ class StepAttempts:
     def may_run(self, crashes: int) -> bool:
         """Return whether a step may be running after the current commit, so that a crash would count against the workflow.
 
-        ``crashes`` counts the interruptions of its steps since its last progress. Above `HARMLESS_CRASHES`, the workflow is
-        suspected of causing them, and its attempts wait for one of the node's few slots for suspects. If it has a slot now,
-        this method lets them continue after the commit. Until then they do not count, or deploys could pause a workflow that
-        has only waited for a rate.
+        ``crashes`` is the number of node crashes that have interrupted steps since the workflow's last progress. Above
+        `HARMLESS_CRASHES`, its attempts wait for one of the node's few slots for workflows suspected of causing crashes.
+
+        As a side effect, the waiting attempts are released after the commit if the workflow has a slot or needs none.
         """
         is_suspect = crashes > HARMLESS_CRASHES
         chosen = list(self._want_turn) if self._has_turn or not is_suspect else []
         if chosen:
             hold(self._give_turn, chosen)
+        # A suspect's attempts without a slot do not count. Otherwise, deploys could pause a workflow that waits for a rate.
         return bool(chosen) or any(each.has_turn or not is_suspect for each in self.active.values())
 
     def on_stored(self, crashes: int, *, is_working: bool) -> None:
         """After a commit, request or release one of the node's few slots for workflows that are suspected of crashing nodes.
 
-        A workflow needs a slot while it has steps to run (``is_working``), and ``crashes``, the interruptions of its steps
-        since its last progress, exceed `HARMLESS_CRASHES`.
+        ``is_working`` is whether the workflow has steps to run. ``crashes`` is the number of node crashes that have
+        interrupted steps since its last progress. It needs a slot while ``is_working and crashes > HARMLESS_CRASHES``.
         """
         self._crashes = crashes
         if not is_working or crashes <= HARMLESS_CRASHES:
@@ -315,8 +316,8 @@ class StepAttempts:
     async def _admit(self, attempt: Attempt, admission: Admission) -> None:
         """Wait until the rate and concurrency limits let an attempt start, and set ``attempt.is_admitted``.
 
-        An invalid rate or a timeout of the wait for a thread fails the attempt. If the shard has started to move during the
-        wait, the attempt is neither admitted nor failed, and the entity starts another one later.
+        An invalid rate sets ``attempt.result`` to a failure. So does a timeout of the wait for a thread. If the shard has
+        started to move during the wait, neither field is set, and the step gets a new attempt later.
         """
         policy, options = self._cell.policy, attempt.work.options
         assert isinstance(policy, HostedActor)  # it is an entity
@@ -340,7 +341,7 @@ class StepAttempts:
     async def _linger(self, attempt: Attempt) -> None:
         """Wait for the threads that a failed or cancelled attempt has left running.
 
-        The entity gets its result before the wait.
+        If there are any, ``attempt.result`` is passed to the workflow's entity first.
         """
         if not isinstance(attempt.result, Returned) and has_worker_thread(current_step, attempt):
             self._report(attempt, attempt.result)
@@ -350,9 +351,9 @@ class StepAttempts:
                 await anyio.sleep(THREAD_INTERVAL)
 
     def _report(self, attempt: Attempt, result: Returned | Raised | Failed | None) -> None:
-        """Pass the result of an attempt to the entity early, while its clean-up or its threads still run.
+        """Pass ``result`` to the workflow's entity early, while the clean-up or the threads of ``attempt`` still run.
 
-        None means that it was cancelled. Retries and compensations wait until the attempt has really ended.
+        ``result`` is None for a cancelled attempt. Retries and compensations wait until the attempt has really ended.
         """
         if attempt.number not in self.lingering and not attempt.is_taken:
             attempt.result, self.lingering[attempt.number], self.ended[attempt] = result, attempt, None

@@ -131,7 +131,7 @@ def step(
     Parameters:
         function: the function, if the decorator has no parentheses. Its parameters and its result need annotations.
         name: the name in the journal. By default, the name of the function.
-        key: gets the arguments, without ``self``, and returns the value by which a replay finds the step in their place.
+        key: gets the arguments, without ``self``, and returns a value that a replay compares instead of the arguments.
 
     Other Parameters:
         attempts: the number of failures after which it gives up; 16 by default, which last about ten minutes.
@@ -143,7 +143,7 @@ def step(
             With ``"raise"``, ``run`` gets a `StepFailedError`.
         rate: a `Rate` that limits the attempts in the whole cluster.
         limit_per_node: the number of attempts of this step that run on one node at the same time. A thread counts until it
-            has ended. The wait for either limit is no failure, and can be cancelled even with ``shield``.
+            has ended. Waiting for this limit or for ``rate`` is no failure, and can be cancelled even with ``shield``.
 
     Raises:
         SettingsError: a value is not allowed.

@@ -31,16 +31,16 @@ from casty_trio.workflows.rate_waiters import NodeRates
 from casty_trio.workflows.step_decorator import StepOptions
 
 MAX_THREADS: Final = 40
-"""The plain functions that run as steps on one node at the same time."""
+"""The maximum number of sync steps that run on one node at the same time, each in a thread."""
 
 STALL_TIME: Final = 30.0
-"""Seconds without the end of an attempt after which a full limit may be a deadlock between running and waiting steps."""
+"""A deadlock is suspected if steps wait for a concurrency limit, and no running attempt ends for this many seconds."""
 
 GROUP_SIZES: Final = (64, 16, 4, 1, 1)
-"""How many suspected workflows run together, for each crash after `HARMLESS_CRASHES`. After the last, a workflow pauses.
+"""How many workflows that are suspected of crashing nodes may run on one node together (F11).
 
-A crash interrupts all workflows of the node, so a plain count would pause the innocent ones, too. Running each suspect alone
-would take too long for thousands (F11).
+The first size applies after ``HARMLESS_CRASHES + 1`` crashes, and each further crash selects the next size. A crash at the
+last size pauses the workflow. A crash interrupts all running workflows, so only shrinking groups find its cause.
 """
 
 
@@ -153,8 +153,7 @@ class NodeLimits:
     async def turn(self, group_size: int) -> AsyncGenerator[None]:
         """Hold a slot in which a workflow that is suspected of crashing nodes may run its steps.
 
-        Entering waits until at most ``group_size`` suspects would run on this node together. The next crash counts only
-        against these, so ever smaller groups single out the cause.
+        Entering waits until this node would run at most ``group_size`` suspected workflows, including the caller.
         """
         (queue, places), taken = self._turns, 0
         try:
@@ -169,9 +168,9 @@ class NodeLimits:
 
     @contextmanager
     def places_of(self, step: str, limit: int) -> Generator[OrderedSemaphore]:
-        """Provide the semaphore for ``limit_per_node`` of one step.
+        """Yield the semaphore that lets at most ``limit`` attempts of ``step`` run on this node: its ``limit_per_node``.
 
-        It is deleted when nobody uses it, because ``ctx.step`` may compute any number of names.
+        The caller has to acquire it.
         """
         if step not in self._by_step:
             self._by_step[step] = OrderedSemaphore(limit, self._runtime, partial(self._report_stall, step))
@@ -180,14 +179,16 @@ class NodeLimits:
         try:
             yield places
         finally:
+            # `ctx.step` may compute any number of names, so unused semaphores must not pile up.
             if not (places.taken or places.waiting) and self._by_step.get(step) is places:
                 del self._by_step[step]
 
     def _raise_max_steps(self, places: OrderedSemaphore) -> None:
-        """Let ``max_steps`` further attempts start, and log a warning, when none has ended for `STALL_TIME`.
+        """Raise the node's limit of running steps by another ``max_steps``, and log a warning.
 
-        The running steps may be waiting for the queued ones, which cannot be detected. A growing limit ends that deadlock.
+        ``places``, the semaphore of that limit, calls this when attempts wait and none has ended for `STALL_TIME` seconds.
         """
+        # The running steps may be waiting for the queued ones, which cannot be detected. A growing limit ends that deadlock.
         places.extra += places.limit
         if self._runtime.repeat_log.allows("max_steps"):
             self._runtime.log.warning(
@@ -273,9 +274,10 @@ class Admission(ExitStack):
         self.callback(self.leave_place_on_node)
 
     def leave_place_on_node(self) -> None:
-        """Stop counting the attempt against ``max_steps``.
+        """Stop counting the attempt against ``max_steps``, the node's limit of running steps.
 
-        This happens at its end, and when it waits for another workflow, whose steps may need the place.
+        Call it when the attempt ends. Also call it before the attempt waits for another workflow, so that the steps of that
+        workflow can run.
         """
         if self._has_place_on_node:
             self._has_place_on_node = False

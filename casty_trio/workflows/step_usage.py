@@ -13,7 +13,7 @@ from casty_trio.errors import UsageError
 from casty_trio.validation import check_count, refuse
 
 MAX_NAMES: Final = 16
-"""The names in one workflow. Their sums are a part of its state, so each commit writes them."""
+"""The maximum number of different names that one workflow passes to ``record_usage``. Each commit writes all their sums."""
 
 MAX_NAME_LENGTH: Final = 40
 

@@ -24,16 +24,16 @@ ON_ALARM: Final = Call("on_alarm", {}, id="on_alarm")
 ON_REVIEW: Final = Call("review", {}, id="review")
 
 FIRST_REVIEW: Final = 5.0
-"""Seconds until the first review. Most workflows end before it."""
+"""Seconds until the timer ``review`` first wakes a workflow to check its steps and calls. Most workflows end sooner."""
 
 MAX_WORKING_DELAY: Final = 30.0
-"""Seconds between two reviews during a long step. This is also the longest delay after the shard has a new owner."""
+"""The longest delay of the timer ``review`` while steps run, in seconds. It restarts them after a crash or a move."""
 
 MAX_WAITING_DELAY: Final = 600.0
-"""Seconds between two reviews of a workflow that is paused, or has waited for a call for a long time."""
+"""The longest delay of the timer ``review`` while a workflow is paused or waits for a call, in seconds."""
 
 MOVE_REVIEW_DELAY: Final = 0.5
-"""Seconds until the review if a step cannot start, because the workflow may move."""
+"""Seconds until a workflow tries again to start a step that it has postponed because its shard may be moving."""
 
 
 def set_alarm(cell: ActorCell[Any], state: WorkflowState) -> None:
@@ -49,10 +49,12 @@ def set_alarm(cell: ActorCell[Any], state: WorkflowState) -> None:
 
 
 def schedule_review(cell: ActorCell[Any], state: WorkflowState, retention: float, latest: float = math.inf) -> None:
-    """Set the stored timer that wakes a workflow without a message, or cancel it if none is needed.
+    """Set the stored timer ``review``, which wakes a workflow that gets no messages.
 
-    While steps run, it fires within ``latest`` seconds, to restart them after a crash. With open calls or after a pause, it
-    fires to check on them. After the end, it fires in ``retention`` seconds, to delete the workflow.
+    - While steps run, it fires within ``latest`` seconds, to restart them after a crash.
+    - While the workflow is paused or waits for calls, it fires within `MAX_WAITING_DELAY` seconds.
+    - After the workflow has ended, it fires in ``retention`` seconds, to delete the workflow.
+    - In all other cases, the timer is cancelled.
     """
     delay = math.inf
     idle = cell.runtime.env.wall_time() - state.changed
@@ -70,8 +72,9 @@ def schedule_review(cell: ActorCell[Any], state: WorkflowState, retention: float
 
 
 def review_reasons(state: WorkflowState) -> tuple[Phase, bool]:
-    """Return the phase, and whether a workflow without running steps has open calls or a pause to check on.
+    """Return the two facts that decide when the stored timer ``review`` has to wake a workflow.
 
-    These decide when the stored timer ``review`` has to wake the workflow. A commit that changes them sets it again.
+    The first is ``state.phase``. The second is whether the workflow is paused or waits for calls; it is always False while
+    steps run. A commit that changes either fact has to call `schedule_review`.
     """
     return state.phase, state.phase is not Phase.WORKING and bool(state.calls or state.paused_on)

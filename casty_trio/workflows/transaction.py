@@ -32,10 +32,10 @@ MAX_SUMMARY: Final = 10
 """The maximum number of open operations that the state lists, so that a commit costs the same in a fan-out of any size."""
 
 MAX_IMMEDIATE: Final = 1_000
-"""Entries after which a transaction fires no further timers without a delay."""
+"""The number of new journal entries at which a transaction stops firing due timers, and leaves them to the next one."""
 
 MAX_PARENT_ID: Final = 200
-"""The characters of its parent's id with which the derived id of a child starts."""
+"""The maximum number of characters that the derived id of a child takes from its parent's id."""
 
 
 @dataclass(eq=False)
@@ -196,10 +196,8 @@ class WorkflowTransaction:
         return self.run.pause is not None
 
     def _child_id(self, number: int, call_id: str) -> str:
-        """Derive the id of a child workflow from the parent's id, the number of the operation, and its call id.
-
-        The number keeps the children of one commit together in the indexes of the store, so it writes fewer pages.
-        """
+        """Derive the id of a child workflow from the parent's id, the number of the operation, and its call id."""
+        # The number keeps the children of one commit together in the indexes of the store, so it writes fewer pages.
         return f"{self._effects.workflow_id[:MAX_PARENT_ID]}/{number}-{call_id[-16:]}"
 
     def fire_timers(self, until: float) -> None:
@@ -215,10 +213,8 @@ class WorkflowTransaction:
     # --- Operations that can end now ----------------------------------------------------------------------------------
 
     def respond(self) -> None:
-        """Process all that needs no waiting, until ``run`` is blocked: cancellations, queued messages, and timers due now.
-
-        So the last empty ``receive`` and the end of ``run`` are in one commit, and no message can come between them.
-        """
+        """Let ``run`` continue until it is blocked: process cancellations, messages in the inbox, and timers due now."""
+        # This loop puts the last empty `receive` and the end of `run` into one commit, so no message can come between them.
         while (execution := self.running) is not None:
             if execution.cancelled:
                 request = next(iter(execution.cancelled))
@@ -236,7 +232,8 @@ class WorkflowTransaction:
     def _cancel(self, request: Request) -> None:
         """Cancel an open operation.
 
-        Calls and shielded steps finish; children and running attempts report their end later.
+        Calls to entities and started steps with ``shield=True`` are left to finish. A child workflow or a running step is
+        told to cancel, and stays open until it has ended. Any other operation ends as cancelled now.
         """
         number, journal = request.number, self.run.journal
         if request.kind == "child":
@@ -298,16 +295,14 @@ class WorkflowTransaction:
         return request is not None and request.cancels > 0 and not self._is_shielded(request)
 
     def _is_shielded(self, request: Request) -> bool:
-        """Whether a step ignores cancellation: it has ``shield=True``, and may have started.
-
-        A step that has certainly never run needs no protection, and could wait for its rate for a day.
-        """
+        """Whether a step ignores cancellation: it has ``shield=True``, and may have started."""
+        # A step that has certainly never run needs no protection, and could wait for its rate for a day.
         return request.work.options.shield and request.number not in self.attempts.unstarted
 
     def _recheck_step(self, number: int) -> None:
         """Mark the unfinished step ``number`` as ready for another attempt.
 
-        If its task was cancelled meanwhile, that cancellation is processed again.
+        If the task that awaits the step has been cancelled, this also queues the cancellation of the step again.
         """
         if (execution := self.running) is not None and number in execution.open:
             self.run.startable[number] = None

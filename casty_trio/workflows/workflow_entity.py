@@ -48,10 +48,13 @@ from casty_trio.workflows.stored_timers import MOVE_REVIEW_DELAY, review_reasons
 from casty_trio.workflows.transaction import Effects, LoadedRun, WorkflowTransaction
 
 MAX_LATENESS: Final = 1.0
-"""An alarm also fires the timers that were due so many seconds after it. Later ones must not overtake stored messages."""
+"""An overdue ``alarm`` also fires the timers of ``run`` that were due up to this many seconds after the alarm was.
+
+Timers beyond that need a new alarm, so that they do not overtake messages that wait in the store.
+"""
 
 MAX_MESSAGES: Final = 1_000
-"""Messages that wait in the inbox of one workflow. They are a part of its state, so each commit writes them."""
+"""The maximum number of messages in the inbox of one workflow. They are a part of its state, so each commit writes them."""
 
 MAX_WATCHERS: Final = 1_000
 """The maximum number of workflows that wait for the result of one workflow. They are a part of its state, too."""
@@ -123,7 +126,8 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
     async def admit(self, ticket: Ticket) -> None:
         """Handle the queue's message that grants this workflow a place: start ``run``, or continue it after a pause.
 
-        ``ticket`` is the request that is granted. If it is not this workflow's, as after a deletion, the place is released.
+        ``ticket`` is the granted request for a place. It may belong to a deleted workflow that had the same id. In that
+        case, the place is released.
         """
         state, place = self.state, self.state.place
         if place is None or place.ticket.id != ticket.id:
@@ -142,8 +146,7 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
     async def start_scheduled(self, start: ScheduledStart) -> None:
         """Start the workflow for a schedule, unless it exists.
 
-        The defaults of the argument and the queue key are filled in here, because the node of the schedule may not have the
-        workflow class.
+        If ``start`` has no argument or no queue key, this fills in the defaults for the workflow class.
         """
         if self.state.run_id:
             self._on_unchanged()
@@ -154,9 +157,9 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
             self._start(PendingStart(argument, StartOptions(key, start.priority), start.planned, start.zone), None)
 
     async def send(self, message: bytes) -> bool:
-        """Add a message to the inbox for ``ctx.receive``.
+        """Add a message to the inbox for ``ctx.receive``, and return True.
 
-        After the end, it becomes a dead letter, and the result is False.
+        If the workflow has ended, the message becomes a dead letter, and the result is False.
         """
         state = self._started_state()
         if state.has_ended:
@@ -209,9 +212,10 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
             self._commit(transaction)
 
     async def cancel_child(self, call_id: str, count: int) -> None:
-        """Cancel this workflow for its parent. ``count`` is the number of the parent's cancellations so far, or `BY_FORCE`.
+        """Cancel this workflow at the request of its parent, which has started it with ``call_id``.
 
-        The parent repeats the message after each replay, so a count that is not higher than the last one is ignored.
+        ``count`` is how often the parent has cancelled this child, or `BY_FORCE`. The parent sends the message again after
+        each replay, so a ``count`` that was handled before is ignored.
         """
         state = self.state
         if (
@@ -238,7 +242,7 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
         return self._started_state().info()
 
     async def watch(self, watcher: Caller) -> None:
-        """Reply to another workflow with the outcome, now or at the end."""
+        """Send this workflow's outcome to ``watcher``, another workflow, as soon as this workflow has ended."""
         state, errors = self.state, self._gateway.errors
         if not state.run_id:
             self._messenger.reply(watcher, errors.encode(unknown_workflow(self._served.type.options.name, self._id)))
@@ -258,8 +262,9 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
     async def advance(self) -> None:
         """Commit the results of the attempts that have ended, and let ``run`` continue.
 
-        This method does not await, so it needs no task of its own. If the journal has to be loaded, `wake` takes over.
+        If the journal in memory is missing or out of date, this only sends `wake` to this entity, which loads the journal.
         """
+        # This method does not await, so it needs no task of its own.
         self._loader.is_notified, state = False, self.state
         if not state.has_run:
             self._on_unchanged()
@@ -318,7 +323,7 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
         """Handle the stored timer ``review``, which keeps a workflow going without messages.
 
         It starts steps again after a crash or a move, looks for set-aside calls, and retries a workflow that another process
-        has paused. It deletes an ended workflow, whose retention is over by then.
+        has paused. For an ended workflow, the timer fires when ``retention`` is over, and this deletes the workflow.
         """
         state = self.state
         if state.has_ended or not state.run_id:
@@ -366,7 +371,10 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
         self._enter_queue(start)
 
     def _enter_queue(self, start: PendingStart) -> None:
-        """Enqueue the workflow. If its class has no queue, call ``run`` now, or wait for the end of the start's delay."""
+        """Ask the queue of the workflow's class for a place.
+
+        Without a queue, a delayed workflow waits for the end of its delay, and any other workflow calls ``run`` now.
+        """
         state = self.state
         options = replace(start.options, delay=0.0, not_before=state.timer)
         state.place = self._served.places.enqueue(self._env, self._id, options)
@@ -389,7 +397,8 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
     def _commit(self, transaction: WorkflowTransaction, end: End | None = None, *, is_review: bool = False) -> None:
         """Finish a transaction: let ``run`` take the pending results, and store the entries, the phase and the timers.
 
-        ``end`` ends the workflow regardless of ``run``. ``is_review`` means that the timer ``review`` has to be set again.
+        ``end`` is an outcome from outside ``run``, as for a forced cancellation. ``is_review`` is True if the stored timer
+        ``review`` has just fired, and so has to be set again.
         """
         state, run, before = transaction.state, transaction.run, review_reasons(transaction.state)
         transaction.take_results()

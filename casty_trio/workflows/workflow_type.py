@@ -71,7 +71,11 @@ class WorkflowType:
             raise InvalidCallError(f"{self.run} has got a wrong argument: {error}") from error
 
     def scheduled_argument(self, start: ScheduledStart) -> bytes:
-        """Encode the argument of a scheduled start. By default, it is the planned time if ``run`` takes one, or None."""
+        """Return the encoded argument of ``run`` for a workflow that a schedule starts.
+
+        This is ``start.argument`` if the schedule has set it. Otherwise, a ``run`` that takes a `datetime` gets the planned
+        time, and any other ``run`` gets None.
+        """
         if start.argument:
             return start.argument
         takes_time = datetime in map(runtime_class, union_members(self.argument.annotation))

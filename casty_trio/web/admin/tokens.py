@@ -21,7 +21,7 @@ MIN_TOKEN: Final = 16
 """The minimum length of a token. Nothing limits the login attempts, so it must be too long to guess."""
 
 LINK_PERIOD: Final = 600.0
-"""Seconds before the same link is logged again. Strangers can cause that line, and an old one may be gone from the log."""
+"""The minimum number of seconds between two log lines with the same login link. Any refused request can cause one."""
 
 ONLY_HERE: Final = "valid only in this process; if there are several, give all of them the same token"
 
@@ -59,7 +59,8 @@ class Tokens:
     def of_cluster(self, system: Observed | None) -> list[str]:
         """Return the tokens that are derived from the cluster's secret, so that all its processes accept them.
 
-        There are two while the secret is being replaced, and none without a system or if the program has given a token.
+        The list has two tokens while the secret is being replaced. It is empty if ``system`` is None, or if the app
+        generates no tokens, as with ``token=``.
         """
         if system is None or not self.are_generated:
             return []
