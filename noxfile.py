@@ -209,6 +209,7 @@ def coverage(session: nox.Session) -> None:
     memory = "test_a_hundred_isolations_leave_no_task_socket_or_memory_behind"  # coverage itself needs memory
     slow.append(f"--deselect=tests/client/test_isolation.py::{memory}")
     tests = ["-n", "auto", "--dist", "worksteal", "-m", "not servers", *WITHOUT_PROGRAMS]
+    tests += ["-k", "not in_many_seeds"]  # they take hours, and other tests run the same simulations with a few seeds
     session.run("coverage", "run", "-m", "pytest", *tests, *slow, *session.posargs)
     session.run("coverage", "combine", "--quiet")
     session.run("coverage", "report")

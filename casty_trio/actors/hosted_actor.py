@@ -95,7 +95,7 @@ class HostedActor(ActorPolicy):
         """Request a *planned stop*, for a passivation or move: it waits for the queued messages and the open work.
 
         Parameters:
-            message: the stop message, which the actor gets in the end, instead of stopping; None without one.
+            message: the last message for the actor, which then has to stop itself. With None, the system stops the actor.
             timeout: the seconds that the actor has to stop after its stop message.
         """
         self.planned_stop = StopAfterQueue(message, timeout)

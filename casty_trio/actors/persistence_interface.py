@@ -1,6 +1,6 @@
-"""The interface of a system to its durable actors. They build on the cell, so this folder cannot import them.
+"""The protocols through which a system uses the services of `casty_trio.durable`, which this folder may not import.
 
-A cell does not use it: it calls `BaseRuntime.start_durable` and `BaseRuntime.read_stored_messages`.
+Cells call `BaseRuntime.start_durable` and `BaseRuntime.read_stored_messages` instead.
 """
 
 from __future__ import annotations

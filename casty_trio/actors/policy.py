@@ -93,9 +93,9 @@ class ActorPolicy:
     # --- Durable actors -----------------------------------------------------------------------------------------------
 
     def recovers_lost_changes(self, error: AskError) -> bool:
-        """Try to recover when the last changes of a durable actor cannot be stored.
+        """Decide what happens to a durable actor whose last changes cannot be stored. The changes stay lost.
 
-        The actor stops if this returns False.
+        Returns True if the policy restarts the actor from its stored state. Otherwise, the actor stops.
         """
         return False
 

@@ -45,7 +45,7 @@ class EncodedArguments(msgspec.Struct, frozen=True):
 
 @message(QUERY_PREFIX + "ReplyToJson")
 class ReplyToJson(ShardQuery, frozen=True):
-    """Asks for the result or the error of a method as JSON. The reply is a string."""
+    """Asks a node to convert ``reply``, the encoded result or error of ``method``, to a JSON string."""
 
     method: str
     reply: Returned | Raised

@@ -503,7 +503,7 @@ class FailedMessages(msgspec.Struct, frozen=True):
 
 
 class StoredType(msgspec.Struct, frozen=True):
-    """The contents of the store for one type: its states and their bytes, its timers, and its other messages."""
+    """The numbers of stored states, timers and messages of one actor type. ``bytes`` is the total size of the states."""
 
     type: str
     states: int = 0

@@ -184,7 +184,7 @@ class RememberedEntities:
     # --- Entities -----------------------------------------------------------------------------------------------------
 
     def is_stored(self, shard: int, entity_id: str) -> bool:
-        """Whether the id of an entity is stored, so that it may start."""
+        """Whether this node owns ``shard``, and the store has ``entity_id``. A remembered entity starts only after that."""
         return shard in self._owned and entity_id in self._owned[shard].stored
 
     def remember(self, shard: int, entity_id: str) -> None:

@@ -17,7 +17,7 @@ drive. Steps are background tasks of the entity.
 | --- | --- |
 | `records` | the stored state, and the entries of the journal |
 | `journal` | the entries in memory, their operations, and the call ids |
-| `execution`, `execution_factory` | one pass through ``run``: entries go in, operations and one timer come out |
+| `execution_and_replay`, `execution_factory` | one pass through ``run``: entries go in, operations and one timer come out |
 | `replay_matching` | finds the stored operation that a replay requests |
 | `child_and_entity_calls` | the calls of ``run`` to entities, children and other workflows |
 | `deploy_check` | replays a journal with new code, without effects |
@@ -25,13 +25,13 @@ drive. Steps are background tasks of the entity.
 | The entity | Job |
 | --- | --- |
 | `workflow_entity` | its methods, and the commit |
-| `loading_and_replay` | loads and replays the journal, and passivates an idle workflow |
+| `loading` | loads and replays the journal, and passivates an idle workflow |
 | `transaction` | appends entries, and performs or cancels operations |
 | `phase_transitions` | pauses or ends the workflow, or starts its steps |
 | `stored_timers` | the timers that wake it after a sleep or a crash, and delete it |
 | `outgoing_messages` | its messages to entities and other workflows |
 | `queue_place` | its messages to its queue |
-| `stuck_calls` | finds its calls among the messages that are set aside |
+| `set_aside_calls` | finds its calls among the messages that are set aside |
 | `failure_reports`, `telemetry` | log lines, metrics and spans |
 
 | Steps | Job |

@@ -17,7 +17,8 @@ FIGURES = (
 
 def test_workflows_keep_their_guarantees_under_faults() -> None:
     """F1, F2, F3, F4, F5, F6, F7, F8, F9, F10, F11."""
-    reports = [run_plan(workflows, SWARM.plan(seed)) for seed in (16, 154)]  # in 154, only a timer continues a trip
+    seeds = (6, 9, 16, 154)  # in 6, a replay leaves out a stored step; in 9, only a timer continues a trip
+    reports = [run_plan(workflows, SWARM.plan(seed)) for seed in seeds]
     assert [name for name in FIGURES if not any(report.figures.get(name) for report in reports)] == []
 
 
