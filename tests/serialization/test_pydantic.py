@@ -401,7 +401,8 @@ def test_models_of_a_client_survive_a_restart_of_the_cluster() -> None:
 @pytest.mark.slow
 def test_package_does_not_import_pydantic() -> None:
     program = (
-        "import sys, casty_trio.cli.commands as c; c.ClusterClient([('a', 1)], 'b'); assert 'pydantic' not in sys.modules"
+        "import sys, casty_trio.cli.commands; casty_trio.ClusterClient([('a', 1)], 'b'); "
+        "assert 'pydantic' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", program], check=True)
 
