@@ -171,7 +171,7 @@ def docs(session: nox.Session) -> None:
         return
     # Not with --quiet: it hides the warnings from --strict, too.
     session.run("mkdocs", "build", "--strict", "--site-dir", str(Path(session.create_tmp()) / "site"))
-    pytest(session, "tests/docs")
+    pytest(session, "-o", "faulthandler_timeout=280", "tests/docs")  # a tutorial takes up to two minutes
 
 
 @nox.session(default=False)

@@ -199,7 +199,7 @@ def due_times(when: Recurrence, first: float, now: float) -> DueTimes:
         if time > now:
             return DueTimes(MAX_COUNTED + 1, latest, time)
         latest = time
-    raise AssertionError(when)  # an expression that matches once does so again within the 50 years that `cronsim` searches
+    raise AssertionError(when)  # pragma: no cover - the planned times never end
 
 
 def is_skipped(when: Recurrence, planned: float, now: float) -> bool:
@@ -213,7 +213,7 @@ def _times_after(cron: Cron, after: float) -> Iterator[float]:
     offset = min(local_time(after + shift, cron.zone).utcoffset() or timedelta() for shift in (-DAY, 0, DAY))
     matches = CronSim(cron.expression, (datetime.fromtimestamp(after, UTC) + offset).replace(tzinfo=None))
     found: list[float] = []
-    for match in matches:
+    for match in matches:  # pragma: no branch - a valid expression matches again within the 50 years that cronsim searches
         old, new = (match.replace(tzinfo=zone, fold=fold).timestamp() for fold in (0, 1))  # by the offset of a change
         heappush(found, old)
         if new > old and len(matches.hours) == 24:  # the local time occurs twice

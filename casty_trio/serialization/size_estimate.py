@@ -84,7 +84,7 @@ def _learn(kind: type) -> _Measure:
 
 def _own_size(value: object) -> tuple[()]:
     """Return no parts. This marks classes such as `str`, whose objects `estimate_size` measures only by ``__sizeof__``."""
-    return ()
+    return ()  # pragma: no cover - the function is only compared
 
 
 def _values(mapping: dict[object, object]) -> Iterable[object]:

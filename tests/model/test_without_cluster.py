@@ -30,3 +30,9 @@ def test_system_without_a_cluster_has_no_history() -> None:
 def test_system_without_a_cluster_has_no_workflows() -> None:
     with pytest.raises(UsageError, match="has no workflows: only a ClusteredActorSystem"):
         ActorSystem("test").workflow(Order, "a")
+
+
+@pytest.mark.parametrize("feature", ["queues", "schedules"])
+def test_system_without_a_cluster_has_no_background_jobs(feature: str) -> None:
+    with pytest.raises(UsageError, match=f"has no {feature}: only a ClusteredActorSystem"):
+        getattr(ActorSystem("test"), feature)

@@ -160,3 +160,8 @@ WRONG: Any = "sometimes"
 def test_mistake_is_refused_where_it_is_written(create: Callable[[], object], text: str) -> None:
     with pytest.raises(SettingsError, match=text):
         create()
+
+
+def test_zone_has_to_be_given_by_its_name() -> None:
+    with pytest.raises(SettingsError, match="the name of a time zone"):
+        Cron("0 2 * * *", zone=ZoneInfo("Europe/Berlin"))  # type: ignore[arg-type]  # the mistake under test

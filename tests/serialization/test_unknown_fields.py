@@ -10,6 +10,7 @@ from typing import Any, TypedDict
 from zoneinfo import ZoneInfo
 
 import attrs
+import cattrs
 import msgspec
 import pydantic
 import pytest
@@ -244,3 +245,29 @@ def test_removed_fields_must_be_a_list() -> None:
 def test_state_of_the_same_release_has_no_unknown_fields(value: Any) -> None:
     codec = StateCodec(CODEC, write_ref, read_ref, foreign=True)
     assert find_unknown_fields(codec, codec.encode(value, check=False)) is None
+
+
+def test_objects_with_equal_unknown_fields_may_swap_their_places() -> None:
+    releases = Releases(lambda item: TUPLE[item, item])
+    pair = releases.item(1), releases.item(2)
+    assert releases.after(pair, lambda old, _: old[::-1]) == pair[::-1]
+
+
+def test_unknown_items_of_an_array_are_not_moved_to_another_index() -> None:
+    old, new = (msgspec.defstruct("Row", fields, array_like=True) for fields in ([("a", int, 0)], [("a", int), ("b", int)]))
+    unknown = find_unknown_fields(state_codec(old), state_codec(new).encode(new(1, 2)))
+    assert unknown is not None
+    empty = msgspec.defstruct("Row", [], array_like=True)
+    with pytest.raises(EncodeError):
+        unknown.add_to(state_codec(empty).encode(empty()))
+
+
+def test_field_is_kept_beside_a_value_that_a_hook_encodes() -> None:
+    converter = cattrs.Converter()
+    converter.register_unstructure_hook(complex, lambda number: [number.real, number.imag])
+    converter.register_structure_hook(complex, lambda parts, _: complex(*parts))
+    old, new = (make_dataclass("State", fields) for fields in ([("at", complex)], [("at", complex), ("note", str)]))
+    old_codec, new_codec = (state_codec(cls, converter=converter) for cls in (old, new))
+    unknown = find_unknown_fields(old_codec, new_codec.encode(new(1j, "kept")))
+    assert unknown is not None
+    assert new_codec.decode(unknown.add_to(old_codec.encode(old(2j)))) == new(2j, "kept")
