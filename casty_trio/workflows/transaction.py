@@ -9,11 +9,11 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 from itertools import islice
-from random import Random
 from typing import Final, NamedTuple
 
 from casty_trio.entities.application_errors import ErrorCodec
 from casty_trio.entities.messages import Raised, Returned
+from casty_trio.env import Env
 from casty_trio.held_calls import hold
 from casty_trio.workflows.execution_and_replay import ENDED, RUNNING, Execution, PauseReason, Request
 from casty_trio.workflows.failure_reports import WorkflowFailureReporter
@@ -68,13 +68,13 @@ class Effects(NamedTuple):
     """The dependencies of one workflow's transactions: its id and settings, and the objects that send messages and log.
 
     Attributes:
-        rng: the source of the jitter between attempts.
+        env: provides the jitter between attempts. Read its ``rng`` for each draw: `check_workflow` replaces it.
     """
 
     workflow_id: str
     journal_limit: int
     errors: ErrorCodec
-    rng: Random
+    env: Env
     messenger: WorkflowMessenger
     reporter: WorkflowFailureReporter
 
@@ -275,7 +275,9 @@ class WorkflowTransaction:
             if isinstance(result, Returned | Raised):
                 self.end_operation(attempt.number, result, attempt.attempt)
             elif result is not None and not self._is_cancelled(attempt.number):
-                error = retry_or_give_up(self.state, attempt, result, self.now, self._effects.rng, self._effects.reporter)
+                error = retry_or_give_up(
+                    self.state, attempt, result, self.now, self._effects.env.rng, self._effects.reporter
+                )
                 if error is not None:
                     self.end_operation(attempt.number, self._effects.errors.encode(error), attempt.attempt)
         freed, self.attempts.freed = self.attempts.freed, []

@@ -94,9 +94,7 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
         self._messenger = WorkflowMessenger(self._cell, served, self._id)
         self._reporter = WorkflowFailureReporter(self._cell, options.name, served.meter, self._gateway.codec)
         self._phases = PhaseTransitions(self._cell, served, self._messenger, self._reporter)
-        effects = Effects(
-            self._id, options.journal_limit, self._gateway.errors, self._env.rng, self._messenger, self._reporter
-        )
+        effects = Effects(self._id, options.journal_limit, self._gateway.errors, self._env, self._messenger, self._reporter)
         self._loader = RunLoader(self._cell, self.ctx, served, effects)
         self._cell.ref.add_watcher(self._loader)
 

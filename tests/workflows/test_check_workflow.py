@@ -225,7 +225,7 @@ def test_stored_values_and_gather_pass() -> None:
     check_workflow(paying(Lottery))
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_retries_waits_and_values_of_steps_pass() -> None:
     class Patient(Payment):
         @step
