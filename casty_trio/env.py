@@ -274,6 +274,16 @@ def start_thread(function: Callable[[], object], name: str) -> None:
     threading.Thread(target=function, name=name, daemon=True).start()
 
 
+def socket_attribute(provider: anyio.TypedAttributeProvider, attribute: T) -> T | None:
+    """Return a ``SocketAttribute`` of a stream or listener; None if it has none, or has lost it with its connection."""
+    try:
+        return provider.extra(attribute, None)
+    except OSError:  # some systems do not know the own address of a connection that was reset
+        return None
+    except AttributeError:  # uvloop drops the socket after a reset, and anyio then calls a method of None
+        return None
+
+
 UNSENT_OPTION: int | None = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)
 """The socket option of `limit_unsent`. Linux also has it if Python was built with old headers, as for conda."""
 
@@ -283,9 +293,9 @@ def limit_unsent(stream: ByteStream, max_bytes: int = MAX_UNSENT) -> None:
 
     Not all systems can do this.
     """
-    raw_socket = stream.extra(anyio.abc.SocketAttribute.raw_socket, None)  # simulated connections have none
+    raw_socket = socket_attribute(stream, anyio.abc.SocketAttribute.raw_socket)  # simulated connections have none
     if raw_socket is not None and UNSENT_OPTION is not None:
-        with suppress(OSError):  # it is no TCP socket, or the connection is already lost
+        with suppress(OSError, ValueError):  # it is no TCP socket, or it is closed, for which uvloop raises a ValueError
             raw_socket.setsockopt(socket.IPPROTO_TCP, UNSENT_OPTION, max_bytes)
 
 

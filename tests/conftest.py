@@ -111,7 +111,7 @@ def anyio_backend(request: pytest.FixtureRequest, loop_name: str) -> tuple[str, 
             return virtual_time(loop_name, request.getfixturevalue(name))
     if loop_name == "asyncio" and hasattr(request.module, "wait_all_tasks_blocked"):
         return virtual_time(loop_name, MockClock(rate=1))  # the usual loop cannot tell when it is idle
-    return loop_name, {}
+    return ("asyncio", {"use_uvloop": True}) if loop_name == "uvloop" else (loop_name, {})
 
 
 @pytest.fixture(autouse=True)

@@ -13,12 +13,13 @@ import random
 import re
 from collections import Counter
 from collections.abc import Callable, Generator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any, Final, cast
 
 import anyio
 from anyio.abc import ByteStream, Listener, SocketAttribute
 
+from casty_trio.env import socket_attribute
 from casty_trio.errors import HandshakeError, SettingsError
 from casty_trio.event_loop import running_loop
 from casty_trio.logs import ThrottledLogger
@@ -168,9 +169,7 @@ class AdmissionControl:
 
 def address_of(stream: ByteStream | Listener[Any], end: Any = SocketAttribute.remote_address) -> str:
     """The host of a listener, or of one end of a connection. The port of a connection is left out: it differs each time."""
-    address: object = "an unknown address"
-    with suppress(OSError):  # some systems do not know the own address of a connection that was reset
-        address = stream.extra(end, address)
+    address: object = socket_attribute(stream, end) or "an unknown address"
     return str(cast("tuple[object, ...]", address)[0] if isinstance(address, tuple) else address)
 
 
