@@ -51,7 +51,6 @@ from casty_trio.model.behavior import Behaviors, Sharded
 from casty_trio.model.context import ActorContext, Behavior
 from casty_trio.model.failures import describe_error, escaped
 from casty_trio.model.restart_strategies import Directive, OneForOneStrategy
-from casty_trio.serialization.generated_defaults import check_private_attributes
 from casty_trio.stores.records import NO_MESSAGES, StoredReply
 
 CONTINUE: Final = OneForOneStrategy(decider=lambda failure: Directive.resume)
@@ -450,7 +449,6 @@ def sharded_behavior(
     options = entity_type.options
     gateway.codec.declare(entity_type.state_type)
     gateway.codec.encode(entity_type.initial_state())
-    check_private_attributes(entity_type.initial_state())
 
     def start(actor: ActorContext[Any]) -> Behavior[Call]:
         host = MethodRunner(entity_type, object_class, actor, gateway, runtime)

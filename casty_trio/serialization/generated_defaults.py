@@ -13,30 +13,8 @@ from typing import Any, cast
 import attrs
 import msgspec
 
-from casty_trio.errors import UsageError
-from casty_trio.serialization.field_defaults import FieldDefault, defaults_of
+from casty_trio.serialization.field_defaults import defaults_of
 from casty_trio.serialization.pydantic_models import is_model
-
-
-def check_private_attributes(state: object) -> None:
-    """Raise a `UsageError` if the pydantic model ``state`` has a private attribute that may be a generated id or time.
-
-    Such an attribute has a ``default_factory``, and its value is a string, bytes, a number, a UUID, a date or a time. Empty
-    values and zero are allowed.
-    """
-    private: Mapping[str, Any] = getattr(type(state), "__private_attributes__", {})
-    for name, attribute in private.items():
-        value = getattr(state, name, None)
-        if attribute.default_factory is not None and value and _is_generated_kind(value):
-            raise UsageError(
-                f"{type(state).__name__}.{name} is a private attribute, which is not stored, so its default_factory would "
-                "give it another value in each call: make it a field"
-            )
-
-
-def _is_generated_kind(value: object) -> bool:
-    """Whether a value could be a generated token, id or time: a string, bytes, a number, a UUID, or a date or time."""
-    return isinstance(value, str | bytes | int | float) or type(value).__module__ in ("uuid", "datetime")
 
 
 @lru_cache(maxsize=1024)
@@ -47,7 +25,15 @@ def _field_names(cls: Any) -> Sequence[str]:
         return [field.name for field in dataclasses.fields(cls)]
     if attrs.has(cls):
         return [field.name for field in attrs.fields(cls)]
-    return list(cls.model_fields) if is_model(cls) else []
+    return [*cls.model_fields, *cls.__private_attributes__] if is_model(cls) else []
+
+
+@lru_cache(maxsize=1024)
+def _names_with_factory(cls: Any) -> Collection[str]:
+    """The fields of a class that have a ``default_factory``. The private attributes of a pydantic model count as fields."""
+    private: Mapping[str, Any] = getattr(cls, "__private_attributes__", {})
+    fields = {name for name, default in defaults_of(cls).items() if default.factory is not None}
+    return fields | {name for name, attribute in private.items() if attribute.default_factory is not None}
 
 
 def generated_values(state: object, second: object, stored: bytes | None = None) -> list[object]:
@@ -68,11 +54,9 @@ def generated_values(state: object, second: object, stored: bytes | None = None)
 def _generated(value: object, second: object, stored_names: Collection[object]) -> Iterator[object]:
     cls: Any = type(value)
     fields = _field_names(cls)
-    defaults: Mapping[str, FieldDefault] = defaults_of(cls) if fields else {}
     for name in fields:
-        part, default = getattr(value, name, None), defaults.get(name)
-        has_factory = default is not None and default.factory is not None
-        if has_factory and name not in stored_names and part and _is_single(part):
+        part = getattr(value, name, None)
+        if name in _names_with_factory(cls) and name not in stored_names and part and _is_single(part):
             yield part
         else:
             yield from _generated(part, getattr(second, name, None), stored_names)

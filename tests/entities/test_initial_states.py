@@ -13,7 +13,6 @@ import pydantic
 import pytest
 
 from casty_trio import ApplicationError, Entity, MemoryStore
-from casty_trio.errors import UsageError
 from casty_trio.testing import TestSystem
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]
@@ -35,6 +34,14 @@ class WithStruct(msgspec.Struct):
 
 class WithModel(pydantic.BaseModel):
     token: UUID = pydantic.Field(default_factory=uuid4)
+
+
+class WithPrivateAttribute(pydantic.BaseModel):
+    _token: UUID = pydantic.PrivateAttr(default_factory=uuid4)
+
+    @property
+    def token(self) -> UUID:
+        return self._token
 
 
 @dataclass
@@ -104,7 +111,9 @@ async def revision(store: MemoryStore, kind: str) -> int:
     return 0 if row is None else row.revision
 
 
-each_state = pytest.mark.parametrize("state", [WithDataclass, WithAttrs, WithStruct, WithModel, WithNestedClass, WithList])
+each_state = pytest.mark.parametrize(
+    "state", [WithDataclass, WithAttrs, WithStruct, WithModel, WithPrivateAttribute, WithNestedClass, WithList]
+)
 
 
 async def test_each_entity_gets_its_own_generated_value_also_after_a_deletion() -> None:
@@ -152,13 +161,11 @@ async def test_generated_value_of_a_new_field_survives_a_restart() -> None:
     assert await call(store, newer, "read", "token") == await call(store, newer, "read", "token")
 
 
-async def test_generated_private_attribute_is_refused_because_it_would_not_be_stored() -> None:
-    class WithPrivateAttribute(pydantic.BaseModel):
-        _token: UUID = pydantic.PrivateAttr(default_factory=uuid4)
-
-    async with TestSystem() as system:
-        with pytest.raises(UsageError, match="_token is a private attribute"):
-            system.serve(login_class(WithPrivateAttribute))
+async def test_generated_value_of_a_new_private_attribute_survives_a_restart() -> None:
+    store = MemoryStore()
+    previous, current = (pydantic.create_model("Session", __base__=base) for base in (WithModel, WithPrivateAttribute))
+    await call(store, login_class(previous), "token")
+    assert await call(store, login_class(current), "token") == await call(store, login_class(current), "token")
 
 
 async def test_assigned_state_is_stored_although_it_equals_the_defaults() -> None:

@@ -7,7 +7,6 @@ import pytest
 from casty_trio.errors import DecodeError
 from casty_trio.serialization import size_estimate, type_inspection
 from casty_trio.serialization.field_defaults import NO_DEFAULT, defaults_of
-from casty_trio.serialization.generated_defaults import check_private_attributes
 from casty_trio.serialization.plain_values import encode_plain
 from casty_trio.serialization.secret_values import MarkedSecret
 from casty_trio.serialization.zoned_times import unpack_time
@@ -25,7 +24,6 @@ def test_default_that_depends_on_other_fields_counts_as_none() -> None:
 
 
 def test_state_may_have_a_private_attribute_that_starts_empty() -> None:
-    check_private_attributes(Account())
     assert reloaded(Account()) == Account()
 
 
