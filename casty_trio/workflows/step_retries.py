@@ -45,7 +45,7 @@ def retry_or_give_up(
         return StepFailedError(attempt.title, attempt.attempt, cause, type(error).__name__)
     else:
         last = f"attempt {attempt.attempt} of the step {attempt.title} has failed, and was the last one: {cause}"
-        reason = str(error) if failed.is_mistake else f"{last}. {STEP_REMEDY}"
+        reason = str(error) if failed.is_mistake else f"{last.removesuffix('.')}. {STEP_REMEDY}"
         # Only the first paused step stores its full reason, so that the state stays small.
         is_first = not any(each.reason for each in state.failures.values())
         failure.reason = short_text(reason) if is_first else f"the step {attempt.title} has failed"
