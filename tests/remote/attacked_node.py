@@ -8,6 +8,7 @@ import sys
 import anyio
 
 from casty_trio import ClusteredActorSystem
+from casty_trio.cli.event_loops import run_on
 from tests.sim.shop import NAME, open_shop
 
 
@@ -21,4 +22,4 @@ async def main() -> None:
 
 if __name__ == "__main__":
     logging.basicConfig(stream=sys.stderr, level=logging.WARNING, format="%(name)s %(message)s")
-    anyio.run(main, backend=sys.argv[1])
+    run_on(sys.argv[1], main)

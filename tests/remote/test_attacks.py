@@ -16,7 +16,7 @@ import pytest
 import trio
 
 from casty_trio import ClusterClient
-from tests.event_loops import long_on_asyncio
+from casty_trio.cli.event_loops import LOOPS
 from tests.remote.attacker import ATTACKS
 from tests.sim.shop import NAME, SHARDS, Carts, GetAll, entity_request
 
@@ -125,7 +125,7 @@ def measure_attack(attack: str, loop: str) -> Outcome:
 
 
 @pytest.mark.parametrize("attack", ATTACKS)
-@long_on_asyncio
+@pytest.mark.parametrize("loop_name", LOOPS)
 def test_attacked_node_serves_other_clients(attack: str, loop_name: str) -> None:
     outcome = measure_attack(attack, loop_name)
     assert outcome.longest < MAX_DURATION

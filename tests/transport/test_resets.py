@@ -13,7 +13,6 @@ from anyio.abc import ByteStream
 from casty_trio import ClusterClient, ClusteredActorSystem, RealEnv
 from casty_trio.env import limit_unsent
 from tests.fault_proxy import LINGER
-from tests.internals import node_of
 
 pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("loop_name", ["trio", "asyncio", "uvloop"])]
 
@@ -67,7 +66,7 @@ async def test_node_accepts_a_client_after_connections_that_were_reset() -> None
         for _ in range(20):
             reset(socket.create_connection(address_of(node)))
         async with ClusterClient([address_of(node)], "shop"):
-            assert node_of(node).admission.statistics().connections == 1
+            assert node.access_statistics().connections == 1
 
 
 async def test_stream_that_was_reset_ignores_a_new_limit_for_unsent_bytes() -> None:
