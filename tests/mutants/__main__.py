@@ -21,7 +21,7 @@ from tests.mutants.editing import MismatchError, find
 
 ROOT = Path(__file__).parents[2]
 FAILED = 1  # pytest's exit code for failed tests; higher codes mean that it could not run them
-TIMEOUT = 300  # seconds; the slowest test takes a few
+TIMEOUT = 300  # seconds for each test of a run; the slowest one takes less than a minute
 UNKNOWN_NAME = re.compile(r"(?:NameError: name|has no attribute|unexpected keyword argument) '(\w+)'")
 
 
@@ -40,7 +40,9 @@ def pytest(folder: Path, *tests: str, expected: tuple[int, ...] = (0, FAILED)) -
     env = {**os.environ, "PYTHONDONTWRITEBYTECODE": "", "PYTHONPATH": str(folder)}
     options = ["-q", "-x", "--tb=short", "-p", "no:cacheprovider", "--timeout=60", "-o", "faulthandler_timeout=0"]
     command = [sys.executable, "-m", "pytest", *options, *tests]
-    done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    done = subprocess.run(
+        command, cwd=folder, env=env, capture_output=True, text=True, timeout=TIMEOUT * len(tests), check=False
+    )
     if done.returncode not in expected:
         print(done.stdout, done.stderr)
     return done
