@@ -649,6 +649,18 @@ def test_joins_that_wait_for_the_table_are_limited(monkeypatch: pytest.MonkeyPat
     assert [reply.address for reply in replies if isinstance(reply.message, JoinRefused)] == [address(2), address(3)]
 
 
+def test_join_that_arrives_during_a_read_of_the_table_is_decided_by_the_next_read() -> None:
+    node = Gossip(Member(1, *address(1), "node-1"), [], [], ClusterSettings(), GossipCluster(1).rng, 0.0, has_store=True)
+    founder, joining = MemberRow(1, *address(1), "node-1", joined=1), MemberRow(2, *address(2), "node-2")
+    table = MemberTable(1, 5, rows=(founder,))
+    node.set_table(0.0, table, started=0.0, known=())
+    node.receive(1.5, Sender(2, address(2)), Join(Member(2, *address(2), "node-2")))
+    assert node.set_table(2.0, table, started=1.0, known=(1,)) == []
+    node.set_table(3.0, MemberTable(2, 5, rows=(founder, joining)), started=2.0, known=(1,))
+    assert node.view is not None
+    assert node.view.member(2) is not None
+
+
 def test_node_ends_when_a_larger_side_that_it_has_downed_has_downed_it_too() -> None:
     """Both sides count node 3 as their member."""
     members = tuple(Member(uid, *address(uid), f"node-{uid}", (), MemberStatus.UP, uid) for uid in (1, 2, 3, 4))
