@@ -97,6 +97,7 @@ class Reader:
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_commands_of_the_tutorial_print_the_documented_output(page: Path, tmp_path: Path) -> None:
+    (tmp_path / "pytest.ini").touch()  # with nox, the folder is inside the repository, whose options must not apply
     shown_once: list[tuple[str, str]] = []
     with ExitStack() as stack:
         reader = Reader(tmp_path, stack)
