@@ -11,10 +11,11 @@ import pytest
 from anyio.abc import ByteStream
 
 from casty_trio import ClusterClient, ClusteredActorSystem, RealEnv
+from casty_trio.cli.event_loops import LOOPS
 from casty_trio.env import limit_unsent
 from tests.fault_proxy import LINGER
 
-pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("loop_name", ["trio", "asyncio", "uvloop"])]
+pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("loop_name", LOOPS)]
 
 HOST = "127.0.0.1"
 
@@ -78,3 +79,5 @@ async def test_stream_that_was_reset_ignores_a_new_limit_for_unsent_bytes() -> N
             with pytest.raises(anyio.BrokenResourceError):
                 await stream.receive()
             limit_unsent(stream, 0)
+            with pytest.raises(anyio.BrokenResourceError):  # this is how the link learns of the reset
+                await stream.send(b"goodbye")
