@@ -170,7 +170,7 @@ class EntityObject:
                 seen.add(id(value))
                 # The globals of a function lead to the whole program.
                 remaining += value.__closure__ or () if isinstance(value, FunctionType) else gc.get_referents(value)
-        return False
+        return bool(remaining)  # the objects that were not visited may refer to one
 
 
 def _mutable_parts(state: object) -> dict[int, object]:

@@ -213,3 +213,29 @@ async def test_entities_do_not_share_a_list_that_they_have_assigned_to_their_sta
     await second.reset()
     await first.add("table")
     assert await second.add("lamp") == ["chair", "lamp"]
+
+
+class Warehouse(Entity[Shelf]):
+    @cached_property
+    def _baskets(self) -> list[Basket]:
+        return list(self.state.baskets.values())
+
+    async def fill(self, count: int) -> None:
+        self.state.baskets = {str(number): Basket([]) for number in range(count)}
+
+    async def replace(self, name: str) -> None:
+        self.state.baskets[name] = Basket([])
+
+    async def add(self, position: int, item: str) -> None:
+        self._baskets[position].items.append(item)
+
+
+@pytest.mark.parametrize("position", [0, 2_999])
+async def test_change_through_a_large_attribute_is_stored(system: TestSystem, position: int) -> None:
+    system.serve(Warehouse)
+    warehouse = system.entity(Warehouse, "a")
+    await warehouse.fill(3_000)
+    await warehouse.add(position, "tea")
+    await warehouse.replace(str(position))
+    await warehouse.add(position, "milk")
+    assert [state.baskets[str(position)].items async for _, state in system.find(Warehouse)] == [["milk"]]
