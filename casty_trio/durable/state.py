@@ -58,7 +58,6 @@ class DurableState:
         value: the state after the last message.
         is_stored: whether the store has a state, or gets one with the next commit. Otherwise, it is the initial state.
         generated: the values in the state that default factories have generated, and that are not stored yet.
-        loads: counts how often `value` was replaced by a new object, other than by a successful message.
     """
 
     def __init__(
@@ -68,7 +67,6 @@ class DurableState:
         self.value: Any = None
         self.is_stored: bool = False
         self.generated: list[object] = []
-        self.loads: int = 0
         self._path = path
         self._behavior = behavior
         self._accepted: set[type] = set()  # see `_is_accepted`
@@ -97,12 +95,11 @@ class DurableState:
         """
         self._keep(stored, revision)
         self.is_stored, self.generated, self._unknown = stored is not None, [], None
-        self.loads += 1
         self.value = self._create(stored)
         if self.is_event_sourced:
             return
         # This release may encode the same state in another way, for example with a new field. That is no change.
-        encoded = None if stored is None else self._try_encode(self.value)
+        encoded = None if stored is None else self._codec.try_encode(self.value)
         if stored is not None and encoded != stored:
             self._unknown = find_unknown_fields(self._codec, stored, self._behavior.movable_type())
         if stored is None or encoded not in (stored, None):
@@ -132,7 +129,6 @@ class DurableState:
 
     def restore(self) -> None:
         """Roll back the program's changes to the state object, by decoding the state after the last successful message."""
-        self.loads += 1
         self.value = self._create(self._encoded)
         for event in self._events:
             self.value = self.apply_event(self.value, self._codec.decode(event))
@@ -155,13 +151,7 @@ class DurableState:
 
     def encoded(self) -> bytes | None:
         """The state after the last message, without the changes of a running method; None if it cannot be encoded."""
-        return self._encoded if self._encoded is not None and not self._events else self._try_encode(self.value)
-
-    def _try_encode(self, state: object) -> bytes | None:
-        try:
-            return self._codec.encode(state, check=False)
-        except EncodeError:
-            return None
+        return self._encoded if self._encoded is not None and not self._events else self._codec.try_encode(self.value)
 
     # --- Changes ------------------------------------------------------------------------------------------------------
 
@@ -195,11 +185,7 @@ class DurableState:
             return False
         if encoded is None or current is None or len(encoded) != len(current) or sum(encoded) != sum(current):
             return True
-        return encoded != self._try_encode(self._create(current))  # a decoded set may have another order
-
-    def was_changed(self) -> bool:
-        """Whether the program has changed the object since the last message."""
-        return self.differs(self._try_encode(self.value))
+        return encoded != self._codec.try_encode(self._create(current))  # a decoded set may have another order
 
     def advance(self, new_state: NewState, outcome: Outcome) -> None:
         """Make ``new_state`` the current state, after a message was handled successfully. Later rollbacks return to it.

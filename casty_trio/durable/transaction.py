@@ -98,7 +98,9 @@ class Transaction:
         """
         self._new_state, outcome = new_state, self.outcome
         outcome.revision = outcome.state_revision = self._revision + revisions
-        outcome.state = None if new_state.encoded is None else self.storage.state.with_unknown_fields(new_state.encoded)
+        outcome.state = new_state.encoded
+        if new_state.encoded is not None and not outcome.erases_until:  # unknown fields are deleted with the old state
+            outcome.state = self.storage.state.with_unknown_fields(new_state.encoded)
 
     def finish(self, *, is_final: bool = True) -> Outcome:
         """End the transaction successfully: add its sends and timers to the outcome, and make the new state current.
@@ -129,8 +131,8 @@ class Transaction:
         drop_calls(self.outcome.held)
         self.outcome, self._new_state = Outcome(self._revision, held=list(sends), failure=failure), None
         self._store_sends()
-        if failure is not None or self.storage.state.was_changed():
-            self.storage.state.restore()
+        # Also if the encoding is the same: the program may have put an equal object into the state that others share.
+        self.storage.state.restore()
         return self.outcome
 
     def _store_sends(self) -> None:

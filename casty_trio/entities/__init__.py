@@ -12,7 +12,7 @@
 | `running_method` | one attempt of a method: its state, events and sends |
 | `nested_calls` | its calls of other entities, and what a retry does with them |
 | `context` | ``self.ctx`` |
-| `entity_object` | the object of the program, which is constructed again after a rollback |
+| `entity_object` | creates a new object of the program's class for each call |
 | `resources` | the ``async with`` blocks that stay open between calls |
 | `method_runner` | runs a method, and returns its outcome to the durable actor |
 | `state_reuse` | finds the methods after which the state need not be copied |

@@ -283,10 +283,14 @@ class EntityContext:
         """Remove the state, the events and the timers of this entity when the method returns.
 
         A later call finds the initial state. Tells of this method are still sent, and tells for this entity still arrive.
-        A timer that the method sets after ``delete()`` is kept.
+        A timer that the method sets after ``delete()`` is kept. So is a state that it then assigns to ``self.state``, with
+        the events that it then emits. Until that assignment, the method can read the old state, but fails if it changes it.
         """
         method = self._running("self.ctx.delete")
         method.deletes = True
+        method.deletes_new_events = bool(method.events)
+        method.deleted_state = self._gateway.codec.try_encode(method.state)
+        method.has_used_state = method.has_assigned_state = False
         method.ticks.clear()
         method.held[:] = [call for call in method.held if not isinstance(call, HeldTimer)]
 

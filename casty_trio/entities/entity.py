@@ -22,8 +22,8 @@ class Entity(EntityBase[S]):
     The argument of ``Entity[...]`` is the class of the state. Calling it without arguments gives the initial state. With
     ``Entity[Order | None]``, the initial state is None.
 
-    Other attributes are not stored. The constructor runs when the entity starts, and again after a rollback that has
-    discarded changes. Sessions and connections belong into a `resource`.
+    Each call runs on a new object, so the constructor runs each time, and other attributes last for one call. A session or a
+    cache that has to live longer is a `resource`, or an argument that ``serve`` passes to the constructor.
 
     The options are keywords of the class. A subclass inherits them, except for the name.
 

@@ -28,7 +28,7 @@ from casty_trio.durable.transaction import ActorStorage, Transaction
 from casty_trio.entities.application_errors import application_error_in, fields_of
 from casty_trio.entities.context import EntityContext
 from casty_trio.entities.django_connections import close_broken_async_connections
-from casty_trio.entities.entity_object import EntityObject, ObjectClass
+from casty_trio.entities.entity_object import LIFETIME_OF_ATTRIBUTES, ObjectFactory
 from casty_trio.entities.entity_type import EntityType, Method, may_suspend
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.messages import Call, Refused, Reply, Returned, Tick, stored_reply
@@ -76,7 +76,7 @@ class MethodRunner(Runner):
 
     Parameters:
         entity_type: its methods and its state.
-        object_class: constructs its object.
+        objects: creates the object for each call.
         actor: the context of its actor, which is starting.
         gateway: encodes errors, and reaches other entities.
         runtime: the actors of the node.
@@ -85,29 +85,28 @@ class MethodRunner(Runner):
     def __init__(
         self,
         entity_type: EntityType,
-        object_class: ObjectClass,
+        objects: ObjectFactory,
         actor: ActorContext[Any],
         gateway: EntityGateway,
         runtime: ActorRuntime,
     ) -> None:
         self.time_limit: float = entity_type.options.timeout
-        self.runs_methods: bool = not object_class.manages_itself
+        self.runs_methods: bool = not objects.manages_itself
         self._type = entity_type
-        self._has_private_events = object_class.manages_itself
+        self._has_private_events = objects.manages_itself
         self._actor = actor
         self._gateway = gateway
         self._runtime = runtime
         self._context = EntityContext(entity_type.cls, actor, gateway, runtime.env)
-        self._object = EntityObject(object_class, self._context)
+        self._objects = objects
+        self._instance = objects.create(self._context)  # for the first call; later, that of the latest call
+        self._is_instance_used = False
         self._resources: OpenResources | None = None
         if entity_type.resources:
-            self._resources = OpenResources(entity_type.resources, actor.log, runtime.settings.grace)
+            self._resources = OpenResources(
+                entity_type.resources, partial(objects.create, self._context), actor.log, runtime.settings.grace
+            )
             actor.start_soon(self._resources.run)
-
-    @property
-    def instance(self) -> object:
-        """The object of the entity class."""
-        return self._object.instance
 
     def waits_for_commits(self, message: object) -> bool:
         """Whether all pending changes of the entity have to be committed before the call ``message`` runs.
@@ -147,7 +146,7 @@ class MethodRunner(Runner):
                 arguments = method.decode_arguments(call.arguments, stored=transaction.item is not None)
             except InvalidCallError as error:
                 return self._refuse_arguments(transaction, call, str(error))
-            self._object.before_method(state.loads, {} if self._resources is None else self._resources.attributes)
+            self._renew_instance()
         except Exception as failure:  # noqa: BLE001 - `MessageHandler` raises it again
             return transaction.roll_back(failure)
         run = RunningMethod(
@@ -160,8 +159,17 @@ class MethodRunner(Runner):
         copy_context().run(next, self._await_method(invocation).__await__(), None)  # it ends in its first step
         return self._end(invocation, run.error)
 
+    def _renew_instance(self) -> None:
+        """Give the next method an object on which no method has run."""
+        if self._is_instance_used and not self._objects.manages_itself:
+            previous = self._instance
+            self._instance = self._objects.create(self._context)
+            if not self._objects.is_checked:
+                self._objects.check_constructor(previous, self._instance, self._actor.log)
+        self._is_instance_used = True
+
     def _needs_task(self, method_name: str) -> bool:
-        return may_suspend(self._object.instance, method_name) or not (self._resources is None or self._resources.is_open)
+        return may_suspend(self._instance, method_name) or not (self._resources is None or self._resources.is_open)
 
     def _on_tick(self, transaction: Transaction, tick: Tick) -> Outcome:
         start_holding(transaction.outcome.held)
@@ -198,9 +206,11 @@ class MethodRunner(Runner):
         current_method.set(run)
         method_calls.set(HeldMethodCalls(run.held, lambda: run.is_open and running_task() is task))
         try:
-            if self._resources is not None and not self._resources.is_open:
-                await self._resources.open(self._object.instance)
-            running = getattr(self._object.instance, invocation.method.name)(**invocation.arguments)
+            if self._resources is not None:
+                if not self._resources.is_open:
+                    await self._resources.open()
+                vars(self._instance).update(self._resources.attributes)
+            running = getattr(self._instance, invocation.method.name)(**invocation.arguments)
             run.result = await (WatchedMethod(running, run) if invocation.has_key else running)
         except BaseException as error:  # noqa: BLE001 - it becomes a part of the outcome
             run.error = error
@@ -260,37 +270,25 @@ class MethodRunner(Runner):
         if run.has_nested_calls:
             run.nested.check_end()
         result = _encode_result(method, run.result)
-        is_referred_to = self._object.may_refer_to_state()
-        has_changed = self._store_changes(transaction, method, run, is_referred_to=is_referred_to)
+        has_changed = self._store_changes(transaction, method, run)
         has_effect = (
             has_changed or bool(run.held) or run.may_have_outside_effect or (run.has_nested_calls and run.nested.has_effects)
         )
         self._reply(transaction, invocation.call, Returned(result, has_effect and invocation.has_key))
-        outcome = transaction.finish(is_final=has_effect)
-        if is_referred_to:
-            self._object.check_references(transaction.storage.state.value)
-        return outcome
+        return transaction.finish(is_final=has_effect)
 
-    def _store_changes(self, transaction: Transaction, method: Method, run: RunningMethod, *, is_referred_to: bool) -> bool:
-        """Add the state and the events of a method to its transaction. Returns whether it has changed anything.
-
-        ``is_referred_to`` is whether attributes of the instance may refer to the state. The state is then checked for
-        changes even if the method has not used ``self.state``, and is not replaced by a copy.
-        """
-        state, outcome = transaction.storage.state, transaction.outcome
+    def _store_changes(self, transaction: Transaction, method: Method, run: RunningMethod) -> bool:
+        """Add the state and the events of a method to its transaction. Returns whether it has changed anything."""
+        state = transaction.storage.state
+        outcome = transaction.outcome
         if run.deletes:
-            if run.events:
-                raise UsageError(f"{method.title} emits an event and deletes all events: use self.ctx.tell instead")
-            transaction.store_state(DELETED_STATE)
-            outcome.erases_until = NO_MESSAGES
+            self._store_deletion(transaction, method, run)
             return True
-        if not (run.has_used_state or run.events or is_referred_to):
+        if not (run.has_used_state or run.events):
             return False
         self._type.check_state(run.state)
-        may_keep = not run.held and is_contained(self._object.instance, method.name, self._type.state_members)
+        may_keep = not run.held and is_contained(self._instance, method.name, self._type.state_members)
         new_state = state.encode(run.state, may_keep=may_keep)
-        if is_referred_to:
-            new_state = NewState(run.state, new_state.encoded)
         is_created = run.has_assigned_state and not state.is_stored and run.state is not None
         has_changed = bool(run.events) or is_created or state.differs(new_state.encoded)
         if has_changed or (state.generated and run.has_used_state):
@@ -300,6 +298,28 @@ class MethodRunner(Runner):
         else:
             transaction.continue_with(new_state)
         return has_changed
+
+    def _store_deletion(self, transaction: Transaction, method: Method, run: RunningMethod) -> None:
+        """Add a deletion to a transaction, and the state that the method has assigned after ``ctx.delete()``."""
+        state = transaction.storage.state
+        has_new_state = run.has_assigned_state and run.state is not None
+        if run.deletes_new_events or (run.events and not has_new_state):
+            raise UsageError(f"{method.title} emits an event and deletes all events: use self.ctx.tell instead")
+        if (
+            run.has_used_state
+            and not run.has_assigned_state
+            and self._gateway.codec.try_encode(run.state) != run.deleted_state
+        ):
+            raise UsageError(
+                f"{method.title} changes the old state after self.ctx.delete(), so the change would be lost: assign a new "
+                "state to self.state first, or call delete() last"
+            )
+        transaction.outcome.erases_until = NO_MESSAGES
+        if has_new_state:
+            self._type.check_state(run.state)
+            self._store_state(transaction, state.encode(run.state), run.events)
+        else:
+            transaction.store_state(DELETED_STATE)
 
     def _store_state(self, transaction: Transaction, new_state: NewState, events: list[bytes]) -> None:
         """Add a new state, its indexed values and the emitted events to a transaction.
@@ -316,7 +336,6 @@ class MethodRunner(Runner):
         """Roll back a method that has raised an `ApplicationError`, and send the error as its reply."""
         transaction, call, run = invocation.transaction, invocation.call, invocation.run
         state, outcome = transaction.storage.state, transaction.roll_back(None, run.held_for_rollback)
-        self._object.after_rollback(transaction.storage.state.value)
         self._record_failure(invocation)
         outcome.verdict = "application_error"
         if call.reply_to is None:
@@ -331,9 +350,10 @@ class MethodRunner(Runner):
     def _roll_back(self, invocation: Invocation, failure: BaseException) -> Outcome:
         """Roll back a method that has failed or was cancelled, and record its nested calls for the next attempt."""
         transaction, run = invocation.transaction, invocation.run
+        if isinstance(failure, AttributeError) and failure.obj is self._instance:
+            failure.add_note(LIFETIME_OF_ATTRIBUTES)
         unsafe = run.nested.refusal if isinstance(failure, Exception) else None
         outcome = transaction.roll_back(unsafe or failure, run.held_for_rollback)
-        self._object.after_rollback(transaction.storage.state.value)
         self._record_failure(invocation)
         if unsafe is not None and transaction.item is not None:  # a later attempt would fail in the same way
             outcome.failure, outcome.refusal, outcome.verdict = None, str(unsafe), "failed"
@@ -439,7 +459,7 @@ def _open_scope_error(title: str, raised: BaseException | None) -> UsageError:
 
 
 def sharded_behavior(
-    entity_type: EntityType, object_class: ObjectClass, gateway: EntityGateway, runtime: ActorRuntime
+    entity_type: EntityType, objects: ObjectFactory, gateway: EntityGateway, runtime: ActorRuntime
 ) -> Sharded[Call]:
     """Return the sharded type for an entity class; `MethodRunner` describes the parameters.
 
@@ -451,7 +471,7 @@ def sharded_behavior(
     gateway.codec.encode(entity_type.initial_state())
 
     def start(actor: ActorContext[Any]) -> Behavior[Call]:
-        host = MethodRunner(entity_type, object_class, actor, gateway, runtime)
+        host = MethodRunner(entity_type, objects, actor, gateway, runtime)
         return DurableMethods(runner=host, state_type=entity_type.state_type, create_state=entity_type.initial_state)
 
     def new_entity(entity_id: str) -> Behavior[Call]:

@@ -23,11 +23,12 @@ T = TypeVar("T")
 
 
 class resource(Generic[T]):  # noqa: N801 - a decorator, like `property`
-    """Declares a resource of an entity, such as a session or a connection.
+    """Declares a resource of an entity, such as a session, a connection or a cache.
 
     Decorate an async generator that yields once. It runs until its ``yield`` before the first method of a started entity.
     The attribute with its name then has the yielded value. The rest runs when the entity stops, and is cancelled after
     `ActorSettings.grace` seconds. The block may contain task groups. It stays open when a method fails.
+    Each call runs on a new object, so yield everything that the resource and the methods share.
 
     Resources open in the order of their definition, so one can use an earlier one. They can use ``self.ctx.id`` and call
     entities, but cannot use ``self.state``. If opening fails, the call fails. If a resource fails later, the failure is
@@ -85,7 +86,6 @@ class Opening:
         entering: the cancel scope around the resource that is being opened.
     """
 
-    instance: object
     decided: anyio.Event = field(default_factory=anyio.Event)
     leave: anyio.Event = field(default_factory=anyio.Event)
     entering: anyio.CancelScope | None = None
@@ -98,20 +98,26 @@ class OpenResources:
 
     Parameters:
         resources: the resources of its class.
+        create_instance: creates the object that the resources get as ``self``. No method runs on it.
         log: the log of the entity.
         grace: the seconds for which they may close.
 
     Attributes:
-        attributes: the attributes of the entity that the open resources have set, including their own values.
+        attributes: the values of the open resources, and the attributes that they have set before their ``yield``.
         user: the task of the latest method that awaits. It is cancelled if a resource fails, because it may wait for it.
     """
 
     def __init__(
-        self, resources: Mapping[str, resource[Any]], log: logging.LoggerAdapter[logging.Logger], grace: float
+        self,
+        resources: Mapping[str, resource[Any]],
+        create_instance: Callable[[], object],
+        log: logging.LoggerAdapter[logging.Logger],
+        grace: float,
     ) -> None:
         self.attributes: dict[str, object] = {}
         self.user: IsolatedTask | None = None
         self._resources = resources
+        self._create_instance = create_instance
         self._log = log
         self._grace = grace
         self._opening: Opening | None = None
@@ -121,9 +127,9 @@ class OpenResources:
     def is_open(self) -> bool:
         return self._opening is not None and self._opening.is_open
 
-    async def open(self, instance: object) -> None:
+    async def open(self) -> None:
         """Wait until `run` has opened all resources, or raise the failure of one."""
-        opening = self._opening = Opening(instance)
+        opening = self._opening = Opening()
         self._requested.set()
         try:
             await opening.decided.wait()
@@ -171,9 +177,10 @@ class OpenResources:
             nursery.cancel_scope.cancel()
 
     async def _enter_and_leave(self, opening: Opening) -> None:
-        attributes = vars(opening.instance)
-        before = dict(attributes)
         try:
+            instance = self._create_instance()
+            attributes = vars(instance)
+            before = dict(attributes)
             async with AsyncExitStack() as blocks:
                 for name, each in self._resources.items():
                     if opening.leave.is_set():
@@ -181,8 +188,10 @@ class OpenResources:
                     # A scope for each resource, so that those before one that hangs can still await their clean-up.
                     opening.entering = blocks.enter_context(anyio.CancelScope())
                     blocks.callback(attributes.pop, name, None)
-                    attributes[name] = await blocks.enter_async_context(each.open(opening.instance))
-                self.attributes = {name: each for name, each in attributes.items() if each is not before.get(name)}
+                    attributes[name] = await blocks.enter_async_context(each.open(instance))
+                self.attributes = {
+                    name: each for name, each in attributes.items() if name not in before or each is not before[name]
+                }
                 opening.entering, opening.is_open = None, not opening.leave.is_set()
                 opening.decided.set()
                 try:

@@ -27,8 +27,10 @@ class RunningMethod:
         events: the emitted events, encoded.
         items: changes of the key-value rows that the entity keeps beside its state. The method has to change its state, too.
         has_used_state: whether the method has read or assigned ``self.state``.
-        has_assigned_state: whether it has assigned ``self.state``.
+        has_assigned_state: whether it has assigned ``self.state``. ``ctx.delete()`` resets both flags.
         deletes: whether it has called ``ctx.delete()``.
+        deletes_new_events: whether it has emitted events before ``ctx.delete()``.
+        deleted_state: the encoding of the state at ``ctx.delete()``, by which a later change is found.
         erases_events: whether the earlier events and timers are deleted, as for the new run of a workflow.
         may_have_outside_effect: whether it has used its ``call_id`` or the system, or has awaited something else than
             an entity. Then it may have changed something that is not in the store.
@@ -40,7 +42,9 @@ class RunningMethod:
     __slots__ = (
         "_nested",
         "_new_nested",
+        "deleted_state",
         "deletes",
+        "deletes_new_events",
         "erases_events",
         "error",
         "events",
@@ -74,6 +78,8 @@ class RunningMethod:
         self.has_used_state: bool = False
         self.has_assigned_state: bool = False
         self.deletes: bool = False
+        self.deletes_new_events: bool = False
+        self.deleted_state: bytes | None = None
         self.erases_events: bool = False
         self.may_have_outside_effect: bool = False
         self.is_open: bool = True

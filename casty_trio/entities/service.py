@@ -9,7 +9,7 @@ from typing import Any
 from casty_trio.actors.meters import OTHER, MethodMeter, TypeMeter
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.durable.service import PersistenceService
-from casty_trio.entities.entity_object import describe_class
+from casty_trio.entities.entity_object import ObjectFactory
 from casty_trio.entities.entity_type import EntityType
 from casty_trio.entities.find import FindQuery, FoundStates, read_page
 from casty_trio.entities.gateway import EntityGateway
@@ -71,7 +71,7 @@ class EntityService:
         """Spawn the sharded type of an entity class, and register the handlers for ``find``, ``history`` and JSON calls.
 
         ``args`` and ``kwargs`` are for the constructor. ``manages_itself`` is for internal classes that keep their
-        attributes consistent with their state, and so are not constructed again after a rollback; see `ObjectClass`.
+        attributes consistent with their state, and so keep their object between calls; see `ObjectFactory`.
         """
         entity_type = self.gateway.type_of(cls)
         name, class_name = entity_type.name, entity_type.cls.__name__
@@ -79,9 +79,8 @@ class EntityService:
             raise UsageError(f"{class_name} stores its state: give the system a store, such as store='state.db'")
         if name in self.served:
             raise NameInUseError(f"this node already serves {name!r}: serve a class once, or give it another name=")
-        construct, arguments = constructor_of(cls, args, kwargs), (*args, *kwargs.values())
-        object_class = describe_class(cls, construct, arguments, entity_type.resources, manages_itself=manages_itself)
-        self._spawn(sharded_behavior(entity_type, object_class, self.gateway, self._runtime), name)
+        objects = ObjectFactory(cls, constructor_of(cls, args, kwargs), manages_itself=manages_itself)
+        self._spawn(sharded_behavior(entity_type, objects, self.gateway, self._runtime), name)
         self.served[name] = entity_type
         _count_by_method(self._runtime.meters.type_for(name, "sharded"), entity_type)
         self.add_query_handler(name, ArgumentsFromJson, partial(encode_arguments, entity_type))

@@ -10,14 +10,21 @@ from __future__ import annotations
 
 import dis
 import inspect
+from datetime import date, timedelta
+from enum import Enum
 from functools import lru_cache
 from types import CodeType, FunctionType
 from typing import Any, Final, Literal, get_args, get_origin
 
-from casty_trio.entities.entity_object import PLAIN
 from casty_trio.errors import UnsupportedTypeError
 from casty_trio.model.message_types import strip_annotation
 from casty_trio.serialization.type_inspection import fields_of, is_data, subclasses
+
+PLAIN: Final = (type(None), str, bytes, int, float, date, timedelta, Enum)
+"""Values that cannot refer to a state."""
+
+INDIRECT_NAMES: Final = frozenset({"system", "getattr", "setattr", "vars", "globals", "eval", "exec"})
+"""Names through which code reaches objects that it does not name. The same holds for names such as ``__dict__``."""
 
 WAYS_OUT: Final = frozenset({"STORE_ATTR", "STORE_SUBSCR", "STORE_SLICE", "STORE_GLOBAL", "IMPORT_NAME"})
 
@@ -77,11 +84,16 @@ def _used_names(cls: type, method: object) -> frozenset[str] | None:
         function = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
         if not isinstance(function, FunctionType) or function.__closure__:
             return None
+        defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
+        if not all(isinstance(each, PLAIN) for each in defaults):
+            return None  # all calls share a default
         codes = _with_nested(function.__code__)
         if any(each.opname in WAYS_OUT for code in codes for each in dis.get_instructions(code)):
             return None
         used = {name for code in codes for name in code.co_names}
-        if "system" in used or not all(isinstance(function.__globals__.get(name), (*PLAIN, type)) for name in used):
+        if any(name in INDIRECT_NAMES or name.startswith("__") for name in used):
+            return None
+        if not all(isinstance(function.__globals__.get(name), (*PLAIN, type)) for name in used):
             return None
         classes = [value for name in used if isinstance(value := function.__globals__.get(name), type)]
         if not all(isinstance(inspect.getattr_static(each, name, None), PLAIN) for each in classes for name in used):

@@ -160,6 +160,13 @@ class StateCodec:
         """
         return self.encode_with_copy(value)[0] if check else self._row(*self._encode_body(as_builtin(value)))
 
+    def try_encode(self, value: object) -> bytes | None:
+        """Encode a value for a comparison, without a check. Returns None if it cannot be encoded."""
+        try:
+            return self.encode(value, check=False)
+        except EncodeError:
+            return None
+
     def encode_with_copy(self, value: object, checked: bytes | None = None) -> tuple[bytes, Any]:
         """Encode a value, and check that it decodes to the same data. Returns the bytes and the decoded copy.
 

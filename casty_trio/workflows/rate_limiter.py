@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -23,6 +23,7 @@ import msgspec
 
 from casty_trio.actors.base_runtime import BaseRuntime
 from casty_trio.entities.entity import Entity
+from casty_trio.entities.resources import resource
 from casty_trio.model.rate import Rate
 from casty_trio.serialization.type_names import message
 
@@ -244,6 +245,13 @@ def _burst(rate: Rate) -> int:
     return math.ceil(rate.count * BURST)
 
 
+@dataclass
+class _LimiterMemory:
+    """The data that a limiter keeps between its calls. The first call creates the pool from the stored state."""
+
+    pool: PermitPool | None = None
+
+
 class RateLimiterEntity(Entity[Reservation], name=RATE_TYPE, num_shards=16):
     """The cluster-wide limiter of one rate: it grants nodes permits to start step attempts. Its id is the rate's name.
 
@@ -251,8 +259,12 @@ class RateLimiterEntity(Entity[Reservation], name=RATE_TYPE, num_shards=16):
     """
 
     def __init__(self, runtime: BaseRuntime, clock: Callable[[], float]) -> None:
-        self._runtime, self._clock = runtime, clock
-        self._pool: PermitPool | None = None
+        self._runtime = runtime
+        self._clock = clock
+
+    @resource
+    async def _memory(self) -> AsyncIterator[_LimiterMemory]:
+        yield _LimiterMemory()
 
     async def lend(self, report: PermitReport) -> Grant:
         """Grant a node permits for its waiting steps.
@@ -261,7 +273,7 @@ class RateLimiterEntity(Entity[Reservation], name=RATE_TYPE, num_shards=16):
         """
         now = self._clock()
         offset = self._runtime.env.wall_time() - now
-        pool = self._pool = self._pool or PermitPool(self.state.shifted(-offset))
+        pool = self._memory.pool = self._memory.pool or PermitPool(self.state.shifted(-offset))
         before, grant = pool.reservation, pool.lend(report, now)
         if pool.reservation is not before:
             self.state = pool.reservation.shifted(offset)

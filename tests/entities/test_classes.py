@@ -278,15 +278,20 @@ class Session(Entity[int], passivation=Passivation(idle=1), num_shards=1):
         return self.state
 
 
-async def test_constructor_gets_the_arguments_of_serve_again_after_a_passivation() -> None:
+async def test_constructor_gets_the_arguments_of_serve_for_each_call() -> None:
     starts: list[str] = []
     async with TestSystem() as node:
         node.serve(Session, starts, step=2)
         session = node.entity(Session, "one")
         assert starts == []
-        assert (await session.count(), await session.count(seconds=3), await session.count(), starts) == (2, 4, 6, ["one"])
+        assert (await session.count(), await session.count(seconds=3), await session.count(), starts) == (
+            2,
+            4,
+            6,
+            ["one"] * 3,
+        )
         await anyio.sleep(2)
-        assert (await session.count(), starts) == (8, ["one", "one"])
+        assert (await session.count(), starts) == (8, ["one"] * 4)
 
 
 async def test_call_fails_immediately_if_the_constructor_fails_and_the_next_one_tries_again() -> None:

@@ -1,16 +1,19 @@
-"""Attributes that refer to the state stay attached to it, and nothing of a method remains after its rollback (E7)."""
+"""Each call runs on a new object, so attributes have no influence on what an entity stores (E7)."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, cached_property
 from typing import Any
 
+import anyio
 import pytest
 
-from casty_trio import ActorFailedError, ApplicationError, Entity
+from casty_trio import ActorFailedError, ApplicationError, Entity, resource
+from casty_trio.errors import UsageError
 from casty_trio.testing import TestSystem
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
@@ -107,10 +110,9 @@ class Room(Entity[Contents]):
     def __init__(self, defaults: list[str]) -> None:
         self.defaults = defaults
         self.visits = 0
+        self.log = logging.getLogger(__name__)
 
     async def visit(self, ending: str = "") -> int:
-        if ending == "refused first":
-            raise ApplicationError
         self.visits += 1
         if ending:
             raise ApplicationError() if ending == "refused" else KeyError()
@@ -142,7 +144,7 @@ async def stored_items(system: TestSystem, cls: Any) -> list[list[str]]:
     return [state.items async for _, state in system.find(cls)]
 
 
-each_way = pytest.mark.parametrize("cls", [InProperty, InDict, InSlot, InCache])
+each_way = pytest.mark.parametrize("cls", [InProperty, InDict, InSlot])
 
 
 @each_way
@@ -190,21 +192,80 @@ async def test_kept_item_stays_attached_after_a_refusal_that_has_put_an_equal_on
     assert [state.baskets async for _, state in system.find(Shop)] == [{"main": Basket(["tea", "milk"])}]
 
 
-@pytest.mark.parametrize("ending", ["refused", "bug"])
-async def test_attribute_that_a_method_has_changed_is_gone_after_its_rollback(system: TestSystem, ending: str) -> None:
+@pytest.mark.parametrize("ending", ["", "refused", "bug"])
+async def test_attribute_that_a_method_has_changed_is_gone_in_the_next_call(system: TestSystem, ending: str) -> None:
     room = system.entity(Room, "a")
     with suppress(ApplicationError, ActorFailedError):
         await room.visit(ending)
     assert await room.visit() == 1
 
 
-async def test_attributes_stay_after_a_refusal_that_has_changed_nothing(system: TestSystem) -> None:
-    room = system.entity(Room, "a")
-    await room.visit()
-    with pytest.raises(ApplicationError):
-        await room.visit("refused first")
-    await system.advance(86_400)
-    assert await room.visit() == 2
+async def test_cache_outside_the_object_is_refused(system: TestSystem) -> None:
+    with pytest.raises(UsageError, match=r"InCache\._get_basket has a cache.*@cached_property"):
+        system.serve(InCache)
+
+
+NO_BASKET = Basket([])
+
+
+class Counter(Entity[Shelf]):
+    def __init__(self, shared_lock: anyio.Lock) -> None:
+        self.shared_lock = shared_lock
+        self.lock = anyio.Lock()
+
+    @resource
+    async def nothing(self) -> AsyncIterator[None]:
+        yield None
+
+    async def write_draft(self) -> None:
+        self.draft = f"{self.nothing}"
+
+    async def read_draft(self) -> str:
+        return self.draft
+
+    async def clear_and_refuse(self) -> None:
+        self.state.baskets["main"] = NO_BASKET
+        raise ApplicationError
+
+    async def clear_by_default(self) -> None:
+        self._put()
+
+    async def clear_by_name(self) -> None:
+        self.state.baskets.update(main=globals()["NO_BASKET"])
+
+    def _put(self, basket: Basket = NO_BASKET) -> None:
+        self.state.baskets.update(main=basket)
+
+    async def add(self, item: str) -> None:
+        self.state.baskets["main"].items.append(item)
+
+
+@pytest.fixture
+async def counter(system: TestSystem) -> Counter:
+    system.serve(Counter, anyio.Lock())
+    return system.entity(Counter, "a")
+
+
+async def test_log_explains_why_an_attribute_is_missing(counter: Counter, caplog: pytest.LogCaptureFixture) -> None:
+    await counter.write_draft()
+    with pytest.raises(ActorFailedError, match="draft"):
+        await counter.read_draft()
+    assert "no attribute 'draft'\nEach call of an entity runs on a new object" in caplog.text
+
+
+async def test_constructor_that_creates_a_lock_gets_one_warning(counter: Counter, caplog: pytest.LogCaptureFixture) -> None:
+    for _ in range(3):
+        await counter.add("tea")
+    [warning] = [text for text in caplog.messages if "constructor" in text]
+    assert "creates a new Lock as self.lock for each call" in warning
+
+
+@pytest.mark.parametrize("clear", ["clear_and_refuse", "clear_by_default", "clear_by_name"])
+async def test_equal_constant_does_not_stay_in_the_state(counter: Counter, clear: str) -> None:
+    with suppress(ApplicationError):
+        await getattr(counter, clear)()
+    await counter.add("tea")
+    assert NO_BASKET.items == []
 
 
 async def test_entities_do_not_share_a_list_that_they_have_assigned_to_their_states(system: TestSystem) -> None:

@@ -2,14 +2,15 @@
 
 A program is a list of instructions that one method follows. It reads, changes its state, raises, calls other entities, and
 gives back what it has taken. Between the calls, services go down, entities are passivated, and releases change the fields
-of the state.
+of the state. Releases also differ in their attributes, resources and caches. The model knows nothing of these, or of
+passivation, so they must not change what is stored.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack
 from copy import deepcopy
 from dataclasses import dataclass, field, make_dataclass
@@ -22,7 +23,7 @@ import pytest
 from hypothesis import Phase, settings, strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule, run_state_machine_as_test
 
-from casty_trio import ActorFailedError, ApplicationError, Entity, MemoryStore, Passivation
+from casty_trio import ActorFailedError, ApplicationError, Entity, MemoryStore, Passivation, resource
 from casty_trio.testing import TestSystem, virtual_time
 
 pytestmark = pytest.mark.extended
@@ -32,6 +33,8 @@ T = TypeVar("T")
 
 SOLD_OUT = -1
 OPTIONAL_FIELDS = ("colour", "size")
+MEMBERS = ("logger", "large cache", "resource")
+NO_NOTES: list[str] = []
 
 
 class Instruction(NamedTuple):
@@ -55,7 +58,9 @@ CLERKS = st.sampled_from(["ann", "bob"])
 OUTAGES = st.frozensets(SERVICES)
 CALLS = st.sampled_from([Instruction("look"), Instruction("reserve"), Instruction("reserve", "undo"), Instruction("charge")])
 FAILING = st.builds(Instruction, st.sampled_from(["use", "use or give back"]), SERVICES)
+EDITS = st.sampled_from(["note", "note in cache", "reset", "count", "note count", "lend", "scribble"]).map(Instruction)
 INSTRUCTIONS = st.one_of(
+    EDITS,
     CALLS,
     FAILING,
     st.builds(Instruction, st.just("pass on"), st.sampled_from(sorted(HELPER_PROGRAMS))),
@@ -69,7 +74,7 @@ PROGRAMS = st.lists(INSTRUCTIONS, max_size=5) | st.builds(
     FAILING,
     st.lists(INSTRUCTIONS, max_size=3),
 )
-RELEASES = st.frozensets(st.sampled_from(OPTIONAL_FIELDS))
+RELEASES = st.frozensets(st.sampled_from(OPTIONAL_FIELDS + MEMBERS))
 
 
 # --- The program ------------------------------------------------------------------------------------------------------
@@ -90,8 +95,13 @@ class Counter(Entity[int], passivation=Passivation(1)):
 
 
 class Clerk(Entity[S], passivation=Passivation(1)):
-    def __init__(self, outage: set[str]) -> None:
+    def __init__(self, outage: set[str], release: frozenset[str]) -> None:
         self.outage = outage
+        self.count = 0
+        self.cache: list[list[str]] = [[] for _ in range(3_000)] if "large cache" in release else []
+        self.is_cached = False
+        if "logger" in release:
+            self.log = logging.getLogger(__name__)
 
     @cached_property
     def _notes(self) -> list[str]:
@@ -111,6 +121,7 @@ class Clerk(Entity[S], passivation=Passivation(1)):
     async def run(self, program: Program) -> list[str]:
         results: list[object] = []
         reserved = 0
+        self.old_notes: list[list[str]] = [*getattr(self, "drawer", ())]
         for verb, argument in program:
             if verb.startswith("use"):
                 await self._use(verb, argument, reserved)
@@ -119,6 +130,8 @@ class Clerk(Entity[S], passivation=Passivation(1)):
                 reserved += (verb, argument) == ("reserve", "") and results[-1] != SOLD_OUT
             else:
                 results.append(self._use_state(verb, argument))
+        if Instruction("reset") in program:  # last, because a later note would change the constant itself
+            self.state.notes = NO_NOTES
         return list(map(str, results))
 
     def _use_state(self, verb: str, argument: str) -> object:
@@ -132,7 +145,25 @@ class Clerk(Entity[S], passivation=Passivation(1)):
             return str(
                 [self.state.notes, *(getattr(self.state, name) for name in OPTIONAL_FIELDS if hasattr(self.state, name))]
             )
+        else:
+            self._use_attributes(verb)
         return None
+
+    def _use_attributes(self, verb: str) -> None:
+        if verb == "note in cache":
+            if not self.is_cached:
+                self.cache.append(self.state.notes)
+                self.is_cached = True
+            self.cache[-1].append("cached")
+        elif verb == "count":
+            self.count += 1
+        elif verb == "note count":
+            self.state.notes.append(str(self.count))
+        elif verb == "lend":
+            getattr(self, "drawer", []).append(self.state.notes)
+        elif verb == "scribble":
+            for notes in self.old_notes:
+                notes.append("on the notes of an earlier call")
 
     async def _call(self, verb: str, argument: str) -> object:
         if verb == "pass on":
@@ -162,10 +193,14 @@ class Clerk(Entity[S], passivation=Passivation(1)):
 def clerk_class(release: frozenset[str], new_token: Callable[[], int]) -> Any:
     """The class of a release, whose state has some of the optional fields."""
     fields = [("token", int, field(default_factory=new_token)), ("notes", list[str], field(default_factory=list))]
-    state: Any = make_dataclass("Desk", [*fields, *((name, int, 0) for name in sorted(release))])
+    state: Any = make_dataclass("Desk", [*fields, *((name, int, 0) for name in OPTIONAL_FIELDS if name in release)])
 
     class Released(Clerk[state], name="Clerk"):
-        pass
+        if "resource" in release:
+
+            @resource
+            async def drawer(self) -> AsyncIterator[list[list[str]]]:
+                yield []
 
     return Released
 
@@ -231,18 +266,21 @@ class Model:
                         request.done[place] = self._call(request, place, outage)
                     results.append(str(request.done[place]))
                 elif not verb.startswith("use"):
-                    results.append(str(self._use_state(desk, verb, argument)))
+                    results.append(str(self._use_state(desk, verb, argument, request.program[:place])))
         except (FailedError, ApplicationError):
             self._roll_back(request, len(reached))
             raise
+        if Instruction("reset") in request.program:
+            desk["notes"] = []
         self.desks[request.clerk] = desk
         return results, bool(request.effects) or desk != before
 
-    def _use_state(self, desk: dict[str, Any], verb: str, argument: str) -> object:
+    def _use_state(self, desk: dict[str, Any], verb: str, argument: str, earlier: Program) -> object:
         if verb == "refuse":
             raise ApplicationError
-        if verb == "note":
-            desk["notes"].append(argument)
+        notes = {"note": argument, "note in cache": "cached", "note count": str(earlier.count(Instruction("count")))}
+        if verb in notes:
+            desk["notes"].append(notes[verb])
         elif verb == "raise field" and argument in self.release:
             desk[argument] += 1
         return [desk["notes"], *(desk[name] for name in sorted(self.release))] if verb == "show state" else None
@@ -304,6 +342,7 @@ class EntityPrograms(RuleBasedStateMachine):
     def teardown(self) -> None:
         self.wait(self.running.aclose())
         self.runner.close()
+        NO_NOTES.clear()
         logging.disable(logging.NOTSET)
 
     @initialize(release=RELEASES, seats=st.integers(0, 2))
@@ -317,9 +356,10 @@ class EntityPrograms(RuleBasedStateMachine):
             await self.running.aclose()
             self.system = await self.running.enter_async_context(TestSystem(store=self.store))
             self.system.serve(Counter)
-            self.system.serve(self.clerk, self.outage)
+            self.system.serve(self.clerk, self.outage, release)
 
-        self.model.release, self.clerk = release, clerk_class(release, self.new_tokens.__next__)
+        self.model.release = release.intersection(OPTIONAL_FIELDS)
+        self.clerk = clerk_class(release, self.new_tokens.__next__)
         self.wait(restart())
 
     @rule()
@@ -338,6 +378,14 @@ class EntityPrograms(RuleBasedStateMachine):
     @rule(clerk=CLERKS, program=PROGRAMS, outage=OUTAGES)
     def call(self, clerk: str, program: Program, outage: frozenset[str]) -> None:
         self.attempt(Request(clerk, program), None, outage)
+
+    @rule(calls=st.lists(st.tuples(CLERKS, st.lists(EDITS, min_size=1, max_size=3), st.booleans()), min_size=2, max_size=5))
+    def edit(self, calls: list[tuple[str, Program, bool]]) -> None:
+        for clerk, program, is_passivated in calls:
+            self.call(clerk, program, frozenset())
+            self.stored_notes_agree()
+            if is_passivated:
+                self.passivate()
 
     @rule(clerk=CLERKS, program=PROGRAMS, outages=st.lists(OUTAGES, min_size=1, max_size=3))
     def call_with_key(self, clerk: str, program: Program, outages: list[frozenset[str]]) -> None:
@@ -397,6 +445,14 @@ class EntityPrograms(RuleBasedStateMachine):
         self.tokens[clerk] = token
         self.seen_tokens.add(token)
         self.call(clerk, [Instruction("note", "read"), Instruction("show state")], frozenset())
+
+    @invariant()
+    def stored_notes_agree(self) -> None:
+        async def read_notes() -> dict[str, list[str]]:
+            return {name: state.notes async for name, state in self.system.find(self.clerk) if state.notes}
+
+        assert self.wait(read_notes()) == {name: desk["notes"] for name, desk in self.model.desks.items() if desk["notes"]}
+        assert NO_NOTES == []
 
     @invariant()
     def counters_agree(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from math import inf
@@ -14,7 +15,7 @@ import pytest
 from fastapi import FastAPI, Request
 from trio.testing import MockClock
 
-from casty_trio import ApplicationError, ClusteredActorSystem, Entity, MemoryStore, SqliteStore
+from casty_trio import ApplicationError, ClusteredActorSystem, Entity, MemoryStore, SqliteStore, resource
 from casty_trio.errors import SettingsError, UnknownActorError
 from casty_trio.testing import ActorFailures, LivelockError, Simulation, TestSystem, simulate, system as system_module
 
@@ -30,8 +31,9 @@ class Notes:
 
 
 class Diary(Entity[Notes]):
-    def __init__(self) -> None:
-        self._notes_since_start = 0
+    @resource
+    async def _notes_since_start(self) -> AsyncIterator[list[str]]:
+        yield []
 
     async def note(self, text: str) -> int:
         if text == "refused":
@@ -42,8 +44,8 @@ class Diary(Entity[Notes]):
             await anyio.sleep(20)
         self.state.entries.append(text)
         self.state.times.append(self.ctx.now())
-        self._notes_since_start += 1
-        return self._notes_since_start
+        self._notes_since_start.append(text)
+        return len(self._notes_since_start)
 
     async def pass_on(self, text: str, hops: int = 0) -> None:
         if hops:

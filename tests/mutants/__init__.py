@@ -952,7 +952,7 @@ MUTANTS = [
         "E1",
         "an entity keeps the state of a method that has raised an ApplicationError",
         "entities/test_transactions.py::test_method_that_does_not_succeed_has_no_effect",
-        ("Transaction.roll_back", "self.storage.state.was_changed()", "False"),
+        ("Transaction.roll_back", "self.storage.state.restore()", "failure and self.storage.state.restore()"),
     ),
     _mutant(
         "E1-sends",
@@ -1049,15 +1049,19 @@ MUTANTS = [
     ),
     _mutant(
         "E7",
-        "the entity continues with a copy of a state to which an attribute refers",
-        "entities/test_kept_attributes.py::test_change_through_a_kept_object_is_stored",
-        ("MethodRunner._finish", "self._object.may_refer_to_state()", "False"),
+        "an attribute outlives its call, and changes an old state",
+        "entities/test_programs.py::test_generated_programs_agree_with_the_model",
+        ("MethodRunner._renew_instance", "not self._objects.manages_itself", "False"),
     ),
     _mutant(
-        "E7-rollback",
-        "attributes keep the changes of a method that was rolled back",
-        "entities/test_kept_attributes.py::test_kept_object_is_rolled_back_with_the_state",
-        ("EntityObject.before_method", "self._construct_again(of_resources)", "pass"),
+        "E7-shared",
+        "an entity with attributes continues with a state that contains a constant of the module",
+        "entities/test_programs.py::test_generated_programs_agree_with_the_model",
+        (
+            "MethodRunner._store_changes",
+            "state.encode(run.state, may_keep=may_keep)",
+            "NewState(run.state, state.encode(run.state).encoded)",
+        ),
     ),
     _mutant(
         "E8",
