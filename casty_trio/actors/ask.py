@@ -185,9 +185,8 @@ class AskSlot(ReplySlot):
     @property
     def waits_until(self) -> float:
         if self.callee is None or self._parking is not None:
-            return min(self.deadline, self._caller_deadline, math.inf if self._parking is None else self._parking.timeout)
-        loop = self._runtime.loop  # the handler runs in the task of the asker
-        return min(self.deadline, loop.effective_deadline(), loop.find_timeout())
+            return min(self.deadline, self._caller_deadline)
+        return min(self.deadline, self._runtime.loop.effective_deadline())  # the handler runs in the task of the asker
 
     @property
     def is_nested(self) -> bool:

@@ -489,7 +489,6 @@ class ActorCell(Generic[R]):
             (gate is not None and gate.time_left <= 0)
             or (self.policy.is_hosted and self.policy.is_suspended())
             or self.behavior.task is not None  # its function takes the message itself
-            or self.meter.type.needs_waiting_askers
             or task.is_in_call  # the handler has started an eager task of asyncio, which asks this actor
         ):
             slot.held_by = self.ref

@@ -123,8 +123,6 @@ class Context(ActorContext[M]):
     @property
     def deadline(self) -> float:
         slot = self._cell.current.slot
-        if self._cell.runtime.loop.name == "asyncio":
-            self._cell.meter.type.needs_waiting_askers = True
         return math.inf if slot is None else slot.waits_until
 
     @property

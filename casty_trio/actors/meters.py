@@ -175,12 +175,9 @@ class TypeMeter:
         method_of: finds the meter for a message to an entity with methods; None for other types.
         backlog: the actors whose mailboxes contain something. Some may have taken their last item meanwhile.
         workflows: the further counters of a type of workflows; None for other types.
-        needs_waiting_askers: whether its handlers read ``ctx.deadline`` on asyncio. Then they do not run in the task of an
-            asker, because only the ``asyncio.timeout`` of a waiting task is cheap to find.
     """
 
     def __init__(self, meters: Meters, name: str, kind: ActorKind) -> None:
-        self.needs_waiting_askers: bool = False
         self.name: str = name
         self.kind: ActorKind = kind
         self.running: int = 0

@@ -17,7 +17,6 @@ import anyio
 from anyio.abc import TaskGroup
 from sniffio import current_async_library_cvar
 
-from casty_trio.event_loop.asyncio_timeouts import timeout_of_running_task, timeout_of_waiting_task
 from casty_trio.event_loop.interface import EventLoop, LoopName, Parking, WrappedCoroutine, module_of
 
 Ts = TypeVarTuple("Ts")
@@ -35,11 +34,6 @@ class ParkedFuture(asyncio.Future[None]):
 
     def add_done_callback(self, callback: Callable[[Self], object], /, *, context: Context | None = None) -> None:
         self._waiter = callback, context
-
-    @property
-    def task(self) -> asyncio.Task[Any] | None:
-        """The task that waits for this future."""
-        return None if self._waiter is None else getattr(self._waiter[0], "__self__", None)
 
     def schedule_task(self) -> None:
         if self._waiter is not None:
@@ -63,11 +57,6 @@ class AsyncioParking(Parking):
     @property
     def is_parked(self) -> bool:
         return self._future is not None
-
-    @property
-    def timeout(self) -> float:
-        task = None if self._future is None else self._future.task
-        return math.inf if task is None else timeout_of_waiting_task(task)
 
     def park(self, on_cancel: Callable[[], object] | None = None) -> Awaitable[object]:
         self._future = future = ParkedFuture()
@@ -290,9 +279,6 @@ class AsyncioLoop(EventLoop):
 
     def effective_deadline(self) -> float:
         return anyio.current_effective_deadline()
-
-    def find_timeout(self) -> float:
-        return timeout_of_running_task()
 
     def is_cancelled(self) -> bool:
         task = asyncio.current_task()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextvars import Context
@@ -61,11 +60,6 @@ class Parking(ABC):
             on_cancel: called at the moment when the wait is cancelled, before the task continues. It must not raise.
         """
 
-    @property
-    def timeout(self) -> float:
-        """The earliest ``asyncio.timeout`` around the parked task; infinity if there is none."""
-        return math.inf
-
     @abstractmethod
     def unpark(self) -> bool:
         """Wake the waiting task. Returns False if there is none."""
@@ -119,10 +113,6 @@ class EventLoop(ABC):
     def effective_deadline(self) -> float:
         """The earliest deadline of the cancel scopes around the task; minus infinity if one of them is cancelled."""
 
-    def find_timeout(self) -> float:
-        """The earliest ``asyncio.timeout`` around the running task. On asyncio, this searches all objects, and is slow."""
-        return math.inf
-
     @abstractmethod
     def is_cancelled(self) -> bool:
         """Whether a cancel scope or ``Task.cancel`` has cancelled the task."""
@@ -173,10 +163,6 @@ class WrappedCoroutine(Coroutine[Any, Any, Any]):
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
         self._coroutine = coroutine
-
-    @property
-    def wrapped(self) -> Coroutine[Any, Any, Any]:
-        return self._coroutine
 
     def close(self) -> None:
         self._coroutine.close()

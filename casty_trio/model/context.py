@@ -545,7 +545,7 @@ class ActorContext(Asker, Generic[M]):
         deadline of the caller's own cancel scopes if that is earlier. For a caller on another node, the timeout counts from
         the arrival of the message. Read it in the handler, and pass the value to background tasks.
 
-        An ``asyncio.timeout`` around the ask counts as a cancel scope. On the same node, the deadline is over as soon as the
+        An ``asyncio.timeout`` around the ask does not count. But on the same node, the deadline is over as soon as the
         caller is cancelled, for whatever reason.
         """
 

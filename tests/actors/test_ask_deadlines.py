@@ -159,7 +159,7 @@ async def test_shielded_asks_time_out_in_a_cancelled_system(autojump_clock: Mock
 @only_on_asyncio
 @pytest.mark.usefixtures("autojump_clock")
 @pytest.mark.parametrize("is_idle", [False, True], ids=["through the mailbox", "in the task of the asker"])
-async def test_deadline_includes_the_open_timeouts_of_asyncio(is_idle: bool) -> None:
+async def test_deadline_includes_cancel_scopes_but_no_timeouts_of_asyncio(is_idle: bool) -> None:
     """L5."""
 
     def seconds_left(ctx: Ctx, message: Any) -> None:
@@ -169,8 +169,7 @@ async def test_deadline_includes_the_open_timeouts_of_asyncio(is_idle: bool) -> 
         ref = system.spawn(Behaviors.receive(seconds_left))
         if is_idle:
             await wait_all_tasks_blocked()
-        async with asyncio.timeout(0.5) as ended:
-            await anyio.lowlevel.checkpoint()
-        async with asyncio.timeout(2), asyncio.timeout(3):
-            assert [await system.ask(ref, Get), await system.ask(ref, Get)] == [2, 2]
-        assert (await system.ask(ref, Get), ended.expired()) == (5, False)
+        async with asyncio.timeout(2):
+            with anyio.fail_after(3):
+                assert await system.ask(ref, Get) == 3
+            assert await system.ask(ref, Get) == 5
