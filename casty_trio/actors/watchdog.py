@@ -190,7 +190,7 @@ WAITS_FOR_STORE: Final = "waits for its store"
 def waiting_place(task: ActorTask) -> str:
     """Describe where a task waits, such as ``at db.py:7, called from cart.py:12``, or return `WAITS_FOR_STORE`."""
     lines: list[str] = []
-    otherwise = "at a line of casty_trio"
+    is_in_store = False
     for frame, line in task.loop.waiting_frames(task.native):
         module = module_of(frame)
         if module == "casty_trio.durable.store_calls" and not lines:  # the next frames belong to the database driver
@@ -198,5 +198,8 @@ def waiting_place(task: ActorTask) -> str:
         if module.partition(".")[0] not in LIBRARIES:
             lines[1:] = [f"{basename(frame.f_code.co_filename)}:{line}"]
         elif module.startswith(("casty_trio.durable.", "casty_trio.stores.")):
-            otherwise = WAITS_FOR_STORE
+            is_in_store = True
+        elif module.startswith("casty_trio.entities."):  # the durable actor waits for a method, and not for a commit
+            is_in_store = False
+    otherwise = WAITS_FOR_STORE if is_in_store else "at a line of casty_trio"
     return f"at {', called from '.join(reversed(lines))}" if lines else otherwise

@@ -400,7 +400,8 @@ class WatchedMethod(WrappedCoroutine):
     __slots__ = ("_run",)
 
     def __init__(self, running: Any, run: RunningMethod) -> None:
-        super().__init__(running.__await__())
+        # The iterator of a coroutine hides its frames, which the error of a timeout names.
+        super().__init__(running if hasattr(running, "send") else running.__await__())
         self._run = run
 
     def send(self, value: object, /) -> Any:

@@ -10,7 +10,17 @@ from typing import Any, TypeVar
 import anyio
 import pytest
 
-from casty_trio import ActorRef, AskTimeoutError, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, MemoryStore
+from casty_trio import (
+    ActorRef,
+    AskTimeoutError,
+    Behavior,
+    Behaviors,
+    ClusterClient,
+    ClusteredActorSystem,
+    Entity,
+    MemoryStore,
+    resource,
+)
 from casty_trio.settings import AccessSettings, ReceptionistSettings, Settings
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
@@ -91,6 +101,38 @@ def test_timeout_names_the_node_and_the_running_method() -> None:
                 assert (error.node, error.waited_for) == ("n1", "handler"), caller
                 assert "within 2 s on n1: its handler has been running for " in str(error)
                 await office.ann(caller, 30).read()
+
+    run(scenario)
+
+
+def test_timeout_of_a_call_with_a_key_names_the_line_of_its_method() -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with open_office(sim) as office:
+            ann = office.callers["same node"].entity(Notebook, "ann", timeout=2, idempotency_key="order-17")
+            error = await timeout_of(ann.run(0))
+            assert error.waited_for == "handler"
+            assert HANGS_AT in str(error)
+
+    run(scenario)
+
+
+class Mailer(Entity[None]):
+    @resource
+    async def connection(self) -> AsyncGenerator[None]:
+        await anyio.sleep(7)
+        yield
+
+    async def send(self) -> None:
+        pass
+
+
+def test_timeout_while_a_resource_opens_does_not_blame_the_store() -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with open_office(sim) as office:
+            system = office.nodes.systems["n1"]
+            system.serve(Mailer)
+            error = await timeout_of(system.entity(Mailer, "ann", timeout=5).send(), 5)
+            assert error.waited_for == "handler"
 
     run(scenario)
 
