@@ -24,7 +24,7 @@ from anyio.lowlevel import checkpoint
 
 from casty_trio.data.crdt_replica import Replica, StatePart, VersionMap, pack, unpack
 from casty_trio.durable.store_calls import StoreCalls
-from casty_trio.errors import CastyError, ProtocolError, StoreUnavailableError, SystemClosedError
+from casty_trio.errors import CastyError, DecodeError, ProtocolError, StoreUnavailableError, SystemClosedError
 from casty_trio.logs import PrefixedLog
 from casty_trio.model.shared_data import Entry, EntryId
 from casty_trio.serialization import state_codec
@@ -253,7 +253,7 @@ def decode_values(row: int, content: bytes) -> StatePart:
     try:
         _, _, body = state_codec.decode_row(content)
         part = unpack(bytes(body))
-    except (msgspec.MsgspecError, ProtocolError) as error:
+    except (DecodeError, ProtocolError) as error:
         raise ProtocolError(f"row {row:03} is damaged: {error}") from error
     if not isinstance(part, StatePart):
         raise ProtocolError(f"row {row:03} contains a {type(part).__name__}")

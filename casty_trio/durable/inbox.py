@@ -12,6 +12,7 @@ from casty_trio.durable.actor_handle import ActorHandle
 from casty_trio.durable.outcome import Outcome
 from casty_trio.errors import (
     CastyError,
+    DecodeError,
     StateVersionError,
     UnknownTypeNameError,
 )
@@ -183,6 +184,9 @@ class ActorInbox:
             cause, message = split_context(self._decode_message(stored.message))
         except CastyError as error:
             cause, message = None, error
+        except Exception as error:  # noqa: BLE001 - otherwise, one row would make every read of this actor fail
+            cause = None
+            message = DecodeError(f"a stored message cannot be read: {describe_error(error)}")
         item = self._unhandled[stored.position] = StoredItem(self._start_handling, stored, message, cause)
         return item
 

@@ -10,6 +10,7 @@ import msgspec
 from casty_trio.actors.idempotency_keys import KEY_LIFETIME, AskKey, is_same_request, keyed_ask_id
 from casty_trio.actors.refs import ReplySlot, format_ask_id
 from casty_trio.errors import DecodeError, EncodeError, KeyReusedError, ReplyNotSentError, StateVersionError
+from casty_trio.serialization.protocol_messages import MALFORMED
 from casty_trio.stores.records import StoredReply
 
 if TYPE_CHECKING:
@@ -78,6 +79,6 @@ def repeat_reply(path: str, slot: ReplySlot, stored: bytes, codec: StateCodec) -
                 return True
             stored = keyed.reply
         slot.tell(codec.decode(stored))  # raises if the reply is empty
-    except (DecodeError, StateVersionError, msgspec.DecodeError):
+    except (DecodeError, StateVersionError, *MALFORMED):
         slot.fail(ReplyNotSentError(f"{path} has handled the message, but its reply was lost"))
     return True

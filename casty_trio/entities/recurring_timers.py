@@ -20,6 +20,7 @@ from casty_trio.durable.service import PersistenceService
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.messages import Call, Tick
 from casty_trio.entities.running_method import RunningMethod
+from casty_trio.errors import DecodeError
 from casty_trio.held_calls import hold
 from casty_trio.model.context import ActorContext
 from casty_trio.model.cron_and_intervals import (
@@ -139,7 +140,10 @@ class RecurringTimers:
         if name in method.ticks or method.deletes:
             return method.ticks.get(name)
         stored = self._inbox.timers.get(name + RECURRING)
-        tick: Tick | None = self._gateway.codec.decode_message(stored) if stored else None
+        try:
+            tick: Tick | None = self._gateway.codec.decode_message(stored) if stored else None
+        except DecodeError:  # a damaged timer never fires, so the method must be able to replace it
+            return None
         return tick
 
     def _now(self) -> float:

@@ -20,6 +20,7 @@ from casty_trio.model.address import ActorAddress
 from casty_trio.model.failures import shortened
 from casty_trio.monitoring.inspector_results import MessageDetail, Value
 from casty_trio.serialization import refs, state_codec
+from casty_trio.serialization.protocol_messages import MALFORMED
 from casty_trio.serialization.secret_values import ENCODED_KEY, MASK, SECRET_KEY
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.serialization.zoned_times import unpack_time
@@ -54,7 +55,7 @@ def plain_value(stored: bytes) -> dict[str, Any]:
         if name == CALL:
             value["arguments"] = {parameter: _decode(argument) for parameter, argument in value["arguments"].items()}
         return {"class": name, "version": version, "value": _as_json(value)}
-    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
+    except (*MALFORMED, TypeError, KeyError, AttributeError) as error:  # also a call that has another structure
         raise DecodeError(f"a stored state is damaged: {error}") from error
 
 
@@ -117,7 +118,7 @@ def call_text(call: Call) -> str:
 def _bounded_text(name: str, size: int, write: Callable[[], str]) -> str:
     try:
         text = write() if size <= MAX_DECODED * MAX_MESSAGE_LENGTH else f"{name} ({size} bytes)"
-    except (DecodeError, msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+    except (DecodeError, *MALFORMED):
         text = f"{name} (damaged)"
     return shortened(text, MAX_MESSAGE_LENGTH)
 

@@ -24,6 +24,7 @@ import msgspec
 from casty_trio.entities.messages import Call
 from casty_trio.env import Env
 from casty_trio.queues.queue_options import Queue, QueueInfo
+from casty_trio.serialization.protocol_messages import MALFORMED
 from casty_trio.serialization.state_codec import encode
 from casty_trio.serialization.type_names import message
 
@@ -163,7 +164,7 @@ def ticket_message(method: str, ticket: Ticket, declared: Limits | None = None) 
 def ticket_of(message: object) -> Ticket | None:
     """Extract the workflow's request for a place from a message to a queue; None if the message contains none."""
     if isinstance(message, Call) and "ticket" in message.arguments:
-        with suppress(msgspec.DecodeError):  # the message fails when it is handled
+        with suppress(*MALFORMED):  # the message fails when it is handled
             return msgspec.msgpack.decode(message.arguments["ticket"], type=Ticket)
     return None
 

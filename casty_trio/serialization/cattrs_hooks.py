@@ -34,7 +34,7 @@ from casty_trio.model.failures import escaped
 from casty_trio.model.immutable_collections import as_builtin
 from casty_trio.model.message_types import strip_annotation, union_of
 from casty_trio.model.ref import ActorRef
-from casty_trio.serialization.encoding_errors import name_of
+from casty_trio.serialization.encoding_errors import container_advice, name_of
 from casty_trio.serialization.pydantic_models import generic_origin, is_model, model_check, model_record, restore_model
 from casty_trio.serialization.type_inspection import (
     TypeInfo,
@@ -414,7 +414,10 @@ class CattrsHooks:
                 return self._directory.write_tagged(value)
             if (builtin := as_builtin(value)) is not value:
                 return write(builtin)
-            raise EncodeError(f"{name_of(cls)} is not a member of {info.annotation}: name the class itself in the union")
+            if str in writers and isinstance(value, str) and not isinstance(value, enum.Enum):
+                return write(str.__str__(value))
+            advice = container_advice(cls) or "name the class itself in the union"
+            raise EncodeError(f"{name_of(cls)} is not a member of {info.annotation}: {advice}")
 
         def read(pair: Pair) -> Any:
             name, body = pair
@@ -571,7 +574,9 @@ def _check_hashes(keys: list[Any]) -> list[Any]:
 def _expect(value: Any, info: TypeInfo, error: type[Exception]) -> Any:
     """Return ``value`` if it is an instance of ``info.cls``, and raise ``error`` otherwise."""
     if not _is_instance(value, info.cls):
-        raise error(f"expected {name_of(info.annotation)}, not {name_of(type(value))}")
+        problem = f"expected {name_of(info.annotation)}, not {name_of(type(value))}"
+        advice = container_advice(class_of(value))
+        raise error(f"{problem}: {advice}" if advice else problem)
     return value
 
 

@@ -29,8 +29,9 @@ from casty_trio.model.keyed_message import AskKey, KeyedMessage
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.traced_message import TracedMessage, bare_message, with_context
 from casty_trio.serialization.cattrs_hooks import CattrsHooks, custom_type_test, identity
+from casty_trio.serialization.container_subclasses import ContainerSearch
 from casty_trio.serialization.encoded_message import EncodedMessage
-from casty_trio.serialization.encoding_errors import name_of
+from casty_trio.serialization.encoding_errors import container_advice, name_of
 from casty_trio.serialization.fingerprints import fingerprint
 from casty_trio.serialization.memory_limit import MemoryLimit
 from casty_trio.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
@@ -110,6 +111,7 @@ class Codec:
         # A plain converter, because the one that cattrs has for msgspec is made for JSON: it turns bytes into base64.
         own = cattrs.Converter(detailed_validation=False) if converter is None else converter.copy()
         self._hooks = CattrsHooks(own, self._inspector, self)
+        self._containers = ContainerSearch(self._inspector)
         self.registry: TypeRegistry = TypeRegistry(self._inspector, self._prepare)
         self._has_converter = converter is not None
         self._admits: Callable[[type], bool] = self.registry.is_registered  # in the fields of any type, during `encode`
@@ -197,7 +199,7 @@ class Codec:
             check_size(message, lambda reason: EncodeError(f"{name_of(type(message))} cannot be encoded: {reason}"))
         before, self._write_ref = self._write_ref, write_ref
         try:
-            if entry.is_bounded and not entry.untagged:
+            if entry.is_bounded and not entry.untagged and not entry.has_containers:
                 body = entry.encode(message)
             else:
                 body = self._encode_checked(message, entry, stored)
@@ -310,11 +312,14 @@ class Codec:
             EncodeError: the class is not registered, and has no name from `message`.
         """
         cls = class_of(value)
-        if not self._admits(cls) and ActorRef not in cls.__mro__ and named_class(wire_name(cls)) is not cls:
-            raise EncodeError(
-                f"{name_of(cls)} is in a field of any type, and is not registered: name it with @message, "
-                "or in messages=[...] of a node or client"
-            )
+        if (
+            not self._admits(cls)
+            and ActorRef not in cls.__mro__
+            and named_class(wire_name(cls)) is not cls
+            and not self.registry.is_sent_as_str(cls)
+        ):
+            advice = container_advice(cls) or "name it with @message, or in messages=[...] of a node or client"
+            raise EncodeError(f"{name_of(cls)} is in a field of any type, and is not registered: {advice}")
         entry = self.registry.by_class.get(cls)
         if entry is None:
             entry = self.registry.register_undeclared(cls)
@@ -375,9 +380,10 @@ class Codec:
         try:
             self._note_untagged(entry)
             plain = entry.write(message)
-            if self._may_lose_class:
+            body = self._encoder.encode(plain)  # before the search, because it refuses a value that contains itself
+            if self._may_lose_class or (entry.has_containers and self._containers.finds_subclass(message)):
                 check_classes(message, self.recode(plain, entry.decode))
-            return self._encoder.encode(plain)
+            return body
         finally:
             self._admits, self._may_lose_class = before
 
@@ -403,7 +409,7 @@ class Codec:
         return name_of(cls)
 
     def _encode_other(self, value: Any) -> Any:
-        """Encode a value that msgspec does not support: a ref, a zoned time, or an immutable collection."""
+        """Encode a value that msgspec refuses: a ref, a zoned time, a subclass of `str`, or an immutable collection."""
         cls = class_of(value)
         if ActorRef in cls.__mro__:
             return Ext(*self._write_ref(value))
@@ -411,9 +417,12 @@ class Codec:
             return value.value
         if (builtin := as_builtin(value)) is not value:
             return builtin
+        if issubclass(cls, str):
+            return str.__str__(value)  # `str(value)` may return the subclass again
         if cls is CoroutineType:
             raise EncodeError(f"{value.__qualname__}(...) was never awaited: await it")
-        raise EncodeError(f"the type of its field does not allow a {name_of(cls)}: correct the value or the annotation")
+        advice = container_advice(cls) or "correct the value or the annotation"
+        raise EncodeError(f"the type of its field does not allow a {name_of(cls)}: {advice}")
 
     def _prepare(self, cls: type, annotation: Any) -> RegisteredType:
         """Create the functions that encode and decode the values of a class."""
@@ -423,7 +432,13 @@ class Codec:
         kinds = {info.kind for info in self._inspector.reach(annotation)}
         may_use_hooks = TypeKind.CUSTOM in kinds or (TypeKind.OPEN in kinds and self._has_converter)
         decode, is_bounded = self._hooks.body_reader(annotation), self._inspector.is_bounded(annotation)
-        return RegisteredType(cls, wire_name(cls), write, encode_value, decode, untagged, is_bounded, may_use_hooks)
+        # The library fills the typed fields of its own messages itself, and each call sends some of these messages.
+        # The classes that hold the program's values, such as the result of a step, belong to no submodule.
+        is_own = cls.__module__.startswith("casty_trio.") and TypeKind.OPEN not in kinds
+        has_containers = not is_own and self._containers.is_needed(annotation)
+        return RegisteredType(
+            cls, wire_name(cls), write, encode_value, decode, untagged, is_bounded, may_use_hooks, has_containers
+        )
 
 
 def _encode_keyed(key: AskKey, body: bytes) -> bytes:

@@ -10,6 +10,13 @@ from casty_trio.errors import UnsupportedTypeError
 MESSAGE_TYPE: Final = "a message type"
 """Replaces the name of a field in an error about a type that is the whole message."""
 
+_PLAIN_CONTAINERS: Final[dict[type, str]] = {
+    abc.Mapping: "dict",
+    abc.Set: "set",
+    abc.MutableSequence: "list",
+    tuple: "tuple",
+}
+
 
 def name_of(cls: Any, field: str | None = None) -> str:
     """Return the name of a class, or of one of its fields, for error messages."""
@@ -23,6 +30,19 @@ def unsupported_type(context: str, annotation: Any, reason: str) -> UnsupportedT
     ``context`` says where the type occurs, such as "Order.items".
     """
     return UnsupportedTypeError(f"{context}: {name_of(annotation)} cannot be sent: {reason}")
+
+
+def container_advice(cls: type) -> str:
+    """Return the remedy for a container that is not built in, such as a `Counter` or a `deque`; "" for other classes."""
+    if cls.__module__ == "builtins" or hasattr(cls, "_fields"):  # a named tuple can be sent under its own name
+        return ""
+    for base, plain in _PLAIN_CONTAINERS.items():
+        if issubclass(cls, base):
+            return (
+                f"use a plain {plain}, as in {plain}(value) or default_factory={plain}; to keep the class, name "
+                f"{cls.__name__} in the annotation, and pass converter= to the system, with both cattrs hooks for it"
+            )
+    return ""
 
 
 def reason_against(cls: Any) -> str:
@@ -41,7 +61,9 @@ def reason_against(cls: Any) -> str:
         )
     if not isinstance(cls, type):
         return "it is not a type"
-    return (
+    if issubclass(cls, str):
+        return "it would arrive as a plain str; annotate it as str, or pass converter= with both cattrs hooks for it"
+    return container_advice(cls) or (
         "it has no fields and no data class derives from it; make it a frozen dataclass, a pydantic 2 model, an attrs class "
         "or a msgspec.Struct, or pass converter= to the system, with both cattrs hooks for it; if only the actor itself "
         "gets it, annotate the field with Any and send it through ctx.adapter(...)"

@@ -19,6 +19,9 @@ T = TypeVar("T")
 StrictDecoder: TypeAlias = Callable[[memoryview | bytes], T]
 """Decodes bytes, or raises an error, in most cases `ProtocolError`."""
 
+MALFORMED: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+"""The errors of msgspec for malformed bytes, including invalid UTF-8 and endless nesting."""
+
 encode_message: Final = msgspec.msgpack.Encoder(enc_hook=str.__str__).encode
 """Encodes a protocol message. Names and ids in it may be of a subclass of `str`, such as `numpy.str_`."""
 
@@ -36,7 +39,7 @@ def strict_decoder(kind: Any, what: str, malformed: type[Exception] = ProtocolEr
     def unpack(body: memoryview | bytes) -> Any:
         try:
             return decode(body)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:  # also invalid UTF-8 and endless nesting
+        except MALFORMED as error:
             raise malformed(f"{what} is malformed: {error}") from error
 
     return unpack

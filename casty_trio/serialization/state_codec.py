@@ -23,8 +23,9 @@ from casty_trio.model.message_types import union_members
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.traced_message import bare_message, split_context, with_context
 from casty_trio.serialization.codec import Codec
-from casty_trio.serialization.encoding_errors import name_of
+from casty_trio.serialization.encoding_errors import container_advice, name_of
 from casty_trio.serialization.plain_values import decode_plain, encode_plain
+from casty_trio.serialization.protocol_messages import MALFORMED
 from casty_trio.serialization.refs import RefReader
 from casty_trio.serialization.type_inspection import class_of, runtime_class
 from casty_trio.serialization.type_names import Upcaster, named_class, upcasters_of, wire_name
@@ -52,8 +53,11 @@ _decode_message: Final = msgspec.msgpack.Decoder(StoredTracedMessage).decode
 
 
 def decode_row(stored: bytes) -> tuple[str, int, msgspec.Raw]:
-    """Return name, version and body of a stored value."""
-    value = _decode_value(stored)
+    """Return name, version and body of a stored value, or raise a `DecodeError` if the bytes are damaged."""
+    try:
+        value = _decode_value(stored)
+    except MALFORMED as error:
+        raise DecodeError(f"a stored state is damaged: {error}") from error
     return value.name, value.version, value.body
 
 
@@ -61,7 +65,7 @@ def stored_name(stored: bytes) -> str:
     """Return the wire name of the class of a stored value; empty if these bytes are no stored value."""
     try:
         return decode_row(stored)[0]
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except DecodeError:
         return ""
 
 
@@ -147,10 +151,10 @@ class StateCodec:
         """
         cls = type(cast("object", bare_message(value)))
         if not self.codec.registry.is_declared(cls) and named_class(wire_name(cls)) is not cls:
-            raise EncodeError(
-                f"{name_of(cls)} cannot be stored, because a restarted program would not know it: annotate the parameters "
-                'of the handlers with their classes, or name this one with @message("...")'
+            advice = container_advice(cls) or (
+                'annotate the parameters of the handlers with their classes, or name this one with @message("...")'
             )
+            raise EncodeError(f"{name_of(cls)} cannot be stored, because a restarted program would not know it: {advice}")
 
     def encode(self, value: object, *, check: bool = True) -> bytes:
         """Encode a state, an event or a message. With ``check``, it is also checked that it is the same when read again.
@@ -225,10 +229,7 @@ class StateCodec:
 
     def upcast(self, stored: bytes, expected: Any = None) -> tuple[str, bytes]:
         """Return the wire name and the body of a stored value, in the version of this program. See `decode` for errors."""
-        try:
-            name, version, body = decode_row(stored)
-        except (msgspec.MsgspecError, RecursionError) as error:
-            raise DecodeError(f"a stored state is damaged: {error}") from error
+        name, version, body = decode_row(stored)
         if expected is not None and self.codec.registry.class_named(name) is None:
             name = _name_after_move(name, expected)
         upcasters = self._upcasters(name)
@@ -238,7 +239,10 @@ class StateCodec:
                 "update this node before others store the new version, and never remove an upcaster"
             )
         if version <= len(upcasters):
-            fields = decode_plain(body)
+            try:
+                fields = decode_plain(body)
+            except (*MALFORMED, TypeError) as error:  # also a map as the key of a map
+                raise DecodeError(f"a stored state is damaged: {error}") from error
             for number, upcast in enumerate(upcasters[version - 1 :], version):
                 try:
                     fields = upcast(fields)
@@ -250,7 +254,12 @@ class StateCodec:
                     raise DecodeError(
                         f"{name}: the upcaster from version {number} to {number + 1} returned None: return the fields"
                     )
-            return name, encode_plain(fields)
+            try:
+                return name, encode_plain(fields)
+            except Exception as error:  # an upcaster may return anything
+                raise DecodeError(
+                    f"{name}: the result of its upcasters cannot be encoded: {describe_error(error)}"
+                ) from error
         return name, bytes(body)
 
     def _upcasters(self, name: str) -> tuple[Upcaster, ...]:

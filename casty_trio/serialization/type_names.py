@@ -33,8 +33,11 @@ SCALARS: tuple[type, ...] = (
 )
 """Classes without parts that msgspec encodes and decodes itself."""
 
+CONTAINERS: tuple[type, ...] = (list, dict, tuple, set, frozenset)
+"""The containers that msgspec encodes and decodes itself."""
+
 BUILTINS: dict[type, str] = {
-    **{cls: cls.__name__ for cls in (*SCALARS, list, dict, tuple, set, frozenset, ActorRef)},
+    **{cls: cls.__name__ for cls in (*SCALARS, *CONTAINERS, ActorRef)},
     type(None): "None",
 }
 """Classes that every codec knows, and their names."""

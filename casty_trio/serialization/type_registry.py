@@ -46,6 +46,7 @@ class RegisteredType(msgspec.Struct, frozen=True, eq=False):
         untagged: the data classes inside the values that are encoded without their class name.
         is_bounded: whether the class limits the depth of its values.
         may_use_hooks: whether values may contain parts that the user's hooks encode.
+        has_containers: whether values may contain containers that the program has created.
     """
 
     cls: type
@@ -56,6 +57,7 @@ class RegisteredType(msgspec.Struct, frozen=True, eq=False):
     untagged: frozenset[type]
     is_bounded: bool
     may_use_hooks: bool
+    has_containers: bool
 
 
 class TypeRegistry:
@@ -150,7 +152,11 @@ class TypeRegistry:
 
         A class that was only registered because one of its values was encoded does not count.
         """
-        return ActorRef in cls.__mro__ or (cls in self.by_class and cls not in self._undeclared)
+        return ActorRef in cls.__mro__ or (cls in self.by_class and cls not in self._undeclared) or self.is_sent_as_str(cls)
+
+    def is_sent_as_str(self, cls: type) -> bool:
+        """Whether a class derives from `str`, and has no encoding of its own, as an enum or a class with hooks has."""
+        return str in cls.__mro__ and not self.is_sendable(cls)
 
     def is_registered(self, cls: type) -> bool:
         return cls in self.by_class
@@ -165,6 +171,8 @@ class TypeRegistry:
         """Register a class at its first use, and return its entry."""
         if ActorRef in cls.__mro__:
             return self.by_class[ActorRef]
+        if self.is_sent_as_str(cls):
+            return self.by_class[str]
         self.register([cls])
         entry = self.by_class.get(cls)
         if entry is None:  # `object`, or a base class without fields

@@ -20,10 +20,10 @@ import msgspec
 from casty_trio.errors import EncodeError
 from casty_trio.model.immutable_collections import as_builtin
 from casty_trio.model.ref import ActorRef
-from casty_trio.serialization.encoding_errors import name_of
+from casty_trio.serialization.encoding_errors import container_advice, name_of
 from casty_trio.serialization.pydantic_models import UNSET, generic_origin, is_model, model_record
 from casty_trio.serialization.type_inspection import class_of
-from casty_trio.serialization.type_names import SCALARS
+from casty_trio.serialization.type_names import CONTAINERS, SCALARS
 
 MAX_DEPTH: Final = 128
 """Maximum number of levels in a value. Each object and each container is one level.
@@ -43,7 +43,7 @@ FREE_PARTS: Final = 1_000_000
 
 _SCALARS: Final = frozenset(SCALARS)
 _LEAVES: Final = (*SCALARS, enum.Enum)
-_CONTAINERS: Final = ((dict,), (list, tuple), (set, frozenset))
+_CONTAINER_KINDS: Final = ((dict,), (list, tuple), (set, frozenset))
 """Kinds of containers. A container may arrive as another one of its kind, as its annotation says."""
 
 Pair: TypeAlias = tuple[Any, Any]
@@ -90,7 +90,7 @@ def check_copy(value: object, copy: object, *, trust_equality: bool) -> None:
     if trust_equality and _is_equal(value, copy):
         return
     for place, part, copied in _differences(value, copy):
-        _check_class(place[0], part, copied)
+        _check_class(place, part, copied)
         raise EncodeError(
             f"{name_of(*place)} would not be the same after it is read again: correct the value or its annotation, or the "
             "converter hook or __post_init__ that changes it; pydantic models need no hooks"
@@ -98,7 +98,7 @@ def check_copy(value: object, copy: object, *, trust_equality: bool) -> None:
 
 
 def check_classes(value: object, copy: object) -> None:
-    """Check that the decoded copy of a value has the same data classes.
+    """Check that the decoded copy of a value has the same data classes, and the same subclasses of containers.
 
     Where a field has only one type, the name of the class is not encoded. An object of another class with the same fields
     would therefore arrive as an object of the annotated class.
@@ -107,7 +107,7 @@ def check_classes(value: object, copy: object) -> None:
         EncodeError: a part of the value has another class than its annotation.
     """
     for place, part, copied in _differences(value, copy):
-        _check_class(place[0], part, copied)
+        _check_class(place, part, copied)
 
 
 def all_parts(value: object) -> list[Any]:
@@ -126,13 +126,22 @@ def named_parts(value: object) -> dict[str, Any]:
     return {} if getter is None else getter(value)
 
 
-def _check_class(owner: type, part: object, copied: object) -> None:
+def _check_class(place: tuple[type, str | None], part: object, copied: object) -> None:
     cls, arrived = class_of(part), class_of(copied)
     if cls is not arrived and _fields_getter(cls) is not None:
         raise EncodeError(
-            f"{name_of(owner)} contains a {name_of(cls)}, which would arrive as a {name_of(arrived)}: correct "
+            f"{name_of(place[0])} contains a {name_of(cls)}, which would arrive as a {name_of(arrived)}: correct "
             "the annotation of its field"
         )
+    if _loses_container_class(cls, arrived):
+        advice = container_advice(cls) or "correct the annotation, or use tuple(value)"
+        raise EncodeError(
+            f"{name_of(*place)} contains a {name_of(cls)}, which would arrive as a {arrived.__name__}: {advice}"
+        )
+
+
+def _loses_container_class(cls: type, arrived: type) -> bool:
+    return cls is not arrived and cls not in CONTAINERS and issubclass(cls, CONTAINERS)
 
 
 def _differences(value: object, copy: object) -> Iterator[tuple[tuple[type, str | None], Any, Any]]:
@@ -166,7 +175,9 @@ def _pairs(part: Any, copied: Any) -> Iterable[Pair] | None:
     cls, arrived = class_of(part), class_of(copied)
     if ActorRef in cls.__mro__:
         return () if ActorRef in arrived.__mro__ else None
-    if not any(issubclass(cls, kind) and issubclass(arrived, kind) for kind in _CONTAINERS):
+    if _loses_container_class(cls, arrived):
+        return None
+    if not any(issubclass(cls, kind) and issubclass(arrived, kind) for kind in _CONTAINER_KINDS):
         return _pairs_of_objects(part, copied) if cls is arrived else None
     if issubclass(cls, list | tuple):
         return zip(part, copied, strict=True) if len(part) == len(copied) else None

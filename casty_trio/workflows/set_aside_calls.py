@@ -15,7 +15,9 @@ import anyio
 import msgspec
 
 from casty_trio.durable.store_calls import BATCH, StoreCalls, checked_list
+from casty_trio.errors import DecodeError
 from casty_trio.event_loop import current_time
+from casty_trio.serialization.protocol_messages import MALFORMED
 from casty_trio.serialization.state_codec import decode_row
 from casty_trio.stores.records import StoredMessage
 from casty_trio.workflows.journal import PREFIX_LENGTH
@@ -74,7 +76,7 @@ class SetAsideCalls:
             while page := await self._calls.retry(partial(read, after, BATCH)):
                 for stored in page:
                     after = stored.position
-                    with suppress(msgspec.MsgspecError):  # the message of a behaviour
+                    with suppress(DecodeError, *MALFORMED):  # a damaged message, or the message of a behaviour
                         call = msgspec.msgpack.decode(decode_row(stored.message)[2], type=_CallId)
                         positions.setdefault(call.id[:PREFIX_LENGTH], []).append(after)
             self._positions, self._expires = positions, current_time() + max(MAX_LIST_AGE, 10 * (current_time() - started))

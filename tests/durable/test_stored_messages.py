@@ -28,6 +28,7 @@ from casty_trio import (
     UsageError,
 )
 from casty_trio.durable import inbox, message_and_outbox_delivery, transaction
+from casty_trio.errors import DecodeError
 from casty_trio.monitoring.stored_values import plain_value
 from casty_trio.serialization import type_names
 from casty_trio.serialization.state_codec import encode
@@ -824,7 +825,38 @@ def test_nondurable_entity_gets_a_stored_message_once() -> None:
     simulate(scenario, 1)
 
 
-def test_unreadable_message_for_a_nondurable_entity_becomes_a_dead_letter() -> None:
+DAMAGED = {
+    "no array": b"damaged",
+    "too deep": b"\x93\xa3str\x01" + b"\x91" * 200_000 + b"\0",
+    "name is no UTF-8": b"\x93\xa1\xff\x01\xa0",
+    "body is no UTF-8": b"\x93\xa3str\x01\xa1\xff",
+    "old body is no UTF-8": b"\x93\xa3str\x00\xa1\xff",
+    "old body has a map as a key": b"\x93\xa3str\x00\x81\x80\x00",
+}
+
+
+@pytest.mark.usefixtures("short_back_off")
+@pytest.mark.parametrize("damage", DAMAGED)
+def test_message_that_cannot_be_decoded_is_set_aside(damage: str) -> None:
+    async def scenario(sim: Simulation) -> None:
+        node = Node(sim, diary(lambda ctx, entries, message: (*entries, message)))
+        await node.store_unannounced("ann", DAMAGED[damage], encode(("str", 1, "good")))
+        await node.run(sleep(30))
+        assert await node.read("ann") == ["good"]
+        [stored] = await node.store.set_aside(0, 10)
+        assert stored.message == DAMAGED[damage]
+
+    simulate(scenario, 1)
+
+
+@pytest.mark.parametrize("body", [0, {}, {"arguments": 0}])
+def test_call_with_another_structure_is_shown_as_damaged(body: object) -> None:
+    with pytest.raises(DecodeError, match="damaged"):
+        plain_value(encode(("casty_trio.Call", 1, body)))
+
+
+@pytest.mark.parametrize("damage", DAMAGED)
+def test_unreadable_message_for_a_nondurable_entity_becomes_a_dead_letter(damage: str) -> None:
     received: list[str] = []
 
     def entity(entity_id: str) -> Behavior[str]:
@@ -832,7 +864,7 @@ def test_unreadable_message_for_a_nondurable_entity_becomes_a_dead_letter() -> N
 
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, entity)
-        await node.store_unannounced("ann", b"damaged", encode(("str", 1, "good")))
+        await node.store_unannounced("ann", DAMAGED[damage], encode(("str", 1, "good")))
 
         async def check(system: ClusteredActorSystem) -> None:
             await anyio.sleep(5)
