@@ -24,7 +24,7 @@ from contextvars import ContextVar
 from functools import partial
 from ipaddress import ip_address
 from types import FrameType
-from typing import Protocol, TypeVar, cast
+from typing import ClassVar, Protocol, TypeVar, cast
 from weakref import WeakSet
 
 import anyio
@@ -57,8 +57,51 @@ def _refuse_copies() -> None:
         each.refuse_threads()
 
 
+class _ForkSignals:
+    """The fork hooks of `default_signals_in_forks`."""
+
+    numbers: ClassVar[list[int]] = []  # once for each open block
+    forking = threading.local()  # several threads may fork concurrently
+
+    @classmethod
+    def block(cls) -> None:
+        # Python would drop a signal that reaches the child before `reset`, and a pool would wait for this child forever.
+        numbers = set(cls.numbers)
+        cls.forking.blocked = numbers - signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+
+    @classmethod
+    def unblock(cls) -> None:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, cls.forking.blocked)
+
+    @classmethod
+    def reset(cls) -> None:
+        if cls.numbers:
+            signal.set_wakeup_fd(-1)  # the event loop of the parent would take the signals of the child for its own
+        for number in cls.numbers:
+            if callable(signal.getsignal(number)):  # an ignored signal stays ignored, as in a spawned process
+                signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
+        cls.numbers = []
+        cls.unblock()
+
+
+@contextmanager
+def default_signals_in_forks(numbers: Sequence[int] = (signal.SIGINT, signal.SIGTERM)) -> Generator[None]:
+    """Give the default handlers of these signals to each process that is forked during the block.
+
+    `multiprocessing` ends its processes with SIGTERM. An inherited handler would keep them alive, and stop the parent.
+    """
+    registered = _ForkSignals.numbers
+    registered.extend(numbers)
+    try:
+        yield
+    finally:
+        for number in numbers:
+            registered.remove(number)
+
+
 if hasattr(os, "register_at_fork"):  # not on Windows, which has no fork
     os.register_at_fork(after_in_child=_refuse_copies)
+    os.register_at_fork(before=_ForkSignals.block, after_in_parent=_ForkSignals.unblock, after_in_child=_ForkSignals.reset)
 
 UID_BITS = 48
 """Enough for unique random uids, and few enough for a signed 64-bit integer."""
@@ -334,6 +377,7 @@ def _receive_signals(numbers: Sequence[signal.Signals]) -> Generator[AsyncIterat
         receiver, sender = map(stack.enter_context, socket.socketpair())
         received = _ReceivedSignals(receiver, sender)
         stack.callback(received.close)
+        stack.enter_context(default_signals_in_forks(numbers))
         for number in numbers:
             previous = signal.signal(number, received.add)
             stack.callback(signal.signal, number, signal.SIG_DFL if previous is None else previous)

@@ -11,7 +11,7 @@ import anyio
 
 from casty_trio.event_loop import current_time, running_loop
 from casty_trio.logs import Log
-from casty_trio.model.failures import describe_error, ends_program, has_cancellation
+from casty_trio.model.failures import describe_error, ends_program, has_cancellation, leaf_errors
 
 OTHER_LOOP: Final = {
     "trio": (
@@ -49,6 +49,33 @@ def as_failure(error: BaseException) -> Exception | None:
     failure = RuntimeError(f"neither an Exception nor a cancellation of this task: {describe_error(error)}")
     failure.__cause__ = error
     return failure
+
+
+def replace_exit(error: BaseException) -> BaseException:
+    """Replace a `SystemExit` with a `RuntimeError`, also within a group. Any other exception is returned itself.
+
+    Steps and methods may call code that was written for a command line. Its ``sys.exit`` must not end the node.
+    """
+    if not any(isinstance(each, SystemExit) for each in leaf_errors(error)):
+        return error
+    if isinstance(error, BaseExceptionGroup):
+        group = cast("BaseExceptionGroup[BaseException]", error)
+        return group.derive([replace_exit(each) for each in group.exceptions])
+    failure = RuntimeError(f"the code has raised {error!r}: if this exit is no failure, catch SystemExit around the call")
+    failure.__cause__ = error
+    return failure
+
+
+@contextmanager
+def fail_on_exit() -> Generator[None]:
+    """Raise a `RuntimeError` in place of a `SystemExit` of the block; see `replace_exit`."""
+    try:
+        yield
+    except (SystemExit, BaseExceptionGroup) as error:
+        failure = replace_exit(error)
+        if failure is error:
+            raise
+        raise failure from error
 
 
 def _add_advice(error: Exception) -> None:

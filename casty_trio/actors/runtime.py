@@ -36,7 +36,7 @@ from casty_trio.actors.timeout_explainer import TimeoutExplainer
 from casty_trio.actors.tracing_switch import open_tracer
 from casty_trio.actors.tree_view import draw
 from casty_trio.actors.watchdog import Watchdog
-from casty_trio.env import Env, entered, running_thread
+from casty_trio.env import Env, default_signals_in_forks, entered, running_thread
 from casty_trio.errors import ActorStoppedError, SystemClosedError, UsageError
 from casty_trio.event_loop import EventLoop, current_time, open_nursery, running_loop
 from casty_trio.held_calls import leaving_methods_immediately, method_calls
@@ -164,7 +164,10 @@ class ActorRuntime(BaseRuntime):
                 self.start_service(self.gate.run, "gate")
             self._watchdog = Watchdog(self, None if self.persistence is None else self.persistence.attempts)
             try:
-                with open_tracer(self.all_settings.traces, self.env, lambda: self.node_id) as self.tracer:
+                with (
+                    default_signals_in_forks(),
+                    open_tracer(self.all_settings.traces, self.env, lambda: self.node_id) as self.tracer,
+                ):
                     yield
             finally:
                 self._close()

@@ -46,6 +46,7 @@ from casty_trio.errors import (
     UsageError,
 )
 from casty_trio.event_loop import WrappedCoroutine, new_isolated_task
+from casty_trio.failure_guards import replace_exit
 from casty_trio.held_calls import HeldMethodCalls, method_calls, start_holding, stop_holding
 from casty_trio.model.behavior import Behaviors, Sharded
 from casty_trio.model.context import ActorContext, Behavior
@@ -213,7 +214,7 @@ class MethodRunner(Runner):
             running = getattr(self._instance, invocation.method.name)(**invocation.arguments)
             run.result = await (WatchedMethod(running, run) if invocation.has_key else running)
         except BaseException as error:  # noqa: BLE001 - it becomes a part of the outcome
-            run.error = error
+            run.error = replace_exit(error)
         finally:
             run.is_open = False
 

@@ -17,7 +17,7 @@ import anyio
 
 from casty_trio.errors import UsageError
 from casty_trio.event_loop import IsolatedTask, current_time, new_isolated_task, open_nursery
-from casty_trio.failure_guards import split_failure
+from casty_trio.failure_guards import replace_exit, split_failure
 
 T = TypeVar("T")
 
@@ -201,7 +201,7 @@ class OpenResources:
                     if self.user is not None and self._opening is opening:
                         self.user.cancel()
         except BaseException as error:  # noqa: BLE001 - an `IsolatedTask` raises nothing
-            opening.failure = split_failure(error)[0]
+            opening.failure = split_failure(replace_exit(error))[0]
             if opening.failure is not None and opening.decided.is_set():
                 then = "while it closed" if opening.leave.is_set() else "and opens again for the next call"
                 self._log.error("a resource has failed %s", then, exc_info=opening.failure)

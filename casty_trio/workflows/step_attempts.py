@@ -38,7 +38,7 @@ from casty_trio.errors import RetryAfter, UsageError
 from casty_trio.event_loop import StopScope, allow_clean_up, current_time
 from casty_trio.event_loop.worker_threads import has_worker_thread
 from casty_trio.event_loop.workflow_loop import LoopMistake
-from casty_trio.failure_guards import catch_task_failures
+from casty_trio.failure_guards import catch_task_failures, fail_on_exit
 from casty_trio.held_calls import hold
 from casty_trio.model.failures import leaf_errors
 from casty_trio.model.traced_message import TraceContext
@@ -438,7 +438,8 @@ class StepAttempts:
         try:
             with StopScope(deadline), allow_clean_up():
                 try:
-                    return await function()
+                    with fail_on_exit():
+                        return await function()
                 except Exception as failure:
                     if attempt.work.is_async:
                         await close_broken_async_connections(failure)

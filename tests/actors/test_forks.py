@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import multiprocessing
+import signal
 import sys
 import warnings
 from collections.abc import Callable
@@ -238,3 +239,16 @@ async def test_store_is_closed_immediately_while_a_forked_process_has_copies_of_
     is_closed.set()
     await anyio.to_thread.run_sync(process.join)
     assert process.exitcode == 0
+
+
+async def test_forked_process_does_not_inherit_the_handler_of_the_program_for_sigterm() -> None:
+    with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGUSR1) as signals:
+        async with ActorSystem():
+            process = multiprocessing.get_context("fork").Process(target=signal.pause)
+            start(process)
+            process.terminate()
+            await anyio.to_thread.run_sync(process.join, 10)
+            process.kill()
+        signal.raise_signal(signal.SIGUSR1)
+        assert await anext(signals) == signal.SIGUSR1
+    assert process.exitcode == -signal.SIGTERM
