@@ -1,7 +1,7 @@
 """Releases the claims of durable actors that have stopped.
 
 A claim that was not released is the sign of a crash. The next owner then treats the first stored messages of the actor as
-repeated attempts; see `durable.poison_messages`.
+suspects; see `durable.poison_messages`.
 """
 
 from __future__ import annotations

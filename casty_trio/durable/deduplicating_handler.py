@@ -74,7 +74,7 @@ class MessageHandler:
         if type(message) is InDoubtMessage:
             return self._handle_in_doubt(message)
         item = self._inbox.current
-        if item is not None and self._inbox.is_repeated(item):
+        if item is not None and self._inbox.has_to_run_alone(item, all_suspects=self._actor.attempts.runs_last_attempt):
             return self._repeat_stored(item)
         slot = self._cell.current_ask
         ask_id = None if slot is None else slot.ask_id if slot.key is None else keyed_ask_id(self._actor.key, slot.key)

@@ -78,7 +78,9 @@ class DurableActor:
     ) -> None:
         self.cell: ActorCell[Any] = cell
         self.cell_handle: ActorHandle = ActorHandle(cell)
-        self.inbox: ActorInbox = ActorInbox(self.cell_handle, self._decode_stored, self._read_messages, on_newer)
+        self.inbox: ActorInbox = ActorInbox(
+            self.cell_handle, self._decode_stored, self._read_messages, on_newer, attempts.suspects
+        )
         self.key: Key = storage.key
         self.state: DurableState = storage.state
         self.changes: PendingCommits = changes

@@ -10,6 +10,7 @@ from casty_trio.actors.mailbox_items import MESSAGES_WAITING, StoredItem
 from casty_trio.actors.message_size import MessageLoad
 from casty_trio.durable.actor_handle import ActorHandle
 from casty_trio.durable.outcome import Outcome
+from casty_trio.durable.store_calls import BatchedCalls
 from casty_trio.errors import (
     CastyError,
     DecodeError,
@@ -58,6 +59,7 @@ class ActorInbox:
         decode: decodes a message.
         read: reads the actor's messages, up to the limit in its argument; see `StateStore.messages`.
         on_newer: called with the position of a stored message that only a newer version of the program can read.
+        suspects: records an attempt for the messages at the given positions; see `durable.poison_messages`.
 
     Attributes:
         current: the message that the actor handles now, if it comes from the store.
@@ -73,6 +75,7 @@ class ActorInbox:
         decode: Callable[[bytes], object],
         read: Callable[[int], Awaitable[list[StoredMessage]]],
         on_newer: Callable[[int, CastyError], None],
+        suspects: BatchedCalls[int, None],
     ) -> None:
         self.current: StoredItem | None = None
         self.timers: dict[str, bytes] = {}
@@ -81,9 +84,10 @@ class ActorInbox:
         self._decode_message = decode
         self._read = read
         self._on_newer = on_newer
+        self._suspects = suspects
         self._is_closed = False
         self._unhandled: dict[int, StoredItem] = {}  # in the mailbox or the stash, or unreadable here; by position
-        self._repeated: set[int] = set()  # positions of messages that may have been under way during a crash
+        self._repeated: set[int] = set()  # positions of messages that this owner has recorded as suspects
         self._repeats_left = 0  # how many more messages the previous owner may have handled without a commit
 
     def close(self) -> None:
@@ -97,20 +101,22 @@ class ActorInbox:
     def expect_repeats(self) -> None:
         """Mark the first batch of stored messages as suspects, because the previous owner has crashed.
 
-        One of them may have caused the crash. So each attempt to handle them is counted in the store.
+        One of them may have caused the crash. So `read` records an attempt for them in the store.
         """
         # That owner can have started only as many messages as an actor reads in one query.
         self._repeats_left = MAX_MESSAGES
 
     @property
     def has_repeats(self) -> bool:
-        """Whether messages are left that the previous owner may have been handling when it crashed."""
-        return bool(self._repeated or self._repeats_left)
+        """Whether the previous owner has crashed, and not all its messages are recorded as suspects yet."""
+        return self._repeats_left > 0
 
-    def is_repeated(self, item: StoredItem) -> bool:
-        """Whether a previous owner may have been handling this message when it crashed."""
+    def has_to_run_alone(self, item: StoredItem, *, all_suspects: bool) -> bool:
+        """Whether a previous owner has left a recorded attempt of this message. With ``all_suspects``, any owner counts."""
         stored: StoredMessage = item.stored
-        return (stored.position in self._repeated or stored.attempts > 0) and not stored.name.endswith(RECURRING)
+        if stored.position in self._repeated:
+            return all_suspects
+        return stored.attempts > 0 and not stored.name.endswith(RECURRING)
 
     def has(self, position: int) -> bool:
         """Whether the actor has read the stored message at ``position``, and has not handled it yet."""
@@ -128,6 +134,8 @@ class ActorInbox:
         self._actor.drop_read_requests()
         limit = MAX_MESSAGES + len(self._unhandled)
         found = await self._read(limit)
+        if self._repeats_left:
+            await self._record_suspects(found)
         self._restore_timers(found, is_complete=len(found) < limit)
         ready: list[StoredMessage] = []
         is_blocked, due = False, 0
@@ -135,8 +143,6 @@ class ActorInbox:
             if stored.is_future:
                 continue
             due += 1
-            if self._repeats_left:
-                self._repeated.add(stored.position)
             if stored.position in self._unhandled:
                 continue
             is_blocked = is_blocked or stored.is_blocking
@@ -150,6 +156,13 @@ class ActorInbox:
         if len(items) < len(ready) or (due >= limit and not is_blocked):
             items.append(MESSAGES_WAITING)
         self._actor.put_stored_messages(items)
+
+    async def _record_suspects(self, found: list[StoredMessage]) -> None:
+        positions = [
+            each.position for each in found if not (each.is_future or each.attempts or each.name.endswith(RECURRING))
+        ]
+        await self._suspects.get_all(positions)
+        self._repeated.update(positions)
 
     def _decode_first(self, messages: list[StoredMessage]) -> list[object]:
         """Decode and return as many of the first messages as the mailbox's memory limit allows.

@@ -5,8 +5,11 @@ end one node after the other. So the store counts the *attempts* to handle a mes
 Quorum queues of RabbitMQ have a similar limit of deliveries.
 
 - **A first attempt** is not recorded, so the usual case costs no further commit.
-- **A repeated attempt** is recorded before its handler runs, and the record is deleted afterwards. A node runs only one such
-  attempt at a time. So a crash counts against one message, and not against all that were under way.
+- **After a first crash,** the stored messages that may have been under way become *suspects*: one call of the store records
+  an attempt for all of them. They then run as usual, and their commits delete the records. Asks skip this stage.
+- **A repeated attempt** of an ask, or of a message with a record, is recorded before its handler runs, and the record is
+  deleted afterwards. A node runs only one such attempt at a time. So a crash counts against one message, and not against all
+  that were under way.
 - **An attempt that the watchdog finds blocking** is recorded by the thread of the watchdog, with the highest count. The
   record is deleted if the handler ends while the node still owns the actor.
 
@@ -28,6 +31,7 @@ import anyio
 
 from casty_trio.actors.refs import AskId, format_ask_id
 from casty_trio.durable.inbox import storable_error
+from casty_trio.durable.store_calls import BatchedCalls
 from casty_trio.event_loop import current_time
 from casty_trio.model.failures import describe_error
 from casty_trio.stores.records import StateClaim
@@ -80,10 +84,14 @@ class Attempts:
 
     Attributes:
         poison_messages: the number of messages that were set aside here.
+        suspects: records a first attempt for the stored messages at the given positions.
+        runs_last_attempt: whether a crash now would set a message aside. Suspects then have to wait for their turn, too.
     """
 
     def __init__(self, runtime: BaseRuntime, nursery: ServiceNursery, calls: StoreCalls) -> None:
         self.poison_messages: int = 0
+        self.suspects: BatchedCalls[int, None] = BatchedCalls(self._record_suspects, lambda position: position)
+        self.runs_last_attempt: bool = False
         self._runtime = runtime
         self._nursery = nursery
         self._calls = calls
@@ -119,8 +127,9 @@ class Attempts:
         await actor.wait_stored()  # otherwise, a crash would also repeat the earlier messages
         await self._turn.acquire()
         with ExitStack() as turn:
-            turn.callback(self._turn.release)
-            count = 1 + await self._count_crashes(message_id)
+            turn.callback(self._end_turn)
+            count = 1 + max(1, await self._count_crashes(message_id))  # the first count is for the attempt in a batch
+            self.runs_last_attempt = count == MAX_ATTEMPTS
             if count > MAX_ATTEMPTS:
                 await self._record(actor, message_id, count)
                 self.poison_messages += 1
@@ -145,6 +154,14 @@ class Attempts:
         record = partial(self._calls.store.record_attempts, claim, position, MAX_ATTEMPTS + 1, error)
         await self._calls.attempt("record_attempts", record)
         self.poison_messages += 1
+
+    def _end_turn(self) -> None:
+        self.runs_last_attempt = False
+        self._turn.release()
+
+    async def _record_suspects(self, positions: list[int]) -> list[None]:
+        await self._calls.attempt("suspect_messages", partial(self._calls.store.suspect_messages, positions))
+        return [None] * len(positions)
 
     async def _count_crashes(self, message_id: MessageId) -> int:
         if any(message_id == each for _, each in self._ending):  # this node has survived the recorded attempt

@@ -838,6 +838,10 @@ class PostgresStore(SqlStore):
     async def release(self, claims: Sequence[StateClaim]) -> None:
         await self._execute(RELEASE, *_columns(3, [(claim.kind, claim.entity_id, claim.number) for claim in claims]))
 
+    async def suspect_messages(self, positions: Sequence[int]) -> None:
+        statement = "UPDATE casty_message SET attempts = 1 WHERE position = ANY(?::bigint[]) AND attempts = 0 RETURNING 1"
+        await self._execute(statement, list(positions))
+
     async def messages(self, keys: Sequence[tuple[str, str]], limit: int) -> list[StoredMessage]:
         rows = await self._execute(MESSAGES, *_columns(2, keys), limit, 2 * limit)
         return in_order(rows, limit)

@@ -261,6 +261,10 @@ class SqliteTables(SqlStore):
     async def release(self, claims: Sequence[StateClaim]) -> None:
         await self._transaction(lambda database: _release(database, claims))
 
+    async def suspect_messages(self, positions: Sequence[int]) -> None:
+        statement = "UPDATE casty_message SET attempts = 1 WHERE position = ? AND attempts = 0"
+        await self._transaction(lambda database: database.executemany(statement, [(each,) for each in positions]).rowcount)
+
     async def covered_events(self, kind: str, ids: Sequence[str], limit: int) -> list[CoveredEvent]:
         given = [{"kind": kind, "id": entity_id, "limit": limit} for entity_id in ids]
 

@@ -45,9 +45,9 @@ from casty_trio.stores.state_index import (
 MAX_KEY_BYTES: Final = 1_000
 """The length of ids and tags in UTF-8. PostgreSQL has no index for strings of more than 2 704 bytes."""
 
-MAX_ATTEMPTS: Final = 2
-"""Recorded attempts that have not ended, after which a message is set aside; see `durable.poison_messages`. One would not
-be enough, because any crash may hit a healthy message."""
+MAX_ATTEMPTS: Final = 3
+"""Recorded attempts that have not ended, after which a message is set aside; see `durable.poison_messages`. The first runs
+in a batch, and two run alone. One of these would not be enough, because any crash may hit a healthy message."""
 
 MessageId: TypeAlias = int | str
 """The position of a stored message, or the id of an ask."""
@@ -313,6 +313,13 @@ class StateStore(MemberStore):
         """
 
     @abstractmethod
+    async def suspect_messages(self, positions: Sequence[int]) -> None:
+        """Record one attempt for each of these stored messages that has none, in one transaction.
+
+        This needs no claim, because it neither lowers a count nor sets a message aside.
+        """
+
+    @abstractmethod
     async def record_attempts(self, claim: StateClaim, message: MessageId, count: int, error: str = "") -> None:
         """Store how many attempts to handle a message have started and have not ended.
 
@@ -320,7 +327,7 @@ class StateStore(MemberStore):
             claim: the claim of the actor that handles the message. The call has no effect if the row has another cluster or
                 token. The number does not matter: the same owner may have started the actor again.
             message: the position of a stored message for this actor, or the id of an ask.
-            count: the number of attempts. A stored message with more than two is set aside.
+            count: the number of attempts. A stored message with more than three is set aside.
             error: the new `StoredMessage.error`, if the message is set aside.
         """
 

@@ -860,6 +860,10 @@ async def _check_attempts(one: StateStore, other: StateStore) -> None:
             for previous in (replace(bob, token=(0, 0)), replace(bob, cluster=2)):
                 await one.record_attempts(previous, message, 0 if count else 1)
             _expect(await other.attempts(message), count, "attempts() returns the last count of the current owner")
+    for count in (0, MAX_ATTEMPTS):
+        await one.record_attempts(bob, position, count)
+        await one.suspect_messages([position])
+        _expect(await other.attempts(position), max(1, count), "suspect_messages() records only a first attempt")
     _expect([each.attempts for each in await other.messages([key], 1)], [MAX_ATTEMPTS], "messages() returns the attempts")
     await one.record_attempts(bob, position, MAX_ATTEMPTS + 1, "reason")
     _expect(await other.messages([key], 1), [], "a message with too many attempts is set aside")

@@ -142,7 +142,7 @@ async def test_blocking_ask_costs_one_start(node: Node, how: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("how", "max_starts"), [("exit", 3), ("wait for input", 1)])
+@pytest.mark.parametrize(("how", "max_starts"), [("exit", 4), ("wait for input", 1)])
 async def test_poison_timer_is_listed_and_can_be_discarded(
     node: Node, how: str, max_starts: int, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -76,12 +76,18 @@ class ProcessStore(MemoryStore):
         self._database, self._identity, self._records = shared._database, shared._identity, records
         self._shared = shared  # it closes the database when nothing refers to it
         self.has_crashed = False
+        self.calls = 0
 
     async def _run(self, work: Callable[[Any], T]) -> T:
         await anyio.sleep(0.001)
         if self.has_crashed:
             await anyio.sleep_forever()
+        self.calls += 1
         return work(self._database)
+
+    async def suspect_messages(self, positions: Sequence[int]) -> None:
+        self._records.extend(positions)
+        await super().suspect_messages(positions)
 
     async def record_attempts(self, claim: StateClaim, message: MessageId, count: int, error: str = "") -> None:
         self._records.append(message)
@@ -205,7 +211,7 @@ async def ask(asker: ClusterClient | ClusteredActorSystem, entity_id: str, text:
 
 @pytest.mark.parametrize("nodes", long_after(1, [1, 3]))
 @pytest.mark.parametrize("is_running", [False, True])
-def test_stored_message_that_ends_its_node_is_set_aside_after_three_crashes(nodes: int, is_running: bool) -> None:
+def test_stored_message_that_ends_its_node_is_set_aside_after_four_crashes(nodes: int, is_running: bool) -> None:
     """D9: the messages around it take effect once and in order, and those of other entities are not blamed."""
 
     async def scenario(sim: Simulation) -> None:
@@ -217,7 +223,7 @@ def test_stored_message_that_ends_its_node_is_set_aside_after_three_crashes(node
             own = [("ann", text) for text in ("a", "b", "poison", "c", "d")]
             office.tell("sender", Forward((*others[:15], *own, *others[15:])))
             await anyio.sleep(200)
-            assert office.crashes == 3
+            assert office.crashes == 4
             assert await office.set_aside() == ["poison"]
             assert await office.notes("ann") == ["a", "b", "c", "d"]
             assert [await office.notes(entity_id) for entity_id, _ in others] == [["healthy"]] * len(others)
@@ -232,7 +238,7 @@ def test_poison_timer_is_reported_and_can_be_sent_again(caplog: pytest.LogCaptur
         async with open_office(sim) as office:
             office.tell("ann", Remind("poison", 5))
             await anyio.sleep(60)
-            assert office.crashes == 3
+            assert office.crashes == 4
             assert store_report(office.systems["n1"]).poison_messages == 1
             assert [each.message for each in office.dead_letters[-1]] == [Note("poison")]
             office.is_corrected = True
@@ -247,7 +253,7 @@ def test_poison_timer_is_reported_and_can_be_sent_again(caplog: pytest.LogCaptur
     assert "state retry STORE 1" in text
 
 
-def test_each_of_several_poison_messages_costs_at_most_three_crashes() -> None:
+def test_each_of_several_poison_messages_costs_at_most_four_crashes() -> None:
     """D9."""
 
     async def scenario(sim: Simulation) -> None:
@@ -255,7 +261,7 @@ def test_each_of_several_poison_messages_costs_at_most_three_crashes() -> None:
             notes = [(name, text) for name in ("ann", "bob", "cat") for text in ("a", "poison", "b", "poison")]
             office.tell("sender", Forward(tuple(notes)))
             await anyio.sleep(200)
-            assert office.crashes <= 3 * 6
+            assert office.crashes <= 4 * 6
             assert await office.set_aside() == ["poison"] * 6
             assert [await office.notes(name) for name in ("ann", "bob", "cat")] == [["a", "b"]] * 3
 
@@ -328,6 +334,27 @@ def test_message_that_fails_after_a_crash_is_no_poison() -> None:
             assert failed.attempts == 0
 
     simulate(scenario, 1)
+
+
+@pytest.mark.parametrize("entities", long_after(1, [4, 400]))
+def test_overdue_timers_take_at_most_twice_the_calls_of_the_store_after_a_crash(entities: int) -> None:
+    """D9."""
+    calls: dict[str, int] = {}
+
+    async def scenario(ending: str, sim: Simulation) -> None:
+        async with open_office(sim) as office:
+            for number in range(400):
+                office.tell(str(number % entities), Remind(str(number), 20))
+            await anyio.sleep(5)
+            if ending == "crash":
+                office.crash("n1")
+            await office.restart(pause=30)
+            calls[ending] = office._stores["n1"].calls
+            assert sum([len(await office.notes(str(number))) for number in range(entities)]) == 400
+
+    for ending in ("stop", "crash"):
+        simulate(partial(scenario, ending), 1)
+    assert calls["crash"] <= 2 * calls["stop"]
 
 
 def test_nothing_is_recorded_without_a_crash() -> None:

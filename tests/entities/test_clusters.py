@@ -176,7 +176,7 @@ def test_method_that_ends_its_node_after_an_await_is_set_aside(is_tell: bool, se
                 with pytest.raises(PoisonMessageError):
                     await ann.run(0)
                 await ann.write("later")
-            assert (await ann.read(), host.crashes) == (["first", "later"], 3)
+            assert (await ann.read(), host.crashes) == (["first", "later"], 4 if is_tell else 3)
 
     run(scenario)
 
