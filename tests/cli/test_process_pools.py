@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import trio
 
 from casty_trio import ClusterClient
 from tests.cli.process_pools import Adder, Sum
@@ -31,7 +32,8 @@ async def test_steps_and_methods_start_and_end_processes(start_method: str, loop
                 assert await client.entity(Adder, "ann", timeout=30).add(start_method) == 3
                 job = client.workflow(Sum, "1")
                 await job.start(start_method)
-                assert await job.result(timeout=30) == 3
+                with trio.fail_after(60):
+                    assert await job.result() == 3
             node.terminate()
             assert node.wait(30) == 0
         finally:

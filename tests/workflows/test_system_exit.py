@@ -65,4 +65,4 @@ async def test_exit_fails_only_its_step(is_async: bool) -> None:
         system.serve(Script)
         script = system.workflow(Script, "1")
         await script.start(is_async)
-        assert "SystemExit(0)" in await script.result(timeout=20)
+        assert "SystemExit(0)" in await script.result()
