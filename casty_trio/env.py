@@ -197,6 +197,10 @@ class Env(ABC):
         await anyio.lowlevel.checkpoint()
         return LOOPBACK
 
+    def max_open_files(self) -> int | None:
+        """Return how many files and sockets the process may have open; None if there is no limit."""
+        return None
+
     def variable(self, name: str) -> str | None:
         """Return the value of an environment variable; None if it is not set."""
         return None
@@ -279,6 +283,10 @@ class RealEnv(Env):
     async def own_address(self, servers: Sequence[str]) -> str:
         return await self.run_sync(partial(_own_address, servers)) if servers else LOOPBACK
 
+    def max_open_files(self) -> int | None:
+        limit = -1 if sys.platform == "win32" else os.sysconf("SC_OPEN_MAX")
+        return limit if limit > 0 else None
+
     def variable(self, name: str) -> str | None:
         return os.environ.get(name)
 
@@ -323,7 +331,7 @@ def socket_attribute(provider: anyio.TypedAttributeProvider, attribute: T) -> T 
         return provider.extra(attribute, None)
     except OSError:  # some systems do not know the own address of a connection that was reset
         return None
-    except AttributeError:  # uvloop drops the socket after a reset, and anyio then calls a method of None
+    except (AttributeError, ValueError):  # after a reset, the socket of uvloop is None, or has a negative descriptor
         return None
 
 

@@ -163,6 +163,7 @@ class AccessSettings(SettingsSection):
 
     Attributes:
         max_unauthenticated: maximum number of connections in their handshake. A further one replaces a random one.
+            They never get more than a quarter of the files that the process may open (``ulimit -n``).
         max_connections: number of accepted connections after which further clients are refused as ``busy``. Other nodes are
             always accepted.
         client_asks: maximum number of open asks of one client. Further ones fail with `OverloadedError`.

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import argparse
-import logging
-import socket  # noqa: TID251 - hypercorn takes the descriptor of a real socket
+import selectors
+import socket  # noqa: TID251 - the socket is opened before the event loop runs
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import anyio
+from anyio.abc import SocketListener
 
 from casty_trio.cli.cluster_options import address
 from casty_trio.env import LOOPBACK, Env
 from casty_trio.errors import SettingsError
-from casty_trio.logs import Log, library_logger
+from casty_trio.logs import Log, ThrottledLogger, library_logger
 from casty_trio.model.address import format_address
 from casty_trio.system import ClusteredActorSystem
 from casty_trio.validation import import_extra
@@ -26,9 +27,6 @@ TOKEN_VARIABLE: Final = "CASTY_HTTP_TOKEN"
 
 CLOSE_TIMEOUT: Final = 0.5
 """Seconds that open requests get after the end of the node."""
-
-RESTART_DELAY: Final = 0.1
-"""Seconds between a failure of the server and its next start."""
 
 LOOPBACK_OF: Final = {"0.0.0.0": LOOPBACK, "::": "::1"}
 """Browsers do not open the addresses that stand for all interfaces."""
@@ -68,7 +66,7 @@ class HttpServer:
         secrets: list[str],
     ) -> None:
         loop = "trio" if options.loop == "trio" else "asyncio"
-        self._hypercorn, self._worker = import_extra("admin", "hypercorn", f"hypercorn.{loop}")
+        (self._worker,) = import_extra("admin", f"hypercorn.{loop}.worker_context")
         from casty_trio.web import admin_app
 
         file: Path | None = options.http_token_file
@@ -79,12 +77,14 @@ class HttpServer:
         # With a function for the system, the app logs no link before it has an address.
         self._app = admin_app(lambda: system, token=token, actions=options.http_actions, is_ready=is_ready)
         self._address: tuple[str, int] = options.http
+        self._log = ThrottledLogger(log, env.now)
 
     def listen(self) -> socket.socket:
         """Open the socket. Requests wait there until `serve` runs."""
         family = socket.AF_INET6 if ":" in self._address[0] else socket.AF_INET
         try:
-            listener = socket.create_server(self._address, family=family)
+            # Connections in the backlog take no files. If it is full, a probe has to repeat its attempt after a second.
+            listener = socket.create_server(self._address, family=family, backlog=socket.SOMAXCONN)
         except OSError as error:
             raise SettingsError(f"--http cannot listen on {format_address(*self._address)}: {error.strerror}") from error
         self._address = listener.getsockname()[:2]
@@ -105,19 +105,15 @@ class HttpServer:
             announce(tokens.invitation(system, f"http://{format_address(LOOPBACK_OF.get(host, host), port)}/"))
 
     async def serve(self, listener: socket.socket, has_ended: anyio.Event) -> None:
-        """Serve HTTP requests until the event is set. A failure of the server does not end the node."""
-        while not has_ended.is_set():
-            try:
-                await self._worker.serve(self._app, self._config(listener), shutdown_trigger=has_ended.wait, mode="asgi")
-            except Exception:  # on Trio, an error in one connection ends the server
-                log.exception("the HTTP server has failed, and starts again")
-                await anyio.sleep(RESTART_DELAY)
+        """Serve HTTP requests until the event is set, and close the socket. An error ends only its own connection."""
+        from casty_trio.cli.http_connections import HttpConnections  # needs the extra
 
-    def _config(self, listener: socket.socket) -> Any:
-        config = self._hypercorn.Config()
-        config.bind = [f"fd://{listener.dup().detach()}"]  # hypercorn closes it
-        config.graceful_timeout = CLOSE_TIMEOUT
-        config.include_server_header = False
-        config.errorlog = logging.getLogger("hypercorn.error")
-        config.errorlog.setLevel(logging.WARNING)
-        return config
+        with selectors.DefaultSelector() as backlog:
+            backlog.register(listener, selectors.EVENT_READ)
+            connections = HttpConnections(self._app, self._worker.WorkerContext(max_requests=None), backlog, self._log)
+            async with await SocketListener.from_socket(listener) as source, anyio.create_task_group() as tasks:
+                async with anyio.create_task_group() as accepting:
+                    accepting.start_soon(connections.accept, source, tasks)
+                    await has_ended.wait()
+                    accepting.cancel_scope.cancel()
+                tasks.cancel_scope.deadline = anyio.current_time() + CLOSE_TIMEOUT

@@ -91,12 +91,18 @@ class AdmissionControl:
         settings: the limits.
         throttled_log: logs refusals.
         rng: selects the connection that a new one replaces.
+        max_open_files: the limit of the process, if it has one. Handshakes get at most a quarter of it.
     """
 
-    def __init__(self, settings: AccessSettings, throttled_log: ThrottledLogger, rng: random.Random) -> None:
+    def __init__(
+        self, settings: AccessSettings, throttled_log: ThrottledLogger, rng: random.Random, max_open_files: int | None
+    ) -> None:
         self.settings = settings
         self._throttled_log = throttled_log
         self._rng = rng
+        self._max_handshaking = settings.max_unauthenticated
+        if max_open_files is not None:  # strangers must leave files for the store, the peers and the program
+            self._max_handshaking = min(self._max_handshaking, max_open_files // 4)
         self._handshaking: dict[PendingConnection, None] = {}
         self._admitted: dict[PendingConnection, None] = {}
         self._accepted = 0
@@ -111,7 +117,7 @@ class AdmissionControl:
         If too many connections are in their handshake, a random one of them is cancelled.
         """
         connection = PendingConnection(stream)
-        if len(self._handshaking) >= self.settings.max_unauthenticated:
+        if len(self._handshaking) >= self._max_handshaking:
             # If new connections were refused instead, silent ones could keep everybody out.
             replaced = self._rng.choice(list(self._handshaking))
             del self._handshaking[replaced]

@@ -58,10 +58,11 @@ def is_running(pid: int) -> bool:
 class Node:
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         self.folder, self._stack = folder, stack
+        self.launcher: list[str] = []
         self.http = stack.enter_context(httpx.Client(trust_env=False, timeout=30))
 
     def start(self, *options: str, **variables: str) -> None:
-        command = [sys.executable, "-m", "casty_trio", "node", "--system=shop", *options]
+        command = [*self.launcher, sys.executable, "-m", "casty_trio", "node", "--system=shop", *options]
         variables |= {**os.environ, "FOLDER": str(self.folder)}
         with (self.folder / "log").open("w") as log:
             self.process = subprocess.Popen(command, cwd=Path(__file__).parents[2], stdout=log, stderr=log, env=variables)
