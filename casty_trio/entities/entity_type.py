@@ -5,6 +5,7 @@ from __future__ import annotations
 import dis
 import inspect
 from collections.abc import Iterator, Mapping
+from copy import deepcopy
 from functools import cached_property, lru_cache
 from types import CodeType, FunctionType, MethodType, NoneType
 from typing import Any, Final, TypeVar, get_args, get_origin
@@ -64,6 +65,7 @@ class Method:
             raise UsageError(f"{self.title}: arguments travel by name, so a method cannot have *args, **kwargs or /")
         self._positional = tuple(each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD)
         self._defaults = {each.name: each.default for each in parameters if each.default is not each.empty}
+        self._mutable_defaults = [name for name, default in self._defaults.items() if _is_mutable(default)]
         self._required = frozenset(each.name for each in parameters if each.default is each.empty)
         self.parameters: dict[str, AnnotationCodec] = {
             each.name: self._codec_of(function, each.name, codec) for each in parameters
@@ -121,7 +123,7 @@ class Method:
             raise InvalidCallError(f"{self} has got a wrong argument: {error}") from error
 
     def decode_arguments(self, arguments: Mapping[str, bytes], *, stored: bool) -> dict[str, Any]:
-        """Decode the arguments of a call, by name.
+        """Decode the arguments of a call, by name. Add a copy of each mutable default, which all calls would share.
 
         ``stored`` is whether the call comes from the store. Then no memory limit applies and no validators run.
 
@@ -140,6 +142,9 @@ class Method:
             }
             if may_be_too_large:
                 limit.check_value("the call", values)
+            for name in self._mutable_defaults:
+                if name not in values:
+                    values[name] = deepcopy(self._defaults[name])
             return values
         except DecodeError as error:
             raise InvalidCallError(f"{self} has got a wrong argument: {error}") from error
@@ -180,6 +185,15 @@ class Method:
 
     def __str__(self) -> str:
         return f"{self.title}({', '.join(self.parameters)})"
+
+
+def _is_mutable(value: object) -> bool:
+    """Whether a value has no hash. Other values, such as sentinels, have to keep their identity."""
+    try:
+        hash(value)
+    except TypeError:
+        return True
+    return False
 
 
 class EntityType:

@@ -34,7 +34,7 @@ from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.messages import Call, Refused, Reply, Returned, Tick, stored_reply
 from casty_trio.entities.nested_calls import NestedCalls
 from casty_trio.entities.recurring_timers import RecurringTimers
-from casty_trio.entities.resources import OpenResources
+from casty_trio.entities.resources import OpenResources, refuse_replaced
 from casty_trio.entities.running_method import RunningMethod, current_method
 from casty_trio.entities.state_reuse import is_contained
 from casty_trio.errors import (
@@ -206,13 +206,17 @@ class MethodRunner(Runner):
         run, task = invocation.run, running_task()
         current_method.set(run)
         method_calls.set(HeldMethodCalls(run.held, lambda: run.is_open and running_task() is task))
+        lent: dict[str, object] = {}
         try:
             if self._resources is not None:
                 if not self._resources.is_open:
                     await self._resources.open()
-                vars(self._instance).update(self._resources.attributes)
+                lent = self._resources.attributes()
+                vars(self._instance).update(lent)
             running = getattr(self._instance, invocation.method.name)(**invocation.arguments)
             run.result = await (WatchedMethod(running, run) if invocation.has_key else running)
+            if lent:
+                refuse_replaced(lent, self._instance, invocation.method.title)
         except BaseException as error:  # noqa: BLE001 - it becomes a part of the outcome
             run.error = replace_exit(error)
         finally:
@@ -306,11 +310,7 @@ class MethodRunner(Runner):
         has_new_state = run.has_assigned_state and run.state is not None
         if run.deletes_new_events or (run.events and not has_new_state):
             raise UsageError(f"{method.title} emits an event and deletes all events: use self.ctx.tell instead")
-        if (
-            run.has_used_state
-            and not run.has_assigned_state
-            and self._gateway.codec.try_encode(run.state) != run.deleted_state
-        ):
+        if not run.has_assigned_state and self._gateway.codec.try_encode(run.state) != run.deleted_state:
             raise UsageError(
                 f"{method.title} changes the old state after self.ctx.delete(), so the change would be lost: assign a new "
                 "state to self.state first, or call delete() last"

@@ -28,7 +28,8 @@ class resource(Generic[T]):  # noqa: N801 - a decorator, like `property`
     Decorate an async generator that yields once. It runs until its ``yield`` before the first method of a started entity.
     The attribute with its name then has the yielded value. The rest runs when the entity stops, and is cancelled after
     `ActorSettings.grace` seconds. The block may contain task groups. It stays open when a method fails.
-    Each call runs on a new object, so yield everything that the resource and the methods share.
+    Each call runs on a new object, so yield everything that the resource and the methods share. A method may change
+    the yielded object, but fails if it assigns another one to the attribute.
 
     Resources open in the order of their definition, so one can use an earlier one. They can use ``self.ctx.id`` and call
     entities, but cannot use ``self.state``. If opening fails, the call fails. If a resource fails later, the failure is
@@ -76,6 +77,16 @@ def resources_of(cls: type) -> dict[str, resource[Any]]:
     return {name: member for name, member in members.items() if isinstance(member, resource)}
 
 
+def refuse_replaced(lent: Mapping[str, object], instance: object, title: str) -> None:
+    """Raise a `UsageError` if the method ``title`` has replaced an attribute that its object has got from the resources."""
+    for name, value in lent.items():
+        if vars(instance).get(name) is not value:
+            raise UsageError(
+                f"{title} has replaced self.{name}, which belongs to a @resource, so the next call would get the old value: "
+                "let the resource yield a mutable object, and change that object in place"
+            )
+
+
 @dataclass(eq=False, slots=True)
 class Opening:
     """The state of an entity's resources, from one request to open them until they are closed.
@@ -84,11 +95,15 @@ class Opening:
         decided: is set when all are open, or one has failed.
         leave: is set when they have to close.
         entering: the cancel scope around the resource that is being opened.
+        attributes: the current attributes of the object that the resources get as ``self``.
+        constructed: the attributes that its constructor has set.
     """
 
     decided: anyio.Event = field(default_factory=anyio.Event)
     leave: anyio.Event = field(default_factory=anyio.Event)
     entering: anyio.CancelScope | None = None
+    attributes: dict[str, object] = field(default_factory=dict[str, object])
+    constructed: dict[str, object] = field(default_factory=dict[str, object])
     is_open: bool = False
     failure: BaseException | None = None
 
@@ -103,7 +118,6 @@ class OpenResources:
         grace: the seconds for which they may close.
 
     Attributes:
-        attributes: the values of the open resources, and the attributes that they have set before their ``yield``.
         user: the task of the latest method that awaits. It is cancelled if a resource fails, because it may wait for it.
     """
 
@@ -114,7 +128,6 @@ class OpenResources:
         log: logging.LoggerAdapter[logging.Logger],
         grace: float,
     ) -> None:
-        self.attributes: dict[str, object] = {}
         self.user: IsolatedTask | None = None
         self._resources = resources
         self._create_instance = create_instance
@@ -126,6 +139,13 @@ class OpenResources:
     @property
     def is_open(self) -> bool:
         return self._opening is not None and self._opening.is_open
+
+    def attributes(self) -> dict[str, object]:
+        """Return the values of the open resources, and the attributes that they have set so far."""
+        assert self._opening is not None
+        before = self._opening.constructed
+        current = self._opening.attributes
+        return {name: each for name, each in current.items() if name not in before or each is not before[name]}
 
     async def open(self) -> None:
         """Wait until `run` has opened all resources, or raise the failure of one."""
@@ -180,7 +200,8 @@ class OpenResources:
         try:
             instance = self._create_instance()
             attributes = vars(instance)
-            before = dict(attributes)
+            opening.attributes = attributes
+            opening.constructed = dict(attributes)
             async with AsyncExitStack() as blocks:
                 for name, each in self._resources.items():
                     if opening.leave.is_set():
@@ -189,15 +210,12 @@ class OpenResources:
                     opening.entering = blocks.enter_context(anyio.CancelScope())
                     blocks.callback(attributes.pop, name, None)
                     attributes[name] = await blocks.enter_async_context(each.open(instance))
-                self.attributes = {
-                    name: each for name, each in attributes.items() if name not in before or each is not before[name]
-                }
                 opening.entering, opening.is_open = None, not opening.leave.is_set()
                 opening.decided.set()
                 try:
                     await opening.leave.wait()
                 finally:
-                    opening.is_open, self.attributes = False, {}
+                    opening.is_open = False
                     if self.user is not None and self._opening is opening:
                         self.user.cancel()
         except BaseException as error:  # noqa: BLE001 - an `IsolatedTask` raises nothing
