@@ -26,6 +26,7 @@ PURE = [  # state machines and values; pyproject.toml lists them, too
     *(f"casty_trio/transport/{name}.py" for name in ("authentication", "crossing_dials", "frames", "messages")),
     "casty_trio/transport/handshake_and_session.py",
     *(f"casty_trio/cluster/{name}.py" for name in ("bootstrap", "failure_detector", "split_brain_strategies")),
+    "casty_trio/cluster/broken_links.py",
     *(f"casty_trio/cluster/{name}.py" for name in ("gossip", "membership_check", "membership_view", "messages")),
     *(f"casty_trio/data/{name}.py" for name in ("crdt_replica", "journal", "kind_conflicts")),
     "casty_trio/registry/registry.py",

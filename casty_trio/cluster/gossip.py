@@ -7,7 +7,7 @@ which members are unreachable, and which are down.
 
 Messages may be lost, repeated or late: nothing depends on a single one.
 
-A node dials only its seeds and the members in its view (`Gossip.addresses`). Any other address may belong to a stranger by
+A node dials only its seeds and current members (`Gossip.addresses`). Any other address may belong to a stranger by
 now: a node of another deployment with the same name and secret. There can be two clusters, or two parts of one:
 
 | The two have | They meet by | The one that yields |
@@ -102,10 +102,17 @@ class MemberRefuted(msgspec.Struct, frozen=True):
 
 
 class JoinRejected(msgspec.Struct, frozen=True):
-    """An effect: log that a member has refused to admit this node. This node keeps trying to join."""
+    """An effect: log why a member refuses this node, and dial `Gossip.addresses`. This node keeps trying to join."""
 
     address: Address
     reason: str
+
+
+class JoinBlocked(msgspec.Struct, frozen=True):
+    """An effect: report that the node ``joining`` is not admitted, because it cannot connect to ``member``."""
+
+    joining: Member
+    member: Member
 
 
 class MembershipEnded(msgspec.Struct, frozen=True):
@@ -122,7 +129,7 @@ class MembershipEnded(msgspec.Struct, frozen=True):
     moves: bool = False
 
 
-GossipEffect: TypeAlias = SendToAddress | ViewChanged | MemberRefuted | JoinRejected | MembershipEnded
+GossipEffect: TypeAlias = SendToAddress | ViewChanged | MemberRefuted | JoinRejected | JoinBlocked | MembershipEnded
 
 MEMBER_MESSAGES: Final = (GossipStatus, GossipView, JoinRefused)
 """The messages that a node handles even if it may have been removed."""
@@ -186,6 +193,7 @@ class Gossip:
         self._required = required
         self._moves = moves
         self._leaving = False
+        self._connect_to: tuple[Address, ...] = ()  # the members that the last `JoinRefused` has named
         founders = None if seeds is None else self._contacts
         found_after = now + MOVE_TIMEOUT + settings.contact_interval if moves else -math.inf
         self._bootstrap = Bootstrap(
@@ -206,7 +214,9 @@ class Gossip:
     @property
     def addresses(self) -> tuple[Address, ...]:
         """The addresses of the seeds and of the other members. This node keeps connections to them."""
-        members = [member.address for member in self.view.members] if self.view is not None else self._listed
+        members = (
+            [each.address for each in self.view.members] if self.view is not None else [*self._listed, *self._connect_to]
+        )
         return tuple(address for address in dict.fromkeys((*self._seeds, *members)) if address != self.me.address)
 
     @property
@@ -306,6 +316,15 @@ class Gossip:
         others = [each for each in self.view.observation(self.me.uid).unreachable if each[0] != uid]
         return self._update(now, self.view.with_observation(self.me.uid, others))
 
+    def report_disconnected(self, now: float, uids: Iterable[int]) -> list[GossipEffect]:
+        """Report all members to which this node has had no connection for a while."""
+        if self.view is None or self.ended:
+            return []
+        view = self.view.with_disconnected(self.me.uid, uids)
+        if not view.checks_links and membership_view.broken_links(view):
+            view = replace(view, checks_links=True)
+        return self._update(now, view) if view is not self.view else []
+
     def down(self, now: float, uids: Collection[int], why: str) -> list[GossipEffect]:
         """Declare members down. If this node is one of them, its membership ends."""
         if self.ended:
@@ -368,7 +387,8 @@ class Gossip:
                 return self._end(left=False, why=f"{sender.address[0]}:{sender.address[1]} reports that it was removed")
             case GossipView(view):
                 return self._enter(now, view) if view.member(self.me.uid) is not None else []
-            case JoinRefused(reason):
+            case JoinRefused(reason, connect_to):
+                self._connect_to = connect_to
                 return [JoinRejected(sender.address, reason)]
             case _:
                 return self._found_or_send(now, self._bootstrap.receive(now, sender.address, message))
@@ -406,11 +426,25 @@ class Gossip:
             for member in view.members:
                 if member.address == joining.address:  # its process has ended, because another one has its address
                     view = view.with_status(member.uid, MemberStatus.DOWN)
+            if refused := self._check_links(view, request):
+                return [*refused, *self._update(now, view)]
             roles = tuple(sorted(set(joining.roles)))
             member = replace(joining, roles=roles, status=MemberStatus.JOINING, up_number=0, counter=0)
             effects = self._update(now, replace(view.with_member(member), merges=view.merges + request.moves))
         # The reply is first, because the effects cause messages that only a member handles.
         return [send_to(sender, GossipView(self.view or view)), *effects]
+
+    def _check_links(self, view: MembershipView, request: Join) -> list[GossipEffect]:
+        """Return the effects that refuse a node because it lacks a connection to a member; none if it may join."""
+        exempt = {self.me.uid, *membership_view.unreachable_uids(view)}
+        needed = [member for member in view.members if member.status < MemberStatus.EXITING and member.uid not in exempt]
+        missing = [member for member in needed if member.address not in request.connected]
+        if not (view.checks_links and missing):
+            return []
+        failed = [member for member in missing if member.address in request.failed]
+        reason = f"its link to {failed[0]} is broken, and a member needs connections to all others" if failed else ""
+        refusal = JoinRefused(reason, tuple(member.address for member in needed))
+        return [send_to(request.member, refusal), *(JoinBlocked(request.member, member) for member in failed)]
 
     def _join_refusal(self, view: MembershipView, joining: Member) -> str | None:
         if len(view.members) >= membership_view.MAX_MEMBERS:

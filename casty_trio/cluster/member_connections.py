@@ -8,10 +8,11 @@ from typing import Any
 
 from casty_trio.actors.refs import WatchableRef
 from casty_trio.cluster import messages
-from casty_trio.cluster.membership_view import MembershipView
+from casty_trio.cluster.membership_view import MAX_MEMBERS, MembershipView
 from casty_trio.cluster.messages import (
     Address,
     GossipView,
+    Join,
 )
 from casty_trio.errors import LinkClosedError, LinkFullError, MessageTooLargeError
 from casty_trio.logs import ThrottledLogger
@@ -113,6 +114,14 @@ class MemberConnections:
         self.write_control(connection, (FrameKind.MEMBERSHIP, FrameKind.VIEW), body, "the list of members")
         self.sent_messages += 1
         self.sent_bytes += len(body)
+
+    def send_join(self, address: Address, uid: int, request: Join) -> None:
+        """Send a request to join, together with the current state of this node's connections."""
+        connected = [each for each in self._managed if self._peers.connection_to(each, 0) is not None]
+        failed = [each for each in self._managed if self.dial_error(each)]
+        self.send(
+            address, uid, Join(request.member, request.moves, tuple(connected[:MAX_MEMBERS]), tuple(failed[:MAX_MEMBERS]))
+        )
 
     def send_view(self, link: Link, view: MembershipView) -> None:
         """Send the view of this node over a connection that is only for an exchange of views."""

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from casty_trio.cluster.bootstrap import SurveyProgress
-from casty_trio.cluster.membership_view import MembershipView, converged, leader, unreachable_uids
+from casty_trio.cluster.membership_view import MAX_MEMBERS, MembershipView, converged, leader, unreachable_uids
 from casty_trio.cluster.messages import Address
 from casty_trio.logs import Log
 from casty_trio.model import events
@@ -104,6 +104,9 @@ REPORT_INTERVAL: Final = 5.0
 WARNING_INTERVAL: Final = 60.0
 """Seconds without a cluster after which the node logs a warning. The warning is repeated at this interval."""
 
+LINK_REMEMBERED_FOR: Final = 300.0
+"""Seconds for which a broken link is still reported after its last sign, so that operators see why a node is missing."""
+
 
 class MemberLog:
     """Logs the members as one node sees them, and the seeds that it waits for.
@@ -123,6 +126,7 @@ class MemberLog:
         self._reported: SurveyProgress | None = None
         self._leader = 0
         self._lookup_error = ""
+        self._broken_links: dict[tuple[str, str], float] = {}  # the time of the last sign by node ids, the oldest first
 
     # --- Before there is a cluster ------------------------------------------------------------------------------------
 
@@ -158,6 +162,24 @@ class MemberLog:
         text = f"{running} of {seeds.count} are running, and {seeds.needed} are needed to form a cluster"
         missing = [f"{host}:{port} ({self._dial_error((host, port)) or 'no reply'})" for host, port in seeds.missing]
         return f"{text}; missing: {', '.join(missing)}" if missing else text
+
+    # --- Broken links -------------------------------------------------------------------------------------------------
+
+    def link_broken(self, now: float, one: Member, other: Member) -> None:
+        """Record a sign that two nodes cannot connect to each other. A series of signs is logged once."""
+        one, other = sorted((one, other), key=lambda member: member.node_id)
+        link = one.node_id, other.node_id
+        if now - self._broken_links.pop(link, -math.inf) > WARNING_INTERVAL:
+            self._log.warning(
+                "the link between %s and %s is broken: check the firewalls and routes between them", one, other
+            )
+        self._broken_links[link] = now
+        if len(self._broken_links) > MAX_MEMBERS:
+            del self._broken_links[next(iter(self._broken_links))]
+
+    def recent_broken_links(self, now: float) -> list[tuple[str, str]]:
+        """The sorted node ids of each link that was broken in the last `LINK_REMEMBERED_FOR` seconds."""
+        return [link for link, at in self._broken_links.items() if now - at < LINK_REMEMBERED_FOR]
 
     # --- Changes of the members ---------------------------------------------------------------------------------------
 

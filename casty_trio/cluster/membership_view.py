@@ -62,11 +62,13 @@ class Observation(msgspec.Struct, frozen=True, array_like=True):
         uid: the observing member.
         version: grows with each change.
         unreachable: uid and counter of each unreachable member, sorted. A member refutes its entry by a higher counter.
+        disconnected: the uids of the members to which it has had no connection for a while, sorted; see `LinkWatcher`.
     """
 
     uid: int
     version: Count
     unreachable: tuple[tuple[int, Count], ...] = ()
+    disconnected: tuple[int, ...] = ()
 
 
 class SeenView(msgspec.Struct, frozen=True, array_like=True):
@@ -89,6 +91,8 @@ class MembershipView(msgspec.Struct, frozen=True, array_like=True):
         yields_to: the id of the larger cluster of the same name that replaces this one; 0 if there is none. The id is
             ``cluster`` if another part of the same cluster replaces this part.
         merges: grows whenever a node joins whose last cluster has yielded.
+        checks_links: whether a node has to connect to all reachable members before it may join. That delays each join, so
+            only the first broken link turns it on. It applies to all nodes: a removed one may return at another address.
     """
 
     cluster: Annotated[int, Meta(ge=1)]
@@ -98,6 +102,7 @@ class MembershipView(msgspec.Struct, frozen=True, array_like=True):
     seen: tuple[SeenView, ...] = ()
     yields_to: int = 0
     merges: Count = 0
+    checks_links: bool = False
 
     @property
     def removals(self) -> int:
@@ -142,7 +147,16 @@ class MembershipView(msgspec.Struct, frozen=True, array_like=True):
         old, new = self.observation(uid), tuple(sorted(unreachable))
         if old.unreachable == new:
             return self
-        observation = Observation(uid, old.version + 1, new)
+        observation = Observation(uid, old.version + 1, new, old.disconnected)
+        return msgspec.structs.replace(self, observations=_with(self.observations, observation))
+
+    def with_disconnected(self, uid: int, disconnected: Iterable[int]) -> MembershipView:
+        """Return a view with a new list of the members to which ``uid`` has no connection; ``self`` if it is unchanged."""
+        old = self.observation(uid)
+        new = tuple(sorted(disconnected))
+        if old.disconnected == new:
+            return self
+        observation = Observation(uid, old.version + 1, old.unreachable, new)
         return msgspec.structs.replace(self, observations=_with(self.observations, observation))
 
     def with_seen(self, uid: int, view_digest: int) -> MembershipView:
@@ -181,6 +195,7 @@ def merge(one: MembershipView, other: MembershipView) -> MembershipView:
             _merge_rows(one.seen, other.seen, _later),
             min(one.yields_to, other.yields_to) or max(one.yields_to, other.yields_to),
             max(one.merges, other.merges),
+            one.checks_links or other.checks_links,
         )
     )
     return one if merged == one else merged
@@ -242,6 +257,17 @@ def unreachable_pairs(view: MembershipView) -> tuple[tuple[int, int], ...]:
 def unreachable_uids(view: MembershipView) -> tuple[int, ...]:
     """The uids of the members that some member cannot reach, sorted."""
     return tuple(sorted({subject for _, subject in unreachable_pairs(view)}))
+
+
+def broken_links(view: MembershipView) -> list[tuple[Member, Member]]:
+    """The pairs of members that report each other as disconnected. Exiting and down members are left out."""
+    reports = {(each.uid, other) for each in view.observations for other in each.disconnected}
+    live = {member.uid: member for member in view.members if member.status < MemberStatus.EXITING}
+    return [
+        (live[one], live[other])
+        for one, other in sorted(reports)
+        if one < other and (other, one) in reports and one in live and other in live
+    ]
 
 
 def leader(view: MembershipView, own_uid: int) -> Member | None:

@@ -20,6 +20,8 @@ from casty_trio.serialization.protocol_messages import StrictDecoder, encode_mes
 Address: TypeAlias = tuple[str, int]
 """The host and port of a node."""
 
+Addresses: TypeAlias = Annotated[tuple[Address, ...], Meta(max_length=MAX_MEMBERS)]
+
 ClusterSize: TypeAlias = Annotated[int, Meta(ge=0, le=MAX_MEMBERS)]
 
 # --- Detecting failures -----------------------------------------------------------------------------------------------
@@ -100,16 +102,31 @@ class FoundingClaimReply(msgspec.Struct, frozen=True, array_like=True, tag=14):
 
 
 class Join(msgspec.Struct, frozen=True, array_like=True, tag=15):
-    """Requests to be admitted to the cluster. ``moves`` means that the sender's cluster has dissolved to join this one."""
+    """Requests to be admitted to the cluster.
+
+    Attributes:
+        member: the sender.
+        moves: whether the sender's cluster has dissolved to join this one.
+        connected: the nodes to which the sender has a connection.
+        failed: the nodes that the sender has dialled in vain.
+    """
 
     member: Member
     moves: bool = False
+    connected: Addresses = ()
+    failed: Addresses = ()
 
 
 class JoinRefused(msgspec.Struct, frozen=True, array_like=True, tag=16):
-    """The reply to `Join` if the node cannot be admitted."""
+    """The reply to `Join` if the node cannot be admitted.
+
+    Attributes:
+        reason: the error message; empty if the node only needs time to connect.
+        connect_to: the members to which the node needs connections.
+    """
 
     reason: Annotated[str, Meta(max_length=1_000)]
+    connect_to: Addresses = ()
 
 
 # --- Gossip -----------------------------------------------------------------------------------------------------------

@@ -5,6 +5,7 @@
 | `Gossip` | which cluster this node is in, and who its members are |
 | `FailureDetector` | which members this node cannot reach |
 | `SplitBrainResolver` | when unreachable members are declared down, and whether this node is still a member |
+| `LinkWatcher` | whether this node goes down because only its link to another member is broken |
 | `MemberConnections` | to which nodes this node stays connected |
 
 With a store, `StoreMembership` passes its table of members to `set_table`. `StoreContact` has the state that both share.
@@ -27,11 +28,13 @@ from msgspec.structs import astuple
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster import failure_detector, messages
+from casty_trio.cluster.broken_links import LinkWatcher
 from casty_trio.cluster.effects_and_timer import EffectQueue, WakeupTimer
 from casty_trio.cluster.failure_detector import FailureDetector
 from casty_trio.cluster.gossip import (
     Gossip,
     GossipEffect,
+    JoinBlocked,
     JoinRejected,
     MemberRefuted,
     MembershipEnded,
@@ -40,7 +43,7 @@ from casty_trio.cluster.gossip import (
 )
 from casty_trio.cluster.member_connections import MemberConnections
 from casty_trio.cluster.member_events import MemberLog, changes, state_of
-from casty_trio.cluster.membership_view import MembershipView
+from casty_trio.cluster.membership_view import MembershipView, broken_links
 from casty_trio.cluster.messages import (
     Address,
     CounterStandsStill,
@@ -161,6 +164,7 @@ class ClusterService:
         )
         self.gossip: Gossip
         self._detector: FailureDetector
+        self._links: LinkWatcher
         self._reported_removed_by: set[int] = set()  # members that refuse connections of this node as removed
         self._merges = 0
         self._versions = 0  # the versions of the view in earlier memberships, for the statistics
@@ -191,6 +195,7 @@ class ClusterService:
             self.self_node, self._seeds, previous, settings, rng, now, self._required, moves=moves, has_store=has_store
         )
         self._detector = FailureDetector(runtime.uid, self._detector_settings, rng)
+        self._links = LinkWatcher(runtime.uid, now, self._detector_settings.heartbeat)
         self.resolver.start(self.gossip, self._detector)
         self.log.start(now)
         self.connections.update(self.state, self.gossip.addresses)
@@ -346,6 +351,7 @@ class ClusterService:
         self._perform_all(self._detector.tick(now))
         self.gossip.reaches_store = self.store.has_recent_table(now)
         self.resolver.tick(now)
+        self._watch_links(now)
         self._perform_all(self.gossip.tick(now))
         if self.gossip.view is None and not self.gossip.ended and not self.store.has_store:
             self.log.waiting(now, self.gossip.survey_progress(now))
@@ -360,6 +366,29 @@ class ClusterService:
         self._notify()
         for callback in self.on_changed:
             callback()
+
+    # --- Broken links -------------------------------------------------------------------------------------------------
+
+    def _watch_links(self, now: float) -> None:
+        view = self.gossip.view
+        if view is None or self.gossip.ended:
+            return
+        for link in broken_links(view):
+            self.log.link_broken(now, *link)
+        disconnected = self._links.observe(now, view, lambda uid: self.connections.connection_to(uid) is not None)
+        why = self._links.why_down(view.with_disconnected(self.runtime.uid, disconnected))
+        if why and self.resolver.may_resolve_links(now):
+            self.down([self.runtime.uid], why)
+        else:
+            self._perform_all(self.gossip.report_disconnected(now, disconnected))
+
+    def broken_link_names(self) -> tuple[tuple[str, str], ...]:
+        """The node ids of each link that is broken between members, or has recently kept a node out of the cluster."""
+        view = self.gossip.view
+        current = [{one.node_id, other.node_id} for one, other in broken_links(view)] if view is not None else []
+        live = {member.node_id for member in self.members if member.status < MemberStatus.DOWN}
+        recent = self.log.recent_broken_links(self._now())
+        return tuple(link for link in recent if set(link) in current or not live.issuperset(link))
 
     # --- Membership check ---------------------------------------------------------------------------------------------
 
@@ -422,6 +451,8 @@ class ClusterService:
     def _perform(self, effect: Effect) -> None:  # noqa: C901 - one case for each effect
         now = self._now()
         match effect:
+            case SendToAddress(address, uid, messages.Join() as request):
+                self.connections.send_join(address, uid, request)
             case SendToAddress(address, uid, message):
                 self.connections.send(address, uid, message)
             case failure_detector.SendHeartbeat(uid, message):
@@ -432,9 +463,9 @@ class ClusterService:
             case MemberRefuted(uid):
                 self._detector.on_refuted(now, uid)
             case JoinRejected(address, reason):
-                self.node.throttled_log.warning(
-                    ("joining", *address), "%s:%d refuses to admit this node: %s", *address, reason
-                )
+                self._join_rejected(address, reason)
+            case JoinBlocked(joining, member):
+                self.log.link_broken(now, joining, member)
             case MembershipEnded():
                 self._end(effect)
             case failure_detector.SuspectMember(uid):
@@ -443,6 +474,11 @@ class ClusterService:
                 self._effects.run(self.gossip.trust(now, uid))
             case failure_detector.NodeLate(seconds):
                 self.resolver.on_late(now, seconds)
+
+    def _join_rejected(self, address: Address, reason: str) -> None:
+        self.connections.update(self.state, self.gossip.addresses)
+        if reason:
+            self.node.throttled_log.warning(("joining", *address), "%s:%d refuses to admit this node: %s", *address, reason)
 
     def _end(self, ended: MembershipEnded) -> None:
         self._effects.clear()

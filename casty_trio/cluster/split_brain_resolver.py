@@ -237,6 +237,12 @@ class SplitBrainResolver:
         """Return the unreachable members that this node wants to delete from the store, and its side of the partition."""
         return self._store.suspects(self._detector.acked_ping_sent_at, self._reply_valid_for)
 
+    def may_resolve_links(self, now: float) -> bool:
+        """Whether this node may go down for a broken link: not without a strategy, nor during an outage of the store."""
+        if self._store_decides:
+            return self._store.has_recent_table(now) or self._store.has_lost_store("")
+        return self._strategy is not None
+
     def _drop_outdated_suspects(self, now: float) -> None:
         if self._store.pending is not None and not self._downing.decided:
             self._store.pending = None

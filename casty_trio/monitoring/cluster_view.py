@@ -218,6 +218,7 @@ class ClusterView:
                 is_leader=member == state.leader,
                 report=None if part is None else part.report,
                 shards={} if part is None else part.shards,
+                broken_links=() if part is None else part.broken_links,
             )
 
         return ClusterDetail(self._runtime.name, self._runtime.node_id, tuple(map(in_detail, members)), parts.silent)

@@ -26,6 +26,7 @@ class MemberDetail(msgspec.Struct, frozen=True):
         is_leader: whether it carries out changes of the membership.
         report: its measurements; None if it did not reply.
         shards: the numbers of its shards, for each sharded type.
+        broken_links: the pairs of node ids that cannot connect to each other, as this member sees them.
     """
 
     node: str
@@ -36,6 +37,7 @@ class MemberDetail(msgspec.Struct, frozen=True):
     is_leader: bool = False
     report: NodeReport | None = None
     shards: dict[str, tuple[int, ...]] = {}
+    broken_links: tuple[tuple[str, str], ...] = ()
 
 
 class ClusterDetail(msgspec.Struct, frozen=True):

@@ -20,11 +20,12 @@ from casty_trio.open_sockets import sockets_at
 
 
 class MemberPart(msgspec.Struct, frozen=True):
-    """One node's reply to a query about the cluster: its metrics, its shards, and whether it has started to leave."""
+    """One node's reply to a query about the cluster: its metrics and shards, whether it leaves, and broken links."""
 
     report: NodeReport
     shards: dict[str, tuple[int, ...]]
     is_leaving: bool
+    broken_links: tuple[tuple[str, str], ...]
 
 
 class EntityPart(msgspec.Struct, frozen=True):
@@ -127,7 +128,9 @@ class NodeView:
             each.name: tuple(shard for shard, home in enumerate(each.homes) if home == own)
             for each in self._cluster.sharding.shard_types()
         }
-        return MemberPart(self._report(), shards, self._cluster.life_cycle.is_leaving)
+        return MemberPart(
+            self._report(), shards, self._cluster.life_cycle.is_leaving, self._cluster.cluster.broken_link_names()
+        )
 
     def _entity(self, shard_type: str, entity_id: str) -> EntityPart:
         sharding = self._cluster.sharding

@@ -56,6 +56,7 @@ class Problem(msgspec.Struct, frozen=True):
         "outside",
         "split",
         "store",
+        "link",
         "unreachable",
         "silent",
         "late",
@@ -209,6 +210,11 @@ def _of_members(cluster: ClusterDetail) -> Iterator[Problem]:
     ids = {each.report.cluster_id for each in cluster.members if each.report and each.report.cluster_id}
     if len(ids) > 1:
         yield Problem("split", cluster.name, "", f"has {len(ids)} cluster ids")
+    nodes = {member.node for member in cluster.members}
+    for link in sorted({link for member in cluster.members for link in member.broken_links}):
+        outside = [node for node in link if node not in nodes]
+        text = "cannot connect to each other" + (f", so the cluster continues without {outside[0]}" if outside else "")
+        yield Problem("link", " and ".join(link), "", text, is_severe=not outside)
     for member in cluster.members:
         if not member.is_reachable:
             yield Problem("unreachable", member.node, "", "does not reply to heartbeats")

@@ -184,18 +184,19 @@ def test_node_resumes_when_the_majority_replies_again() -> None:
 
 
 def test_node_reached_through_another_one_is_not_suspended_for_ever() -> None:
-    """S3: two nodes do not reach each other, but a third one reaches both, so no node is suspected or downed."""
+    """S3: two nodes do not reach each other, but a third one reaches both, so none is suspected. Then C13 applies."""
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, "n1", "n2", "n3") as nodes:
             await nodes.form("n1", "n2", "n3", "n4")
             nodes.split(["n1"], ["n2", "n3"])
             unconfirmed_seconds = 0
-            for _ in range(120):
-                await trio.sleep(1)
-                unconfirmed_seconds += member_of(nodes.systems["n1"]).is_unconfirmed()
+            with trio.fail_after(60):
+                while "n1" in nodes.systems:
+                    unconfirmed_seconds += member_of(nodes.systems["n1"]).is_unconfirmed()
+                    await trio.sleep(1)
             assert unconfirmed_seconds < 20
-            assert len(nodes.systems["n4"].members) == 4
+            await nodes.wait_formed("n2", "n3", "n4")
 
     simulate(scenario, 1)
 

@@ -860,6 +860,18 @@ MUTANTS = [
         ("TableWatcher.founding", "self.stands_still(row.uid)", "self._unchanged"),
     ),
     _mutant(
+        "C13-stays",
+        "both ends of a broken link stay members",
+        "cluster/test_broken_links.py::test_node_with_the_same_fault_at_another_address_is_not_admitted",
+        ("LinkWatcher.why_down", "rank(live[self._uid]) < max(map(rank, ends))", "True"),
+    ),
+    _mutant(
+        "C13-returns",
+        "a node joins although its link to a member is broken",
+        "cluster/test_broken_links.py::test_node_with_the_same_fault_at_another_address_is_not_admitted",
+        ("Gossip._check_links", "view.checks_links", "False"),
+    ),
+    _mutant(
         "C12-marked",
         "a marked node marks others",
         "sim/test_stored_members.py::test_isolated_node_marks_nobody",

@@ -66,7 +66,7 @@ class NoWrongDowning(Invariant):
     members.
 
     Leaving members have no vote. The declaration of a node that was itself isolated a moment ago does not count, because
-    it may be outdated.
+    it may be outdated. An end of a broken link may go down (C13).
 
     Parameters:
         memory: the seconds for which these conditions must have held: at least as long as it takes to withdraw a
@@ -85,11 +85,23 @@ class NoWrongDowning(Invariant):
         elif isinstance(event, MemberDowned) and event.member.uid not in self._leaving and not self._is_down(life):
             self._leaving.add(event.member.uid)
             downed = self.observer.living_as(event.member.uid)
-            if downed is not None and self._reaches_most(downed) and self._reaches_most(life):
+            if downed is None or self._has_broken_link(life, event.member.uid):
+                return
+            if self._reaches_most(downed) and self._reaches_most(life):
                 self.fail(
                     f"it learns that {downed.node}, uid {downed.runtime.uid}, is down, which is connected to most members",
                     life.node,
                 )
+
+    def _has_broken_link(self, life: Life, uid: int) -> bool:
+        """Whether a member has reported a running one as disconnected, and the network was really disturbed between them."""
+        view = member_of(system_of(life)).gossip.view
+        end = self.observer.living_as(uid)
+        if view is None or end is None:
+            return False
+        return any(
+            self.observer.living_as(other) and not self._reaches(end, other) for other in view.observation(uid).disconnected
+        )
 
     def _is_down(self, life: Life) -> bool:
         return system_of(life).self_node.status >= MemberStatus.DOWN
