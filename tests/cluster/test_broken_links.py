@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import httpx
 import pytest
 import trio
 
 from casty_trio import web
 from casty_trio.cluster.broken_links import LinkWatcher
+from casty_trio.cluster.gossip import Gossip
 from casty_trio.cluster.membership_view import MembershipView
 from casty_trio.errors import NodeDownedError
 from casty_trio.model.member import Member, MemberStatus
+from casty_trio.settings import ClusterSettings
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import Cluster, cluster
 
@@ -52,6 +56,11 @@ def test_pause_of_a_node_breaks_no_link() -> None:
 def test_unreachable_member_is_not_reported() -> None:
     view = view_with().with_observation(1, [(4, 0)])
     assert LinkWatcher(1, 0.0, max_step=60.0).observe(60.0, view, lambda uid: uid == 2) == [3]
+
+
+def test_node_in_no_cluster_reports_nothing() -> None:
+    gossip = Gossip(Member(1, "host", 1, "n1"), None, (), ClusterSettings(), Random(1), 0.0)
+    assert gossip.report_disconnected(0.0, [2]) == []
 
 
 async def break_link(nodes: Cluster) -> None:

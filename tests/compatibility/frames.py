@@ -109,10 +109,11 @@ VIEW = MembershipView(
     cluster=77,
     members=MEMBERS,
     removed=((10, 1),),
-    observations=(Observation(uid=11, version=2, unreachable=((12, 5),)),),
+    observations=(Observation(uid=11, version=2, unreachable=((12, 5),), disconnected=(12,)),),
     seen=(SeenView(uid=11, version=3, digest=99),),
     yields_to=78,
     merges=4,
+    checks_links=True,
 )
 add(
     "MEMBERSHIP",
@@ -124,8 +125,13 @@ add(
     cluster.SurveyReply(cluster=77, size=2, able=True, counts=False),
     cluster.FoundingClaim(number=1),
     cluster.FoundingClaimReply(number=1, granted=True),
-    cluster.Join(member=Member(uid=13, host="10.0.0.3", port=25522, node_id="three"), moves=True),
-    cluster.JoinRefused(reason="the id is in use"),
+    cluster.Join(
+        member=Member(uid=13, host="10.0.0.3", port=25522, node_id="three"),
+        moves=True,
+        connected=(("10.0.0.1", 25520),),
+        failed=(("10.0.0.2", 25521),),
+    ),
+    cluster.JoinRefused(reason="the id is in use", connect_to=(("10.0.0.2", 25521),)),
     cluster.GossipStatus(cluster=77, fingerprint=99),
     cluster.CounterStandsStill(),
     cluster.Replaced(),

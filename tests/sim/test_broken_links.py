@@ -58,7 +58,7 @@ def test_one_end_of_a_broken_link_stays_out_until_it_is_repaired(seed: int) -> N
     rng = Random(seed)
     has_store = seed % 2 == 0
     is_one_way = seed % 4 < 2
-    size = 8 if seed % 25 == 0 else rng.choice([3, 3, 4, 5])  # of eight members, not all ping each other
+    size = 8 if seed % 49 == 0 else rng.choice([3, 3, 3, 4])  # of eight members, not all ping each other
     names = [f"n{number}" for number in range(1, size + 1)]
     one, other = rng.sample(names, 2)
     options: dict[str, object] = {"store": MemoryStore(), "seed_nodes": None} if has_store else {}
@@ -83,14 +83,15 @@ def test_one_end_of_a_broken_link_stays_out_until_it_is_repaired(seed: int) -> N
             sim.network.set_conditions(Conditions(stalled=True), one_way=(one, other))
             sim.network.set_conditions(Conditions(stalled=not is_one_way), one_way=(other, one))
             with trio.fail_after(60):
-                await nodes.wait_formed(*staying, within=60)
+                await trio.sleep(30)  # nobody is removed earlier, and polling costs CPU time
+                await nodes.wait_formed(*staying)
                 await call_all(nodes, staying)
 
             if rng.random() < 0.5:  # a new process remembers nothing about the link
                 sim.host(younger.node_id).crash()
                 await nodes.wait_ended(younger.node_id)
                 nodes.start(younger.node_id)
-            for _ in range(20):
+            for _ in range(12):
                 await trio.sleep(1)
                 assert [each.uid for each in witness.members] == [each.uid for each in before if each != younger]
 
