@@ -7,8 +7,9 @@ up there. So `parse_dsn` refuses each string in which that may have happened, an
 
 from __future__ import annotations
 
+import inspect
 import re
-from contextlib import suppress
+from collections.abc import Callable
 from typing import Any, Final
 
 from casty_trio.errors import SettingsError
@@ -29,19 +30,99 @@ SECRET_KEYS: Final = frozenset({"password", "sslpassword", "oauth_client_secret"
 SCHEMA_KEY: Final = re.compile(r"(?:\A|(?<=[?&\s]))schema(?=\s*=)")
 
 UNUSED_KEY: Final = "fallback_application_name"
-"""The name that `split_schema` gives the option ``schema``, so that libpq accepts it.
-
-This parameter of libpq has no effect, because a store sets ``application_name``.
-"""
+"""The name that `split_schema` gives the option ``schema``, so that libpq accepts it."""
 
 HIDDEN: Final = "<hidden: it may contain a password>"
 
+EXAMPLES: Final = "dsn must be a connection string such as 'postgresql://user@host/database' or 'host=... dbname=...'"
+
 DSN_FORMS: Final = (
-    "dsn must be a connection string such as 'postgresql://user@host/database' or 'host=... dbname=...'. Check its port and "
+    f"{EXAMPLES}. Check its port and "
     "the names of its options. In a URL, percent-encode the special characters of each value: @ is %40, / is %2F, % is %25. "
     "In the other form, separate the options by spaces, and put values that are empty or have spaces in single quotes. Or "
     "leave out the password, and set PGPASSWORD. The string is not shown, because it may contain a password."
 )
+
+UNKNOWN_OPTION: Final = re.compile(r'invalid (?:URI query parameter:|connection option) "([\w.-]+)"')
+"""The error of libpq for an option that it does not have."""
+
+FOREIGN_OPTIONS: Final = {
+    "ssl": "write sslmode instead, as in sslmode=require",
+    "timeout": "write connect_timeout instead",
+    "database": "write dbname instead",
+    "currentSchema": "write schema instead",
+    "pgbouncer": "leave it out, because a pooler needs no option",
+    "statement_cache_size": "leave it out, because a pooler needs no option",
+    "prepared_statement_cache_size": "leave it out, because a pooler needs no option",
+}
+"""Options of other drivers, each with its remedy."""
+
+SERVER_SETTING: Final = re.compile(r"(?:\A|\s)(?:-c\s*|--)([\w.-]+)=((?:\\.|\S)*)")
+"""The name and value of a setting in libpq's ``options``."""
+
+FIXED_SETTINGS: Final = {
+    "array_nulls": "on",
+    "client_encoding": "utf-?8|unicode",
+    "datestyle": "iso.*",
+    "default_transaction_isolation": r"read\\ committed",
+    "enable_seqscan": "off",
+    "extra_float_digits": "[123]",
+    "jit": "off",
+    "lock_timeout": "2s|2000",
+    "plan_cache_mode": "force_generic_plan",
+    "statement_timeout": "10s|10000",
+    "synchronous_commit": "on|local|remote_.*",
+}
+"""The settings that `stores.postgres_connection` overrides, each with a pattern for the values that agree with it."""
+
+
+class ConnectionOptions:
+    """The checked options of a store or lease in PostgreSQL.
+
+    Attributes:
+        parameters: the options of the connection string, as arguments for ``psycopg.connect``.
+        schema: the schema that the argument or the connection string names, if any.
+        host_count: the number of hosts that libpq tries, each for ``connect_timeout`` seconds.
+
+    Raises:
+        SettingsError: the string cannot be read, or an option would have no effect.
+    """
+
+    def __init__(self, dsn: str, schema: str | None, password: Callable[[], str] | None) -> None:
+        parameters, schema = split_schema(dsn, schema)
+        _refuse_ignored_settings(parameters, schema)
+        if password is not None and (not callable(password) or inspect.iscoroutinefunction(password)):
+            raise SettingsError("password must be a function that returns the password, and not an async one")
+        if password is not None and "password" in parameters:
+            raise SettingsError("password= and the connection string both give a password: leave one of them out")
+        self.parameters: dict[str, Any] = parameters
+        self.schema: str | None = schema
+        self.host_count: int = 1 + (parameters.get("host") or parameters.get("hostaddr", "")).count(",")
+        self._password: Callable[[], object] | None = password
+
+    def for_new_connection(self, **defaults: object) -> dict[str, Any]:
+        """Return the arguments for ``psycopg.connect``. This calls the function for the password, which may block."""
+        arguments = {"autocommit": True, "client_encoding": "UTF8", **defaults, **self.parameters}
+        if self._password is not None:
+            password = self._password()
+            if not isinstance(password, str):
+                raise SettingsError(f"the function for the password must return a str, not {type(password).__name__}")
+            arguments["password"] = password
+        return arguments
+
+
+def _refuse_ignored_settings(parameters: dict[str, Any], schema: str | None) -> None:
+    settings = {
+        name.lower().replace("-", "_"): value for name, value in SERVER_SETTING.findall(parameters.get("options", ""))
+    }
+    for name, value in (*settings.items(), *parameters.items()):
+        if name in FIXED_SETTINGS and not re.fullmatch(FIXED_SETTINGS[name], value, re.IGNORECASE):
+            raise SettingsError(f"the connection string sets {name}, but casty_trio needs its own value: leave it out")
+    if "search_path" in settings and schema is None:  # systems that differ only in this path would share their tables
+        raise SettingsError(
+            "the connection string sets search_path, which does not choose the schema of casty_trio's tables: leave it "
+            "out, or name their schema with the option schema, as in schema=casty_trio"
+        )
 
 
 def is_dsn(text: str) -> bool:
@@ -69,33 +150,52 @@ def parse_dsn(dsn: str) -> dict[str, Any]:
     import psycopg
     from psycopg.conninfo import conninfo_to_dict
 
-    with suppress(psycopg.ProgrammingError, UnicodeError):  # they quote the string, so they must not become the context
-        parts: dict[str, Any] = conninfo_to_dict(SCHEME.sub("postgresql://", dsn))
-        if _is_unambiguous(dsn) and not any(_is_misplaced(key, value) for key, value in parts.items()):
-            return parts
-    raise SettingsError(DSN_FORMS)
+    problem = DSN_FORMS
+    if _is_unambiguous(dsn):
+        try:
+            parts: dict[str, Any] = conninfo_to_dict(SCHEME.sub("postgresql://", dsn))
+        except (psycopg.ProgrammingError, UnicodeError) as error:  # they quote the string, so they must not be the context
+            if (unknown := UNKNOWN_OPTION.match(str(error))) and _may_show_option(dsn, unknown[1]):
+                remedy = FOREIGN_OPTIONS.get(unknown[1], f"correct its name, or leave it out; {EXAMPLES}")
+                problem = f"the connection string has the option {unknown[1]!r}, which libpq does not have: {remedy}"
+        else:
+            if not any(_is_misplaced(key, value) for key, value in parts.items()):
+                return parts
+    raise SettingsError(problem)
 
 
-def split_schema(dsn: str, schema: str | None) -> tuple[str, str | None]:
-    """Take the option ``schema``, which libpq would reject, out of the connection string ``dsn``.
+def _may_show_option(dsn: str, name: str) -> bool:
+    """Whether an error may name an unknown option. After ``password=``, it may be the rest of a password without quotes."""
+    options = SCHEME.sub("", dsn).rpartition("@")[2] if SCHEME.match(dsn) else dsn
+    before, found, _ = options.rpartition(name)
+    return name in FOREIGN_OPTIONS or bool(found and "://" not in before and not PASSWORD_KEYWORD.search(before))
 
-    Returns a string that libpq accepts, and the name of the schema. If ``dsn`` has no such option, both arguments are
-    returned unchanged.
+
+def split_schema(dsn: str, schema: str | None) -> tuple[dict[str, Any], str | None]:
+    """Parse a connection string that may have the option ``schema``, which libpq would reject.
+
+    Returns the other parameters, and the schema that ``dsn`` or ``schema`` names.
 
     Raises:
-        SettingsError: the two schemas differ, or the name is not allowed.
+        SettingsError: the string cannot be read, the two schemas differ, or the name is not allowed.
     """
+    failure: SettingsError | None = None
     for key in SCHEMA_KEY.finditer(dsn):  # a match may also be part of a value, but then libpq does not report it
-        renamed = dsn[: key.start()] + UNUSED_KEY + dsn[key.end() :]
-        with suppress(SettingsError):
-            parts = parse_dsn(renamed)
-            if UNUSED_KEY in parts and not any(UNUSED_KEY in value for value in parts.values()):
-                break
-    else:
-        return dsn, _checked_schema(schema)
-    if schema not in (None, parts[UNUSED_KEY]):
-        raise SettingsError("schema= and the connection string name different schemas: leave one of them out")
-    return renamed, _checked_schema(parts[UNUSED_KEY])
+        try:
+            parts = parse_dsn(dsn[: key.start()] + UNUSED_KEY + dsn[key.end() :])
+        except SettingsError as error:
+            failure = error
+            continue
+        if UNUSED_KEY in parts and not any(UNUSED_KEY in value for value in parts.values()):
+            if UNUSED_KEY in dsn:
+                raise SettingsError(f"a connection string with schema cannot have {UNUSED_KEY}: write application_name")
+            named = parts.pop(UNUSED_KEY)
+            if schema not in (None, named):
+                raise SettingsError("schema= and the connection string name different schemas: leave one of them out")
+            return parts, _checked_schema(named)
+    if failure is not None:
+        raise failure
+    return parse_dsn(dsn), _checked_schema(schema)
 
 
 def _checked_schema(schema: object) -> str | None:

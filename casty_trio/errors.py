@@ -65,6 +65,7 @@ __all__ = [
     "StateVersionError",
     "StepFailedError",
     "StoreLayoutError",
+    "StoreLoginError",
     "StoreUnavailableError",
     "SystemClosedError",
     "UnknownActorError",
@@ -223,6 +224,10 @@ class SettingsError(UsageError, ValueError):
 
 class WrongStoreError(SettingsError):
     """The store belongs to a system with another name. The error has the command that renames it."""
+
+
+class StoreLoginError(SettingsError):
+    """The database refuses the password, or needs one. A system that has been connected before waits instead."""
 
 
 class EncodeError(UsageError, ValueError):

@@ -19,12 +19,13 @@ from urllib.parse import quote
 
 import msgspec
 
-from casty_trio.connection_strings import may_contain_password, parse_dsn
+from casty_trio.connection_strings import ConnectionOptions, may_contain_password
 from casty_trio.discovery import create_from_text
 from casty_trio.discovery.kubernetes import ACCOUNT, ApiResponse, KubernetesApi, create_tls_context, error_text
 from casty_trio.env import Env, RealEnv
 from casty_trio.errors import SettingsError
 from casty_trio.model.lease import Lease
+from casty_trio.postgres_schema import CREATE_SCHEMA, DEFAULT_SCHEMA
 from casty_trio.validation import check_given, check_instance, check_seconds, import_extra, refuse
 
 TTL: Final = 40.0
@@ -44,18 +45,17 @@ Its settings apply to one transaction only, so they do not affect other clients 
 """
 
 TABLE: Final = """
-SELECT pg_advisory_xact_lock(7215110332);
-CREATE TABLE IF NOT EXISTS casty_lease (name text PRIMARY KEY, holder text NOT NULL, until timestamptz NOT NULL);
+CREATE TABLE IF NOT EXISTS "{schema}".casty_lease (name text PRIMARY KEY, holder text NOT NULL, until timestamptz NOT NULL);
 """
 
 ACQUIRE: Final = """
-INSERT INTO casty_lease AS lease (name, holder, until) VALUES (%s, %s, now() + %s * interval '1 second')
+INSERT INTO "{schema}".casty_lease AS lease (name, holder, until) VALUES (%s, %s, now() + %s * interval '1 second')
 ON CONFLICT (name) DO UPDATE SET holder = excluded.holder, until = excluded.until
 WHERE lease.holder = excluded.holder OR lease.until < now()
 RETURNING holder
 """
 
-RELEASE: Final = "DELETE FROM casty_lease WHERE name = %s AND holder = %s RETURNING holder"
+RELEASE: Final = 'DELETE FROM "{schema}".casty_lease WHERE name = %s AND holder = %s RETURNING holder'
 
 
 def _check(name: str, ttl: float, env: Env | None) -> None:
@@ -74,6 +74,8 @@ class PostgresLease(Lease):
         name: name of the lease.
         dsn: connection string of libpq. By default, the variables ``PGHOST``, ``PGDATABASE`` and others say where the
             database is.
+        schema: schema of the table; ``casty_trio`` by default. The connection string may name it, too.
+        password: a function that returns the password. It is called in a thread for each call of the lease.
         ttl: seconds from the last renewal until the lease expires; see `EtcdLease`.
         env: runs the blocking calls; in threads by default.
 
@@ -84,14 +86,23 @@ class PostgresLease(Lease):
         >>> Behaviors.singleton(billing(), lease=leases.PostgresLease("billing", "postgresql://shop@db.internal/shop"))
     """
 
-    def __init__(self, name: str, dsn: str = "", *, ttl: float = TTL, env: Env | None = None) -> None:
+    def __init__(
+        self,
+        name: str,
+        dsn: str = "",
+        *,
+        schema: str | None = None,
+        password: Callable[[], str] | None = None,
+        ttl: float = TTL,
+        env: Env | None = None,
+    ) -> None:
         _check(name, ttl, env)
         check_given("dsn", dsn, str)
         self._name = name
         self.ttl: float = ttl
         self._env = env if env is not None else RealEnv()
         (self._psycopg,) = import_extra("postgres", "psycopg")
-        self._parameters = parse_dsn(dsn)
+        self._options = ConnectionOptions(dsn, schema, password)
 
     def __repr__(self) -> str:
         return f"PostgresLease({self._name!r})"  # the connection string may contain a password
@@ -107,18 +118,19 @@ class PostgresLease(Lease):
 
         This blocks, so it runs in a thread. After a cancellation, the timeouts end that thread within some seconds.
         """
-        limits = {
-            "connect_timeout": TIMEOUT // (1 + self._parameters.get("host", "").count(",")),  # each server gets its share
-            "tcp_user_timeout": 1000 * TIMEOUT,
-            "keepalives_idle": TIMEOUT,  # otherwise, the thread waits two hours for the reply of a failed machine
-            "keepalives_interval": 1,
-        }
-        with self._psycopg.connect(autocommit=True, **self._parameters | limits) as connection:
+        parameters = self._options.for_new_connection(
+            connect_timeout=max(1, TIMEOUT // self._options.host_count),  # each server gets its share
+            tcp_user_timeout=1000 * TIMEOUT,
+            keepalives_idle=TIMEOUT,  # otherwise, the thread waits two hours for the reply of a failed machine
+            keepalives_interval=1,
+        )
+        schema = self._options.schema or DEFAULT_SCHEMA
+        with self._psycopg.connect(**parameters) as connection:
             cursor = self._psycopg.ClientCursor(connection)  # other cursors cannot send several statements with arguments
             try:
-                cursor.execute(BEGIN + statement, arguments)
+                cursor.execute((BEGIN + statement).format(schema=schema), arguments)
             except self._psycopg.errors.UndefinedTable:
-                cursor.execute(BEGIN + TABLE + statement, arguments)
+                cursor.execute((BEGIN + CREATE_SCHEMA + TABLE + statement).format(schema=schema), arguments)
             while cursor.nextset():
                 pass
             return bool(cursor.fetchall())

@@ -142,6 +142,7 @@ class ActorSystem(System):
         Raises:
             WrongStoreError: the store belongs to a system with another name. If the store replies later, this error ends
                 the block.
+            StoreLoginError: the database refuses the password of the first connection. This may end the block, too.
             SystemClosedError: the system was started before. Create a new one.
         """
         life = in_own_task(self._live(), f"{self.name} (host)")
@@ -615,6 +616,7 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
             OSError: the address is in use, or does not belong to this machine. Without ``host``, also if the server of the
                 store is unknown.
             WrongStoreError: see `ActorSystem`.
+            StoreLoginError: see `ActorSystem`.
             WaitTimeoutError: fewer than ``required_quorum`` members were up in time. The node has left the cluster again.
             SystemClosedError: the system was started before. Create a new one.
         """

@@ -209,6 +209,7 @@ class ClusterClient(ScheduleAccess, Asker):
             HandshakeError: all contact points refuse this client permanently, for example because of another system name,
                 protocol version or secret. It is the error of the first one; the errors of the others are its notes.
             WrongStoreError: ``store`` belongs to a system with another name.
+            StoreLoginError: the database of ``store`` refuses the password.
             SystemClosedError: the client has connected before, or is just connecting. Create a new one.
         """
         self._parts.runtime.enter()

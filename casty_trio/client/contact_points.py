@@ -18,7 +18,14 @@ import anyio
 
 from casty_trio.client.runtime import ClientRuntime
 from casty_trio.discovery.lookups import Lookup, ask_once
-from casty_trio.errors import ConnectError, DiscoveryError, HandshakeError, ReconnectTimeoutError, WrongStoreError
+from casty_trio.errors import (
+    ConnectError,
+    DiscoveryError,
+    HandshakeError,
+    ReconnectTimeoutError,
+    StoreLoginError,
+    WrongStoreError,
+)
 from casty_trio.logs import Log, ThrottledLogger, library_logger
 from casty_trio.model.address import format_address
 from casty_trio.model.events import ContactPointAdded, ContactPointRemoved, ContactPoints, TopologySnapshot
@@ -259,7 +266,8 @@ class ContactFinder:
     async def _discover(self, discovery: Lookup, errors: dict[str, Exception], *, is_first: bool) -> bool:
         """Update the contact points from the discovery, and return whether it has found a node.
 
-        A failure is put into ``errors``. During the client's first connect (``is_first``), a `WrongStoreError` is raised.
+        A failure is put into ``errors``. During the client's first connect (``is_first``), a `WrongStoreError` or a
+        `StoreLoginError` is raised.
         """
         timeout = self._settings.discovery_timeout
         errors.setdefault("discovery", DiscoveryError("it has not replied"))
@@ -272,7 +280,7 @@ class ContactFinder:
                     return True
                 error = DiscoveryError("it named nobody")
         except DiscoveryError as failure:
-            if is_first and isinstance(failure.__cause__, WrongStoreError):  # waiting does not help
+            if is_first and isinstance(failure.__cause__, WrongStoreError | StoreLoginError):  # waiting does not help
                 raise failure.__cause__ from None
             error = failure
         errors["discovery"] = error

@@ -23,7 +23,7 @@ from outcome import Error, Outcome, Value
 
 from casty_trio.actors.tracing_switch import untraced
 from casty_trio.durable.due_times import with_due_times
-from casty_trio.errors import StaleOwnerError, StoreUnavailableError, SystemClosedError, WrongStoreError
+from casty_trio.errors import StaleOwnerError, StoreLoginError, StoreUnavailableError, SystemClosedError, WrongStoreError
 from casty_trio.event_loop import ParkingLot, current_time
 from casty_trio.failure_guards import catch_failures
 from casty_trio.logs import ThrottledLogger
@@ -264,7 +264,7 @@ class StoreCalls:
         self._connected = self._closed = False
         self._connecting = anyio.Lock()
         self._has_tried = anyio.Event()  # set when the first attempt to connect has ended
-        self._wrong_store: WrongStoreError | None = None
+        self._wrong_store: WrongStoreError | StoreLoginError | None = None
         self._is_wrong_store = anyio.Event()
         self._problem = ""  # the reason of the last failure, until the store is reported as available again
         self._failed_at = 0.0  # the start of the first of several calls that have failed
@@ -388,6 +388,10 @@ class StoreCalls:
                         )
                     await self.check_system()
                     self._store_id, self._connected = store_id, True
+            except StoreLoginError as error:
+                if not self._store_id:  # later, a rotation of the password must not end all nodes together
+                    self._end_system(error)
+                raise
             finally:
                 self._has_tried.set()
 
@@ -403,7 +407,10 @@ class StoreCalls:
 
     def refuse_store(self, owner: str) -> None:
         """Record that the store belongs to the system ``owner``: further calls fail, and `end_on_wrong_store` raises."""
-        self._wrong_store = wrong_store_error(self.store, owner, self._runtime.name)
+        self._end_system(wrong_store_error(self.store, owner, self._runtime.name))
+
+    def _end_system(self, error: WrongStoreError | StoreLoginError) -> None:
+        self._wrong_store = error
         self._connected, self._is_quiet = False, True  # the system ends with the error, so the log need not repeat it
         self._is_wrong_store.set()
 
@@ -412,6 +419,7 @@ class StoreCalls:
 
         Raises:
             WrongStoreError: the store belongs to another system.
+            StoreLoginError: the store refuses the password of the first connection.
         """
         with anyio.move_on_after(START_TIMEOUT):
             await self._has_tried.wait()
@@ -419,7 +427,7 @@ class StoreCalls:
             raise self._wrong_store
 
     async def end_on_wrong_store(self) -> None:
-        """Raise a `WrongStoreError` if the store turns out later to belong to another system."""
+        """Raise the errors of `wait_for_first_attempt` if they occur after the start."""
         await self._is_wrong_store.wait()
         await self.wait_for_first_attempt()
 

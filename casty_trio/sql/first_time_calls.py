@@ -1,7 +1,7 @@
 """`first_time`: records a call in the user's transaction, so that a repeated step or method changes the user's tables once.
 
 The table is in the user's database, which need not be that of the store. The first use creates it. Nothing about it is
-cached, because a rollback removes it again, and the next session may belong to another database or schema.
+cached, because a rollback removes it again, and the next session may belong to another database.
 """
 
 from __future__ import annotations
@@ -12,30 +12,37 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from casty_trio.errors import StoreLayoutError, UsageError
+from casty_trio.postgres_schema import CREATE_SCHEMA
 from casty_trio.sql.drivers import Driver, async_driver, run_to_end, sync_driver
 from casty_trio.stores.state_store import MAX_KEY_BYTES, is_storable
 from casty_trio.validation import refuse
 
 T = TypeVar("T")
 
-TABLE: Final = "casty_first_time"
+# Not the schema of the store: the role of the session may have no rights there. And while an open transaction creates that
+# schema, an outbox in the same transaction could not create its table.
+SCHEMA: Final = "casty_calls"
+
+TABLE: Final = {"postgresql": f"{SCHEMA}.casty_first_time", "sqlite": "casty_first_time"}
 
 COLUMNS: Final = "call_id text PRIMARY KEY, recorded_at timestamptz NOT NULL DEFAULT CURRENT_TIMESTAMP"
 
-CREATE: Final = f"CREATE TABLE IF NOT EXISTS {TABLE} ({COLUMNS})"
+CREATE: Final = f"CREATE TABLE IF NOT EXISTS {{table}} ({COLUMNS})"
 
-FIND: Final = f"SELECT to_regclass('{TABLE}') IS NOT NULL, has_schema_privilege(current_schema(), 'CREATE')"
-
-LOCK: Final = "SELECT 1 FROM pg_advisory_xact_lock(7215110332)"
-"""Waits for another transaction that creates the table. ``IF NOT EXISTS`` alone would fail when that one commits."""
+FIND: Final = f"""
+SELECT to_regclass('{TABLE["postgresql"]}') IS NOT NULL, coalesce(
+    has_schema_privilege(to_regnamespace('{SCHEMA}'), 'CREATE'), has_database_privilege(current_database(), 'CREATE')
+)
+"""
+"""Whether the table exists, and whether the role may create it."""
 
 # Without ON CONFLICT, a violated constraint would abort the transaction on PostgreSQL.
-RECORD: Final = f"INSERT INTO {TABLE} (call_id) VALUES (:call_id) ON CONFLICT DO NOTHING RETURNING 1"
+RECORD: Final = "INSERT INTO {table} (call_id) VALUES (:call_id) ON CONFLICT DO NOTHING RETURNING 1"
 """Inserts the id of a call, and returns a row only if the id is new. It waits for an open transaction with the same id."""
 
 PRUNE: Final = {
-    "postgresql": f"DELETE FROM {TABLE} WHERE recorded_at < now() - make_interval(secs => :seconds)",
-    "sqlite": f"DELETE FROM {TABLE} WHERE julianday(recorded_at) < julianday('now') - :seconds / 86400",
+    "postgresql": "DELETE FROM {table} WHERE recorded_at < now() - make_interval(secs => :seconds)",
+    "sqlite": "DELETE FROM {table} WHERE julianday(recorded_at) < julianday('now') - :seconds / 86400",
 }
 
 NO_TRANSACTION: Final = (
@@ -49,7 +56,7 @@ def first_time(session: object, call_id: str, /) -> Coroutine[Any, Any, bool]:
 
     Make your changes in the same transaction, and only if the result is True. If another attempt has an open transaction,
     this waits for its end. It neither commits nor rolls back. The first use creates the table ``casty_first_time`` in the
-    database of the session, which may be any PostgreSQL or SQLite database.
+    database of the session, which may be any PostgreSQL or SQLite database. In PostgreSQL, its schema is ``casty_calls``.
 
     Parameters:
         session: an ``AsyncSession`` or ``AsyncConnection`` of SQLAlchemy, or an async connection of psycopg or asyncpg.
@@ -114,33 +121,37 @@ async def _record_call(driver: Driver, call_id: str) -> bool:
         refuse("call_id", call_id, f"self.ctx.call_id, or another string of 1 to {MAX_KEY_BYTES} bytes without NUL")
     if not await driver.in_transaction():
         raise UsageError(NO_TRANSACTION)
-    return bool(await _with_table(driver, partial(driver.fetch, RECORD, call_id=call_id)))
+    return bool(await _with_table(driver, RECORD, partial(driver.fetch, call_id=call_id)))
 
 
 async def _prune(driver: Driver, older_than: timedelta) -> int:
     if not isinstance(older_than, timedelta) or older_than <= timedelta(0):
         refuse("older_than", older_than, "a positive timedelta, such as timedelta(days=365)")
-    return await _with_table(driver, partial(driver.execute, PRUNE[driver.dialect], seconds=older_than.total_seconds()))
+    return await _with_table(driver, PRUNE[driver.dialect], partial(driver.execute, seconds=older_than.total_seconds()))
 
 
-async def _with_table(driver: Driver, run: Callable[[], Awaitable[T]]) -> T:
-    """Await ``run``, which uses the table ``casty_first_time``, and return its result. A missing table is created."""
+async def _with_table(driver: Driver, statement: str, run: Callable[[str], Awaitable[T]]) -> T:
+    """Pass ``run`` a statement whose ``{table}`` is filled in, and return its result. A missing table is created."""
+    table = TABLE[driver.dialect]
+    statement = statement.format(table=table)
+    create = CREATE.format(table=table)
     if driver.dialect == "sqlite":
         # The write comes first. After a read, SQLite would not wait for another writer, and fail with "database is locked".
         try:
-            return await run()
+            return await run(statement)
         except Exception as error:  # each library has its own class
-            if f"no such table: {TABLE}" not in str(error):
+            if f"no such table: {table}" not in str(error):
                 raise
     else:  # a failed statement would abort the transaction
         [(exists, may_create)] = await driver.fetch(FIND)
         if exists:
-            return await run()
+            return await run(statement)
         if not may_create:
             raise StoreLayoutError(
-                f"the table {TABLE} is not on the search path, and this role may not create it: let an administrator run "
-                f"`{CREATE}`, and grant the role INSERT on it, and SELECT and DELETE for prune_calls"
+                f"the table {table} is missing, and this role may not create it: let an administrator run "
+                f"`CREATE SCHEMA IF NOT EXISTS {SCHEMA}; {create}`, and grant the role USAGE on the schema, INSERT on the "
+                "table, and SELECT and DELETE for prune_calls"
             )
-        await driver.fetch(LOCK)
-    await driver.execute(CREATE)
-    return await run()
+        await driver.execute(CREATE_SCHEMA.format(schema=SCHEMA))  # also waits for a transaction that creates the table
+    await driver.execute(create)
+    return await run(statement)

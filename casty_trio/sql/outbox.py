@@ -60,7 +60,8 @@ class Outbox:
     An outbox keeps no connection. Create it at import time, also before a fork, and share it between threads.
 
     Parameters:
-        store: the ``store=`` of the nodes. Its role only needs ``INSERT`` on ``casty_outbox``, once the tables exist.
+        store: the ``store=`` of the nodes. Once the tables exist, its role only needs ``USAGE`` on their schema, and
+            ``INSERT`` on ``casty_outbox``.
         messages: see `ClusteredActorSystem`.
         converter: see `ClusteredActorSystem`.
         settings: those of the nodes, if they change the largest message or the traces.

@@ -190,9 +190,9 @@ class PostgresOutbox(OutboxTable):
             self._place = _Place(database, qualify("casty_outbox", connection.schema))
 
     def _create_tables(self, connection: PostgresConnection) -> None:
-        from casty_trio.stores.postgres_layout import STORES, migrate
+        from casty_trio.stores.postgres_layout import migrate, schemas_with_store
 
-        stores = [schema for schema, _ in connection.execute(STORES, ["casty_store"])]
+        stores = schemas_with_store(connection)
         if stores and connection.schema not in stores:
             raise StoreLayoutError(
                 f"the schema {connection.schema!r} has no store, but {', '.join(map(repr, stores))} has one: give the "

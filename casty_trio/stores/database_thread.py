@@ -61,12 +61,14 @@ class DatabaseConnection(Generic[C]):
         name: name of the database, for errors.
         connect: opens a connection; called in the thread, with whether it only reads.
         timeout: seconds after which a call is given up, because the database or its disk hangs.
+        connect_time: further seconds for ``connect``. If there are any, a cancelled caller does not wait for ``connect``.
     """
 
-    def __init__(self, name: str, connect: Callable[[bool], C], timeout: float) -> None:
+    def __init__(self, name: str, connect: Callable[[bool], C], timeout: float, *, connect_time: float = 0) -> None:
         self._name = name
         self._connect = connect
         self._timeout = timeout
+        self._connect_time = connect_time
         self._locks: dict[object, anyio.Lock] = {}  # only that of the last event loop
         self._thread: DatabaseThread | None = None
         self._connection: C | None = None
@@ -85,11 +87,11 @@ class DatabaseConnection(Generic[C]):
         async with self._turn():
             await self._disconnect()
             thread = self._thread = DatabaseThread()
-            self._may_write = not read_only
+            self._may_write = not (read_only or self._connect_time)
             try:
-                self._connection = await self._call(
-                    lambda: thread.resources.enter_context(closing(self._connect(read_only)))
-                )
+                connecting = thread.call(lambda: thread.resources.enter_context(closing(self._connect(read_only))))
+                self._connection = await self._in_time(connecting, self._connect_time)
+                self._may_write = not read_only
                 return await self._call(partial(prepare, self._connection))
             except BaseException:
                 await self._disconnect()
@@ -136,12 +138,13 @@ class DatabaseConnection(Generic[C]):
         assert self._thread is not None  # the callers have checked it
         return await self._in_time(self._thread.call(function))
 
-    async def _in_time(self, call: Awaitable[T]) -> T:
+    async def _in_time(self, call: Awaitable[T], extra_time: float = 0) -> T:
         """Await a call of the database. After the timeout, give up the connection, and raise a `TimeoutError`."""
+        timeout = self._timeout + extra_time
         # A write runs to its end even if its caller is cancelled, so the caller waits for it. Nobody has to wait for a read.
-        with anyio.move_on_after(self._timeout, shield=self._may_write):
+        with anyio.move_on_after(timeout, shield=self._may_write):
             return await call
-        self._stop_thread(f"has not replied for {self._timeout:g} s")
+        self._stop_thread(f"has not replied for {timeout:g} s")
         raise TimeoutError(f"{self._name} {self._problem}")
 
     async def _disconnect(self) -> None:

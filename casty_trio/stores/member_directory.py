@@ -9,7 +9,7 @@ from typing import Final
 
 import anyio
 
-from casty_trio.errors import CastyError, DiscoveryError, SettingsError, WrongStoreError
+from casty_trio.errors import CastyError, DiscoveryError, SettingsError, StoreLoginError, WrongStoreError
 from casty_trio.model.failures import describe_error
 from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
 from casty_trio.stores.state_store import StateStore
@@ -82,12 +82,13 @@ class StoreDirectory:
 
         Raises:
             WrongStoreError: the store belongs to another system.
+            StoreLoginError: the store refuses the password.
         """
         try:
             if not self.has_cluster:
                 await self.addresses()
         except DiscoveryError as error:
-            if isinstance(error.__cause__, WrongStoreError):
+            if isinstance(error.__cause__, WrongStoreError | StoreLoginError):
                 raise error.__cause__ from None
         return self.has_cluster
 

@@ -25,6 +25,7 @@ from psycopg.abc import Buffer
 from psycopg.adapt import Dumper, Loader
 from psycopg.conninfo import make_conninfo
 
+from casty_trio.errors import StoreLoginError
 from casty_trio.stores.postgres_statements import PreparedStatements, SentStatement
 
 SETTINGS: Final = """
@@ -41,7 +42,12 @@ SELECT set_config(name, value, {is_local}) FROM (VALUES
    seems so expensive that the server would compile the statement, for a second.
 2. A row that another program has locked delays all actors of the node at each attempt, so these attempts are short.
 3. A crash of the server must not lose a confirmed change.
-4. These are the usual values. With others, values would change on their way."""
+4. These are the usual values. With others, values would change on their way.
+
+`connection_strings.FIXED_SETTINGS` lists them, too, to refuse a connection string with other values."""
+
+REFUSED_LOGIN: Final = re.compile(r"authentication failed|no password supplied")
+"""Matches the errors of PostgreSQL, PgBouncer and libpq about a password. A failed connection has no SQLSTATE."""
 
 TABLE_NAME: Final = re.compile(r'"[^"\n]*"|(?<!INDEX )(?<!INDEX IF NOT EXISTS )(?<!CONSTRAINT )\b(casty_\w+)')
 """Matches the names that `qualify` puts the schema before, and quoted names, which it skips. A new index or constraint
@@ -112,12 +118,14 @@ class PostgresConnection:
         """If the connected server is a standby, connect to the primary among the hosts in ``parameters`` instead.
 
         Without a primary, a ``read_only`` connection stays with the standby. Any other connection raises a
-        `ConnectionError`.
+        `ConnectionError`. The option ``target_session_attrs`` may ask for a standby.
         """
         # The first connection does not ask libpq for a primary: PgBouncer still reports a standby after its promotion.
         if self._is_standby():
+            given = parameters.get("target_session_attrs", "any")
+            wanted = "read-write" if given == "any" else given
             with suppress(psycopg.OperationalError):  # there is no primary
-                standby, self.driver = self.driver, _connect({**parameters, "target_session_attrs": "read-write"})
+                standby, self.driver = self.driver, _connect({**parameters, "target_session_attrs": wanted})
                 standby.close()
             if not read_only and self._is_standby():
                 raise ConnectionError("the server is a standby: promote it, or add the primary to the connection string")
@@ -167,8 +175,13 @@ def _with_percent_signs(statement: str, schema: str) -> str:
 
 
 def _connect(parameters: Mapping[str, Any]) -> psycopg.Connection:
-    # If psycopg had prepared statements of its own, it would deallocate all statements after a rollback.
-    driver = psycopg.connect(**parameters, prepare_threshold=None)
+    try:
+        # If psycopg had prepared statements of its own, it would deallocate all statements after a rollback.
+        driver = psycopg.connect(**parameters, prepare_threshold=None)
+    except psycopg.OperationalError as error:
+        if REFUSED_LOGIN.search(str(error)):
+            raise StoreLoginError(f"PostgreSQL refuses the login, so check the user and the password: {error}") from error
+        raise
     driver.adapters.register_dumper(bytes, _BytesDumper)
     driver.adapters.register_loader("timestamptz", _TimeLoader)
     return driver

@@ -9,17 +9,29 @@ from psycopg.errors import InsufficientPrivilege
 
 from casty_trio.errors import StoreLayoutError
 from casty_trio.logs import library_logger
+from casty_trio.postgres_schema import CREATE_SCHEMA, DEFAULT_SCHEMA
 from casty_trio.stores.layout import MIGRATE, refuse_unknown_layout
 from casty_trio.stores.postgres_connection import PostgresConnection, qualify, quote
 
 _log = library_logger("store")
 
-STORES: Final = """
-SELECT schemaname::text, schemaname = ANY(current_schemas(false)) FROM pg_tables WHERE tablename = ? ORDER BY 1
+OPEN_TO: Final = """
+SELECT DISTINCT CASE granted.grantee WHEN 0 THEN 'PUBLIC' ELSE granted.grantee::regrole::text END
+FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace, aclexplode(c.relacl) AS granted
+WHERE n.nspname = ? AND starts_with(c.relname, ?) AND c.relkind = 'r' AND CASE granted.grantee WHEN 0 THEN true ELSE
+    granted.grantee <> c.relowner AND pg_get_userbyid(granted.grantee) <> current_user
+    AND has_schema_privilege(granted.grantee, n.oid, 'USAGE')
+    AND EXISTS (
+        SELECT FROM pg_default_acl d, aclexplode(d.defaclacl) AS usual
+        WHERE d.defaclrole = c.relowner AND d.defaclnamespace IN (0, n.oid) AND d.defaclobjtype = 'r'
+            AND (usual.grantee, usual.privilege_type) = (granted.grantee, granted.privilege_type)
+    )
+END ORDER BY 1
 """
+"""Lists PUBLIC if it has rights on the tables, and the other roles that can use the tables through default grants."""
 
-SEARCH_PATH: Final = "SELECT current_schema()::text, source = 'client' FROM pg_settings WHERE name = 'search_path'"
-"""The first schema of the search path, and whether the connection string sets this path."""
+HAS_MIGRATED: Final = "SELECT xmin = pg_current_xact_id()::xid FROM casty_store"
+"""Whether the current transaction has applied a migration. Another node may have been faster."""
 
 LOCK: Final = """\
 SET LOCAL lock_timeout = 0;
@@ -59,33 +71,35 @@ END LOOP; END $grant$;
 """
 
 
-def find_schema(connection: PostgresConnection) -> str:
-    """Choose the schema for a store that was created without ``schema=``.
-
-    It is the schema on the search path that has the store's tables. For a new store, it is the first one on the path.
+def default_schema(connection: PostgresConnection) -> str:
+    """Return the schema for a store that was created without ``schema=``.
 
     Raises:
-        StoreLayoutError: the choice is not safe: several schemas on the path have a store, or only a schema outside the path
-            has one, or no schema of the path exists.
+        StoreLayoutError: only other schemas have a store. If ``schema=`` was forgotten, all actors would start anew.
     """
-    stores = _stores(connection)
-    on_path = [schema for schema, is_on_path in stores.items() if is_on_path]
-    if len(on_path) == 1:
-        return on_path[0]
-    [(first, is_in_dsn)] = connection.execute(SEARCH_PATH)
-    advice = "name the schema of this store with schema=, or with ?schema= in the connection string"
-    if on_path:
-        raise StoreLayoutError(f"several schemas on the search path have a store ({', '.join(on_path)}): {advice}")
-    if stores and not is_in_dsn:
-        raise StoreLayoutError(f"the database has a store, but not on the search path ({', '.join(stores)}): {advice}")
-    if first is None:
-        raise StoreLayoutError(f"no schema of the search path exists: {advice}")
-    return str(first)
+    stores = schemas_with_store(connection)
+    if stores and DEFAULT_SCHEMA not in stores:
+        raise StoreLayoutError(
+            f"the database has a store in {', '.join(stores)}, but none in {DEFAULT_SCHEMA}: name the schema of this store "
+            "with schema=, or with ?schema= in the connection string"
+        )
+    return DEFAULT_SCHEMA
+
+
+def warn_about_grants(connection: PostgresConnection) -> None:
+    """Log a warning if PUBLIC or default grants open the tables. An explicit grant to a role is taken as intended."""
+    if roles := [role for (role,) in connection.execute(OPEN_TO, [connection.schema, "casty_"])]:
+        _log.warning(
+            "the tables of the store in the schema %s are open to %s. They contain all states and the secret of the "
+            "cluster: revoke these rights",
+            connection.schema,
+            ", ".join(roles),
+        )
 
 
 def read_layout(connection: PostgresConnection) -> int:
     """Return the number of migrations that were applied to the tables; 0 if they are missing or emptied."""
-    if connection.schema not in _stores(connection):
+    if connection.schema not in schemas_with_store(connection):
         return 0
     [(layout,)] = connection.execute("SELECT coalesce(max(layout), 0) FROM casty_store")
     return int(layout)
@@ -100,16 +114,23 @@ def migrate(connection: PostgresConnection, migrations: Sequence[str]) -> None:
     script = _script(connection, migrations)
     if not script:
         return
-    stores = _stores(connection)
+    stores = schemas_with_store(connection)
+    is_new = read_layout(connection) == 0
     try:
-        connection.execute_script(script)
+        [(has_migrated,)] = connection.execute_script(script + HAS_MIGRATED)
     except InsufficientPrivilege as error:
         raise StoreLayoutError(
             f"this role may not create or change the tables ({error.diag.message_primary}): let an administrator run the "
-            f"statements that `{MIGRATE} STORE --sql` prints"
+            f"statements that `{MIGRATE} STORE --sql` prints, or name a schema of this role with schema="
         ) from error
+    if not (is_new and has_migrated):
+        return
     if stores and connection.schema not in stores:
         _log.warning("created an empty store in the schema %s; other stores are in %s", connection.schema, ", ".join(stores))
+    else:
+        _log.info(
+            "created an empty store in the schema %s of the database %s", connection.schema, connection.driver.info.dbname
+        )
 
 
 def migration_script(connection: PostgresConnection, migrations: Sequence[str]) -> str:
@@ -129,9 +150,7 @@ def _script(connection: PostgresConnection, migrations: Sequence[str]) -> str:
     refuse_unknown_layout(found, len(migrations))
     if found == len(migrations):
         return ""
-    script = LOCK
-    if not connection.execute("SELECT FROM pg_namespace WHERE nspname = ?", [connection.schema]):
-        script += f"CREATE SCHEMA IF NOT EXISTS {quote(connection.schema)};\n"  # needs a right, even if the schema exists
+    script = LOCK + CREATE_SCHEMA.format(schema=connection.schema)
     if found == 0:
         script += STORE_TABLE
     for layout, statements in enumerate(migrations[found:], found + 1):
@@ -139,6 +158,6 @@ def _script(connection: PostgresConnection, migrations: Sequence[str]) -> str:
     return script
 
 
-def _stores(connection: PostgresConnection) -> dict[str, bool]:
-    """The schemas that have a store, each with whether it is on the search path."""
-    return dict(connection.execute(STORES, ["casty_store"]))
+def schemas_with_store(connection: PostgresConnection) -> list[str]:
+    query = "SELECT schemaname::text FROM pg_tables WHERE tablename = ? ORDER BY 1"
+    return [schema for (schema,) in connection.execute(query, ["casty_store"])]

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any, Final, LiteralString
 
 from msgspec.structs import replace
 
-from casty_trio.connection_strings import parse_dsn, split_schema
+from casty_trio.connection_strings import ConnectionOptions
 from casty_trio.env import RealEnv
-from casty_trio.errors import UsageError
+from casty_trio.errors import SettingsError, UsageError
 from casty_trio.model.entity import hash_of
 from casty_trio.model.member_table import MemberChange
 from casty_trio.stores.age import AGE_COUNTER
@@ -63,7 +63,10 @@ if TYPE_CHECKING:
     from casty_trio.stores.postgres_connection import PostgresConnection
 
 CONNECT_TIMEOUT: Final = 5
-"""Seconds to wait for a connection."""
+"""Seconds to wait for a connection to each host, unless the connection string has ``connect_timeout``."""
+
+MAX_CONNECT_TIME: Final = 60
+"""The limit of ``connect_timeout`` for all hosts together. A system cancels each call of its store after this time."""
 
 CALL_TIMEOUT: Final = 15.0
 """Seconds after which a call is given up. Otherwise, a thread in a dead connection could keep a system's block open."""
@@ -648,11 +651,13 @@ class PostgresStore(SqlStore):
         dsn: connection string of libpq, such as ``postgresql://bank@db.internal/bank``. If it names several hosts, the store
             uses the primary. It may also name the schema: ``?schema=bank`` in a URL, or else ``schema=bank``. If a password
             is needed, put it into ``PGPASSWORD`` or a password file rather than here.
-        schema: schema of the tables. Without it, the store uses the schema on the search path that has the tables, or the
-            first one if the database has none. In other cases, it reports a `StoreLayoutError`.
+        schema: schema of the tables; ``casty_trio`` by default. Other roles get no rights on a new schema.
+        password: a function that returns the password, for tokens that expire. It is called in a thread for each new
+            connection, and may block for a few seconds.
 
     Raises:
-        SettingsError: the connection string cannot be read, or it names another schema than ``schema``.
+        SettingsError: the connection string cannot be read, has an option that cannot be honoured, or contradicts ``schema``
+            or ``password``.
         UsageError: psycopg is not installed.
 
     Examples:
@@ -663,29 +668,35 @@ class PostgresStore(SqlStore):
     _DELAY = DELAY
     _NOW = NOW
 
-    def __init__(self, dsn: str, *, schema: str | None = None) -> None:
+    def __init__(self, dsn: str, *, schema: str | None = None, password: Callable[[], str] | None = None) -> None:
         try:
             from casty_trio.stores.postgres_connection import PostgresConnection
         except ImportError as error:
             raise UsageError("PostgresStore needs psycopg: pip install 'casty_trio[postgres]'") from error
         if not isinstance(dsn, str) or not dsn:
             refuse("dsn", dsn, "a connection string such as 'postgresql://user@host/database'")
-        self._dsn, self._schema = split_schema(dsn, schema)
-        parts = parse_dsn(self._dsn)
+        options = ConnectionOptions(dsn, schema, password)
+        self._dsn = dsn
+        self._password = password
+        self._schema = options.schema
+        parts = self._parameters = options.parameters
         self._place: str = " ".join(f"{key}={parts[key]}" for key in ("host", "port", "dbname", "service") if key in parts)
         self._place += f" schema={self._schema}" if self._schema else ""
-        options: dict[str, Any] = {
-            "autocommit": True,
-            "client_encoding": "UTF8",
-            "connect_timeout": CONNECT_TIMEOUT,
-            "tcp_user_timeout": 1000 * int(CALL_TIMEOUT),
-            "application_name": "casty_trio",
-        }
-        self._connect: Callable[[bool], PostgresConnection] = partial(PostgresConnection, parts | options)
+
+        def connect(read_only: bool) -> PostgresConnection:
+            parameters = options.for_new_connection(
+                connect_timeout=CONNECT_TIMEOUT,
+                tcp_user_timeout=1000 * int(CALL_TIMEOUT),
+                fallback_application_name="casty_trio",
+            )
+            return PostgresConnection(parameters, read_only)
+
+        self._connect: Callable[[bool], PostgresConnection] = connect
         self._connection: DatabaseConnection[PostgresConnection] = DatabaseConnection(
-            "PostgreSQL", self._connect, CALL_TIMEOUT
+            "PostgreSQL", connect, CALL_TIMEOUT, connect_time=_connect_time(options)
         )
         self._has_tables = False
+        self._checks_grants = True
 
     def __repr__(self) -> str:
         return f"<PostgresStore {self._place}>"
@@ -733,18 +744,21 @@ class PostgresStore(SqlStore):
             return migration_script(connection, MIGRATIONS)
 
     def _set_schema(self, connection: PostgresConnection) -> None:
-        from casty_trio.stores.postgres_layout import find_schema
+        from casty_trio.stores.postgres_layout import default_schema
 
-        connection.schema = self._schema or find_schema(connection)
+        connection.schema = self._schema or default_schema(connection)
 
     def _prepare(self, connection: PostgresConnection) -> str:
         """Apply the missing migrations, raise the sequences above the stored positions, and return the id of the store."""
-        from casty_trio.stores.postgres_layout import migrate
+        from casty_trio.stores.postgres_layout import migrate, warn_about_grants
 
         if not self._has_tables:
             self._set_schema(connection)
             migrate(connection, MIGRATIONS)
         store_id = self._check_tables(connection)
+        if self._checks_grants:
+            warn_about_grants(connection)
+            self._checks_grants = False
         for sequence, query in SEQUENCES.items():
             connection.execute(RAISE_SEQUENCE.format(sequence=sequence, query=query))
         return store_id
@@ -769,10 +783,12 @@ class PostgresStore(SqlStore):
     async def servers(self) -> Sequence[str]:
         from casty_trio.stores.postgres_connection import servers_of
 
-        return await RealEnv().run_sync(partial(servers_of, parse_dsn(self._dsn)))
+        return await RealEnv().run_sync(partial(servers_of, self._parameters))
 
     def duplicate(self) -> PostgresStore:
-        return PostgresStore(self._dsn, schema=self._schema)
+        other = PostgresStore(self._dsn, schema=self._schema, password=self._password)
+        other._checks_grants = False  # one warning for each node is enough
+        return other
 
     def is_refusal(self, error: Exception) -> bool:
         from psycopg import DataError
@@ -908,6 +924,17 @@ class PostgresStore(SqlStore):
 
     async def _execute_script(self, script: LiteralString, **arguments: object) -> list[tuple[Any, ...]]:
         return await self._connection.run(lambda connection: connection.execute_script(script, arguments))
+
+
+def _connect_time(options: ConnectionOptions) -> int:
+    """Return the seconds that the option ``connect_timeout`` gives to all hosts together; 0 without this option."""
+    given: str | None = options.parameters.get("connect_timeout")
+    if given is None:
+        return 0
+    limit = MAX_CONNECT_TIME // options.host_count
+    if not (given.isdecimal() and 1 <= int(given) <= limit):
+        raise SettingsError(f"connect_timeout must be a whole number from 1 to {limit}; after this time, a node tries again")
+    return int(given) * options.host_count
 
 
 def _message_changes(commits: Sequence[StateCommit]) -> list[list[object]]:

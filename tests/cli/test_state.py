@@ -307,7 +307,7 @@ def test_database_of_another_program_is_not_changed(tmp_path: Path, capsys: pyte
 def test_postgres_database_of_another_program_is_not_changed(capsys: pytest.CaptureFixture[str]) -> None:
     database = new_database()
     with psycopg.connect(database, autocommit=True) as connection:
-        connection.execute("CREATE TABLE casty_entity (name TEXT)")
+        connection.execute("CREATE SCHEMA casty_trio CREATE TABLE casty_entity (name TEXT)")
         assert main(("state", "ls", database)) == 1
         assert "contains no durable actors" in capsys.readouterr().err
         columns = connection.execute("SELECT column_name FROM information_schema.columns").fetchall()

@@ -36,9 +36,9 @@ from casty_trio import (
     SqliteStore,
 )
 from casty_trio.actors.mailbox_items import MESSAGES_WAITING
-from casty_trio.errors import StoreUnavailableError
+from casty_trio.errors import StoreLoginError, StoreUnavailableError
 from casty_trio.events import StoreUnavailable
-from casty_trio.settings import ActorSettings, ShutdownSettings
+from casty_trio.settings import ShutdownSettings
 from casty_trio.stores import StateStore, sqlite_store
 from casty_trio.stores.age import FIRST_STEP
 from casty_trio.stores.database_thread import DatabaseConnection
@@ -403,14 +403,12 @@ async def test_wrong_password_is_a_reported_error(loop_name: str) -> None:
     rules.write_text(f"local all {role} scram-sha-256\n{rules.read_text()}")
     with psycopg.connect(database, autocommit=True) as connection:
         connection.execute(f"CREATE ROLE {role} LOGIN PASSWORD 'right'")
-        connection.execute(f"GRANT CREATE ON SCHEMA public TO {role}")
+        connection.execute(f"CREATE SCHEMA casty_trio AUTHORIZATION {role}")
         connection.execute("SELECT pg_reload_conf()")
     place = database.replace("postgres:", f"{role}:", 1)
-    settings = Settings(ActorSettings(grace=0.1))  # the change cannot be stored when the system closes
-    async with ActorSystem(store=PostgresStore(f"{place}&password=wrong"), settings=settings) as system:
-        with pytest.raises(StoreUnavailableError, match="password authentication failed") as caught:
-            await system.ask(system.spawn(account("ann")), deposit(1), timeout=0.5)
-        assert "wrong" not in str(caught.value)
+    with pytest.raises(StoreLoginError, match="password authentication failed") as caught:
+        await ActorSystem(store=PostgresStore(f"{place}&password=wrong")).__aenter__()
+    assert "wrong" not in str(caught.value)
     async with ActorSystem(store=PostgresStore(f"{place}&password=right")) as system:
         assert await system.ask(system.spawn(account("ann")), deposit(1)) == 1
 

@@ -119,7 +119,9 @@ def test_role_that_may_not_create_the_table_gets_the_statement_and_needs_only_in
     with psycopg.connect(database, options="-c role=first_time_user") as connection:
         with pytest.raises(StoreLayoutError, match="let an administrator run") as raised:
             first_time_sync(connection, "a")
-        query(database, str(raised.value).split("`")[1] + "; GRANT INSERT ON casty_first_time TO first_time_user")
+        query(database, str(raised.value).split("`")[1])
+        query(database, "GRANT USAGE ON SCHEMA casty_calls TO first_time_user")
+        query(database, "GRANT INSERT ON casty_first_time TO first_time_user")
         connection.commit()
         assert [first_time_sync(connection, "a") for _ in range(2)] == [True, False]
 

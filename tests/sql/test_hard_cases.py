@@ -99,7 +99,7 @@ def test_outbox_outlives_a_test_that_drops_all_tables() -> None:
     outbox = Outbox(database := postgres.new_database())
     with psycopg.connect(database) as connection:
         outbox.start_sync(connection, Echo, "dropped", [])
-        connection.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+        connection.execute("DROP SCHEMA casty_trio CASCADE")
         connection.commit()
         outbox.start_sync(connection, Echo, "kept", [])
     assert waiting_ids(database) == ["kept"]

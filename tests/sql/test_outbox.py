@@ -185,7 +185,7 @@ def test_role_needs_only_the_right_to_insert() -> None:
         with pytest.raises(StoreLayoutError, match="let an administrator run"):
             outbox.start_sync(connection, Note, "1", "line")
         PostgresStore(database).migrate()
-        query(database, f"GRANT INSERT ON casty_outbox TO {role}")
+        query(database, f"GRANT USAGE ON SCHEMA casty_trio TO {role}; GRANT INSERT ON casty_outbox TO {role}")
         outbox.start_sync(connection, Note, "2", "line")
     assert query(database, "SELECT id FROM casty_outbox") == [("2",)]
 

@@ -80,6 +80,8 @@ def postgres_server(*, fsync: bool = True, standby_of: str | None = None) -> Gen
             subprocess.run(backup, user=server.system_user, cwd=folder, check=True, capture_output=True)
             (folder / ".s.PGSQL.5432.lock").unlink(missing_ok=True)  # that of the primary
         server.start()
+        if standby_of is None:  # so the queries of tests need not name the schemas; other roles keep the usual path
+            query(server.get_uri(), "ALTER ROLE postgres SET search_path = public, casty_trio, casty_calls")
         if not fsync:
             with psycopg.connect(server.get_uri(), autocommit=True) as connection:
                 connection.execute("ALTER SYSTEM SET fsync = off")

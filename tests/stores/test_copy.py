@@ -182,7 +182,9 @@ def test_each_table_and_column_is_copied_or_left_out_on_purpose(tmp_path: Path) 
     use(path, fill)
     use(database, fill)
     with psycopg.connect(database) as server:
-        query = "SELECT table_name::text, column_name::text FROM information_schema.columns WHERE table_schema = 'public'"
+        query = (
+            "SELECT table_name::text, column_name::text FROM information_schema.columns WHERE table_schema = 'casty_trio'"
+        )
         left_out = {*NOT_COPIED, "casty_head", "casty_writer"}  # a lock, and the uids of the members
         columns = {row for row in server.execute(query) if row[0] not in left_out}
         sequences = {name for (name,) in server.execute("SELECT sequencename::text FROM pg_sequences")}

@@ -209,7 +209,7 @@ async def test_role_that_may_only_select_can_read() -> None:
     database = new_database()
     await add_one(database)
     role, restricted = new_role(database)
-    query(database, f"GRANT SELECT ON ALL TABLES IN SCHEMA public TO {role}")
+    query(database, f"GRANT USAGE ON SCHEMA casty_trio TO {role}; GRANT SELECT ON ALL TABLES IN SCHEMA casty_trio TO {role}")
     store = PostgresStore(restricted)
     for connect in (store.open_read_only, store.open):  # a system that only follows events uses `open`
         await connect()
@@ -234,33 +234,33 @@ async def test_store_uses_only_its_schema(schema: str) -> None:
 async def test_stores_in_two_schemas_are_separate(caplog: pytest.LogCaptureFixture) -> None:
     database = new_database()
     assert [await add_one(database + each) for each in ("", "&schema=test", "", "&schema=test")] == [1, 1, 2, 2]
-    assert caplog.messages == ["created an empty store in the schema test; other stores are in public"]
+    assert caplog.messages == ["created an empty store in the schema test; other stores are in casty_trio"]
 
 
-async def test_new_first_schema_of_the_search_path_does_not_hide_the_state() -> None:
+async def test_new_first_schema_of_the_search_path_does_not_hide_the_state(monkeypatch: pytest.MonkeyPatch) -> None:
     database = new_database()
     await add_one(database)
     query(database, "CREATE SCHEMA reports")
-    assert await add_one(f"{database}&options=-csearch_path%3Dreports,public") == 2
+    monkeypatch.setenv("PGOPTIONS", "-csearch_path=reports,public")
+    assert await add_one(database) == 2
 
 
-async def test_node_refuses_to_start_anew_if_the_store_has_left_the_search_path() -> None:
+async def test_node_refuses_to_start_anew_if_the_store_is_in_another_schema() -> None:
     database = new_database()
     await add_one(database)
-    query(database, "ALTER SCHEMA public RENAME TO previous; CREATE SCHEMA public")
-    with pytest.raises(StoreLayoutError, match=r"not on the search path \(previous\): name the schema"):
+    query(database, "ALTER SCHEMA casty_trio RENAME TO previous")
+    with pytest.raises(StoreLayoutError, match="a store in previous, but none in casty_trio: name the schema"):
         await PostgresStore(database).open()
     assert await add_one(PostgresStore(database, schema="previous")) == 2
 
 
-async def test_store_keeps_its_schema_when_the_choice_becomes_ambiguous() -> None:
+async def test_store_keeps_its_schema_when_another_store_appears() -> None:
     database = new_database()
     store = PostgresStore(database)
     identity = await identity_of(store)
     await identity_of(PostgresStore(database, schema="postgres"))  # the name of the user
     assert await identity_of(store) == await identity_of(store.duplicate()) == identity
-    with pytest.raises(StoreLayoutError, match=r"several schemas .*\(postgres, public\)"):
-        await PostgresStore(database).open()
+    assert await identity_of(PostgresStore(database)) == identity
 
 
 @pytest.mark.parametrize(

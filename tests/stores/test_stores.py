@@ -82,8 +82,10 @@ def test_sqlite_also_empties_the_cache_of_the_disk_on_macos(tmp_path: Path) -> N
 async def test_postgres_store_fulfils_the_contract() -> None:
     database = new_database()
     await check_state_store(lambda: PostgresStore(database))
-    with pytest.raises(StoreLayoutError, match="no schema"):  # and no connection stays open
-        await PostgresStore(f"{database}&options=-csearch_path%3Dmissing").open()
+    with psycopg.connect(database) as connection:
+        connection.execute("ALTER SCHEMA casty_trio RENAME TO other")
+    with pytest.raises(StoreLayoutError, match="name the schema"):  # and no connection stays open
+        await PostgresStore(database).open()
 
 
 @pytest.mark.parametrize(
@@ -120,9 +122,10 @@ async def test_postgres_store_overrides_options_of_the_database() -> None:
 
 @pytest.mark.long
 @pytest.mark.slow
-async def test_database_may_have_the_encoding_sql_ascii() -> None:
+async def test_database_may_have_the_encoding_sql_ascii(monkeypatch: pytest.MonkeyPatch) -> None:
     database = new_database("ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0")
-    await check_state_store(lambda: PostgresStore(f"{database}&client_encoding=SQL_ASCII"))
+    monkeypatch.setenv("PGCLIENTENCODING", "SQL_ASCII")
+    await check_state_store(lambda: PostgresStore(database))
 
 
 class RacingStore(MemoryStore):
@@ -579,7 +582,7 @@ async def test_postgres_store_does_not_create_its_tables_again() -> None:
         )
         with pytest.raises(StoreLayoutError, match="tables are missing or empty"):
             await store.open()
-        assert connection.execute("SELECT FROM pg_tables WHERE schemaname = 'public'").rowcount == 0
+        assert connection.execute("SELECT FROM pg_tables WHERE schemaname = 'casty_trio'").rowcount == 0
 
 
 @pytest.mark.slow
