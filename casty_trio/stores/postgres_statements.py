@@ -67,7 +67,7 @@ class PreparedStatements:
         self, statement: bytes, types: tuple[int, ...], formats: Sequence[Format], values: Sequence[Buffer | None]
     ) -> SentStatement:
         name = self._names[statement, types] = self._names.pop((statement, types))
-        self._connection.send_query_prepared(name, values, formats)
+        self._connection.send_query_prepared(name, list(values), list(formats))  # psycopg 3.2 refuses tuples
         return SentStatement(self._connection, self._adapters)
 
     def _prepare(self, statement: bytes, types: tuple[int, ...]) -> None:
