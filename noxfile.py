@@ -7,6 +7,7 @@ passed to the tool of the session: `nox -s tests -- -k ask -x`.
 import os
 import shutil
 from collections.abc import Iterator
+from itertools import chain
 from pathlib import Path
 
 import nox
@@ -19,7 +20,7 @@ nox.options.reuse_venv = "yes"  # `nox -R` also skips the installation of packag
 os.environ.setdefault("UV_SYSTEM_CERTS", "1")  # as pip does: company proxies have their own certificates
 
 ROOT = Path(__file__).parent
-PYTHONS = ["3.11", "3.12", "3.13", "3.14"]
+PYTHONS = ["3.11", "3.12", "3.13", "3.14", "3.15"]
 PURE = [  # state machines and values; pyproject.toml lists them, too
     "casty_trio/model/*",
     "casty_trio/serialization/*",
@@ -68,10 +69,10 @@ def install(session: nox.Session, *groups: str) -> None:
 
 
 def lowest() -> list[str]:
-    """The lowest allowed releases of the dependencies, and of those for discovery."""
-    extras = PROJECT["project"]["optional-dependencies"]
-    required = [dependency.replace(">=", "==") for dependency in PROJECT["project"]["dependencies"]]
-    return required + [f"{dependency.replace('>=', '==')}.*" for dependency in (*extras["dns"], *extras["kubernetes"])]
+    """The lowest allowed releases of the dependencies, and of those of all extras."""
+    project = PROJECT["project"]
+    dependencies = chain(project["dependencies"], *project["optional-dependencies"].values())
+    return [dependency.replace(">=", "==") for dependency in dependencies if not dependency.startswith(project["name"])]
 
 
 def newest() -> str | None:
@@ -129,8 +130,12 @@ def long(session: nox.Session) -> None:
 
 @nox.session(python=PYTHONS[0])
 def tests_lowest(session: nox.Session) -> None:
-    """Run the tests with the lowest allowed releases of the runtime dependencies. Nothing else is pinned."""
-    session.install("-e", ".", *lowest(), *group("test"))
+    """Run the tests with the lowest allowed releases of the runtime dependencies, including those of the extras."""
+    install(session, "test")
+    # A second step, because the tools of the tests require newer releases than users need. These tools have to go back, too.
+    tools = ["boto3==1.34.0", "fastapi==0.121.0", "joserfc<1.6", "opentelemetry-sdk"]
+    tools += ["opentelemetry-instrumentation-fastapi==0.51b0", "opentelemetry-instrumentation-psycopg==0.51b0"]
+    session.install(*lowest(), *tools, "pytest-asyncio")
     pytest(session, *(session.posargs or USUAL_TESTS))
 
 
@@ -140,6 +145,31 @@ def tests_newest(session: nox.Session) -> None:
     eager = () if session.venv_backend == "uv" else ("--upgrade-strategy", "eager")  # the default of uv
     session.install("--upgrade", *eager, "-e", ".", *group("test"))
     pytest(session, *(session.posargs or USUAL_TESTS))
+
+
+@nox.session(venv_backend="uv", default=False)
+def wine(session: nox.Session) -> None:
+    """Run the programs of the README and the command line with Python for Windows. It needs Wine and micromamba."""
+    folder = Path(session.virtualenv.location).resolve()
+    python = folder / "windows" / "python" / "python.exe"  # one level higher, it would use the pyvenv.cfg of the session
+    packages = python.parent / "Lib" / "site-packages"
+    version = "3.11"  # it works with Wine 8
+    session.env.update(WINEPREFIX=str(folder / "prefix"), WINEDEBUG="-all")
+    session.env["WINEDLLOVERRIDES"] = "mscoree=;mshtml="  # otherwise, Wine offers to download .NET and a browser
+    if not python.exists():
+        session.run("wine", "winecfg", "-v", "win10", external=True)
+        micromamba = ["micromamba", "create", "--yes", "--prefix", str(python.parent), "--platform", "win-64"]
+        session.run(*micromamba, "--channel", "conda-forge", f"python={version}", external=True, silent=True)
+    target = ["--python-platform=windows", f"--python-version={version}", f"--target={packages}"]
+    copies = "--link-mode=copy"  # so that the change below does not reach the cache of uv
+    session.install(*PINNED, *target, copies, "--reinstall-package=casty-trio", ".", "pytest", "pytest-timeout")
+    # Trio looks for unusual network drivers with a request that Wine does not implement.
+    trio_io = packages / "trio" / "_core" / "_io_windows.py"
+    trio_io.write_bytes(trio_io.read_bytes().replace(b"WSAIoctls.SIO_BSP_HANDLE_SELECT", b"WSAIoctls.SIO_BASE_HANDLE"))
+    session.env["PYTHONDONTWRITEBYTECODE"] = ""  # as in `pytest` above
+    tests = ["--noconftest", "tests/windows", *session.posargs]
+    # The output goes through a pipe, because Python does not start under Wine if it goes to a file.
+    session.log(session.run("wine", str(python), "-m", "pytest", *tests, external=True, silent=True))
 
 
 @nox.session

@@ -31,6 +31,7 @@ jobs:
           - { python: "3.12", session: matrix-3.12 }
           - { python: "3.13", session: matrix-3.13 }
           - { python: "3.14", session: matrix-3.14 }
+          - { python: "3.15", session: matrix-3.15 }
           - { python: "3.11", session: tests_lowest }
           - { python: "3.11", session: lint }
           - { python: "3.11", session: types }
@@ -79,6 +80,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14"
+          python-version: "3.15"
       - run: python -m pip install --constraint constraints.txt nox uv
       - run: nox --error-on-missing-interpreters -s ${{ matrix.session }}

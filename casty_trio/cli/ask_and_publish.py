@@ -13,6 +13,7 @@ from casty_trio.cli.cluster_options import (
     split_entity,
 )
 from casty_trio.cli.imports import import_object
+from casty_trio.cli.output import printable_json
 from casty_trio.env import Env
 from casty_trio.errors import SettingsError
 from casty_trio.model.ref import ActorRef
@@ -41,7 +42,7 @@ async def ask_entity(options: argparse.Namespace, env: Env) -> None:
 def _format_reply(reply: object, *, as_json: bool) -> str:
     if not as_json:
         return reply if isinstance(reply, str) else repr(reply)
-    return to_json(reply)
+    return printable_json(to_json(reply))
 
 
 async def publish_message(options: argparse.Namespace, env: Env) -> None:

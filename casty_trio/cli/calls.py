@@ -7,6 +7,7 @@ import sys
 from functools import partial
 from typing import Any
 
+from casty_trio.cli.output import printable_json
 from casty_trio.client.client import ClusterClient
 from casty_trio.entities.json_calls import ArgumentsFromJson, EncodedArguments, ReplyToJson
 from casty_trio.entities.messages import Call, Raised, Refused, Returned
@@ -53,7 +54,7 @@ async def call_method(client: ClusterClient, type_name: str, entity_id: str, opt
         outcome = "returned" if isinstance(reply, Returned) else f"raised {reply.classes[0]}"
         error.add_note(f"The method has {outcome}. Only its reply cannot be printed.")
         raise
-    sys.stdout.write(f"{text}\n")
+    sys.stdout.write(printable_json(str(text)) + "\n")
     return int(isinstance(reply, Raised))
 
 

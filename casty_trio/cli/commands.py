@@ -31,7 +31,7 @@ from casty_trio.cli.entity_details import inspect_entity
 from casty_trio.cli.member_removal import add_removal_arguments, down, drain
 from casty_trio.cli.node import add_node_command
 from casty_trio.cli.option_parser import OptionParser, Subcommands
-from casty_trio.cli.output import write_json
+from casty_trio.cli.output import escape_unencodable_output, write_json
 from casty_trio.cli.passwords import check_passwords
 from casty_trio.cli.queues import add_queue_commands
 from casty_trio.cli.schedules import add_schedule_commands
@@ -75,6 +75,7 @@ def main(arguments: Sequence[str] | None = None, env: Env | None = None) -> int:
     """
     replacements = dict(OPTIONS)
     try:
+        escape_unencodable_output()
         options = _parser().parse_args(_join_command(sys.argv[1:] if arguments is None else arguments))
         replacements = check_passwords(options) | OPTIONS
         options.arguments = sys.argv[1:] if arguments is None else arguments  # for --workers

@@ -10,8 +10,8 @@ systemd works in the same way.
 | no byte for the limit, while the node is not stopped by SIGSTOP | sends SIGABRT; `faulthandler` prints the stacks |
 | the node has ended | deletes the ready file, and ends |
 
-The monitor cannot end process 1 of a container, and only Linux shows whether a process is stopped. In these cases, the timer
-of `faulthandler` ends the node instead. It also counts the time for which the node was stopped.
+The monitor cannot end process 1 of a container, and cannot send SIGABRT on Windows. In these cases, the timer of
+`faulthandler` ends the node instead. It also counts the time for which the node was stopped.
 
 The monitor runs this file as a script, so the file imports only the standard library.
 """
@@ -39,7 +39,13 @@ UNREADY_AFTER: Final = 2.0
 ABORT_TIMEOUT: Final = 5.0
 """Seconds after SIGABRT at which the monitor sends SIGKILL."""
 
+PS_TIMEOUT: Final = 5.0
+"""Seconds that the monitor waits for the program ``ps``."""
+
 STDERR: Final = 2
+
+NEW_PROCESS_GROUP: Final[int] = getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0)
+"""The creation flag that keeps Ctrl-C from a child process on Windows, which ignores ``start_new_session``."""
 
 
 @contextmanager
@@ -55,11 +61,13 @@ def open_monitor(limit: float, ready_file: Path | None) -> Generator[Callable[[]
     """
     if not faulthandler.is_enabled():
         faulthandler.enable(STDERR)
-    can_abort = sys.platform == "linux" and os.getpid() != 1
+    can_abort = sys.platform != "win32" and os.getpid() != 1
     arguments = [str(os.getpid()), str(limit if can_abort else math.inf), str(ready_file or "")]
     command = [sys.executable, "-I", "-S", __file__, *arguments]
     # A new session, so that Ctrl-C and other signals to the process group of the node do not end the monitor.
-    with subprocess.Popen(command, 0, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True) as monitor:
+    with subprocess.Popen(
+        command, 0, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True, creationflags=NEW_PROCESS_GROUP
+    ) as monitor:
 
         def beat() -> None:
             assert monitor.stdin is not None  # it is a pipe
@@ -89,7 +97,7 @@ def run_monitor(node: int, limit: float, ready_file: Path | None) -> None:
         frozen < limit and not has_ended.wait(BEAT) and os.getppid() == parent
     ):  # a fork of the node may keep the pipe open
         silent = 0.0 if has_beaten.is_set() else silent + BEAT
-        frozen = 0.0 if not silent or _is_stopped(node) else frozen + BEAT
+        frozen = 0.0 if not silent or is_stopped(node) else frozen + BEAT
         has_beaten.clear()
         if silent >= UNREADY_AFTER:
             _delete(ready_file)
@@ -110,13 +118,16 @@ def _read_beats(has_beaten: threading.Event, has_ended: threading.Event) -> None
     has_ended.set()
 
 
-def _is_stopped(process: int) -> bool:
-    """Whether SIGSTOP or a debugger such as gdb has stopped a process."""
-    try:
-        status = Path(f"/proc/{process}/stat").read_bytes()
-    except OSError:
-        return False
-    return status.rpartition(b")")[2].split()[0] in (b"T", b"t")
+def is_stopped(process: int) -> bool:
+    """Whether Ctrl-Z, SIGSTOP or a debugger such as gdb has stopped a process."""
+    state = b""
+    with suppress(OSError, subprocess.TimeoutExpired):
+        if sys.platform == "linux":  # many containers have no ps
+            state = Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2]
+        elif sys.platform != "win32":
+            command = ["/bin/ps", "-o", "state=", "-p", str(process)]
+            state = subprocess.run(command, capture_output=True, timeout=PS_TIMEOUT, check=False).stdout
+    return state.lstrip().startswith((b"T", b"t"))
 
 
 def _delete(file: Path | None) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import io
 import json
 import shutil
 import sys
@@ -17,6 +18,12 @@ GAP: Final = "  "
 
 MIN_COLUMN_WIDTH: Final = 16
 """Width in characters down to which the columns of a table are cut, before the last columns are left out."""
+
+
+def escape_unencodable_output() -> None:
+    """Let the standard output escape the characters that its encoding lacks. On Windows, a pipe has one such as cp1252."""
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="backslashreplace")
 
 
 def write_rows(
@@ -35,8 +42,15 @@ def write_json(value: object) -> None:
 
 
 def json_text(value: object, indent: int | None = 2) -> str:
-    text = json.dumps(value, indent=indent, ensure_ascii=False)
-    return text.translate({ord(each): json.dumps(each)[1:-1] for each in set(text) - {"\n"} if not each.isprintable()})
+    return printable_json(json.dumps(value, indent=indent, ensure_ascii=False))
+
+
+def printable_json(text: str) -> str:
+    """Escape the characters of a JSON document that cannot be printed. Its value stays the same."""
+    # Programs read JSON as UTF-8. Other encodings agree with it only on ASCII.
+    is_utf8 = (sys.stdout.encoding or "utf-8").lower() == "utf-8"
+    escaped = (each for each in set(text) - {"\n"} if not (each.isprintable() and (is_utf8 or each.isascii())))
+    return text.translate({ord(each): json.dumps(each)[1:-1] for each in escaped})
 
 
 def write_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:

@@ -81,6 +81,10 @@ async def _read(inspector: Inspector) -> Overview:
 
 
 async def _refresh(inspector: Inspector, overview: Overview) -> None:
+    if sys.platform == "win32":
+        import colorama
+
+        colorama.just_fix_windows_console()  # by default, the console prints control sequences as text
     sys.stdout.write(_ENTER)
     try:
         warning: list[str] = []

@@ -20,6 +20,7 @@ import anyio
 from anyio.abc import Process
 
 from casty_trio.actors.shutdown_signals import SIGNAL_RECEIVED, termination_signals
+from casty_trio.cli.freeze_monitor import NEW_PROCESS_GROUP
 from casty_trio.env import Env, start_thread
 from casty_trio.errors import SettingsError
 from casty_trio.logs import Log, library_logger
@@ -127,7 +128,9 @@ class Supervisor:
     async def _run_once(self, number: int) -> int:
         variables = {**os.environ, NUMBER_VARIABLE: str(number)}
         # A new session, so that Ctrl-C in a terminal reaches only the supervisor.
-        process = await anyio.open_process(self._command, stdout=None, stderr=None, env=variables, start_new_session=True)
+        process = await anyio.open_process(
+            self._command, stdout=None, stderr=None, env=variables, start_new_session=True, creationflags=NEW_PROCESS_GROUP
+        )
         async with process:
             self._running[number] = process
             log.info("worker %d is process %d", number, process.pid)

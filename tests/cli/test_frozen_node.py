@@ -19,6 +19,7 @@ import trio
 
 from casty_trio import ClusterClient
 from casty_trio.cli.commands import main
+from casty_trio.cli.freeze_monitor import is_stopped
 from casty_trio.errors import PoisonMessageError
 from tests.cli.program import Harm
 from tests.long_cases import long_after
@@ -115,6 +116,17 @@ async def test_node_that_is_stopped_for_longer_than_the_limit_continues(node: No
         node.process.send_signal(signal.SIGCONT)
         await wait_until(node.ready.exists)
         assert await ask(client, "nothing") == "survived"
+
+
+@pytest.mark.parametrize("platform", ["linux", "darwin"])
+def test_monitor_tells_a_stopped_process_from_a_blocked_one(platform: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process, ExitStack() as stack:
+        stack.callback(process.kill)
+        monkeypatch.setattr(sys, "platform", platform)
+        assert not is_stopped(process.pid)
+        process.send_signal(signal.SIGSTOP)
+        os.waitpid(process.pid, os.WUNTRACED)
+        assert is_stopped(process.pid)
 
 
 async def test_ready_file_disappears_when_the_node_is_killed(node: Node) -> None:
