@@ -23,6 +23,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from contextvars import ContextVar
 from functools import partial
 from ipaddress import ip_address
+from pathlib import Path
 from types import FrameType
 from typing import ClassVar, Protocol, TypeVar, cast
 from weakref import WeakSet
@@ -55,6 +56,27 @@ entered: WeakSet[ThreadOwned] = WeakSet()
 def _refuse_copies() -> None:
     for each in list(entered):
         each.refuse_threads()
+
+
+class OpenFile(Protocol):
+    """A file or a socket."""
+
+    def fileno(self) -> int: ...
+
+
+withheld_from_forks: WeakSet[OpenFile] = WeakSet()
+"""The listeners and lock files that a forked process must not keep open.
+
+The worker of a process pool outlives a killed node. It would hold the node's ports and locks, so no new node could start.
+"""
+
+
+def _drop_withheld_files() -> None:
+    for each in list(withheld_from_forks):
+        # The descriptor is replaced, not closed: its object closes it later, when another file could have its number.
+        with suppress(OSError, ValueError), Path(os.devnull).open("rb") as nothing:  # the errors of a closed file
+            os.dup2(nothing.fileno(), each.fileno(), inheritable=False)
+    withheld_from_forks.clear()
 
 
 class _ForkSignals:
@@ -101,6 +123,7 @@ def default_signals_in_forks(numbers: Sequence[int] = (signal.SIGINT, signal.SIG
 
 if hasattr(os, "register_at_fork"):  # not on Windows, which has no fork
     os.register_at_fork(after_in_child=_refuse_copies)
+    os.register_at_fork(after_in_child=_drop_withheld_files)
     os.register_at_fork(before=_ForkSignals.block, after_in_parent=_ForkSignals.unblock, after_in_child=_ForkSignals.reset)
 
 UID_BITS = 48
@@ -264,7 +287,9 @@ class RealEnv(Env):
             raise OSError(f"the look-up of {host!r} failed: {error}") from error
 
     async def listen(self, host: str, port: int) -> Listener[ByteStream]:
-        return cast("Listener[ByteStream]", await anyio.create_tcp_listener(local_host=host or None, local_port=port))
+        listener = await anyio.create_tcp_listener(local_host=host or None, local_port=port)
+        withheld_from_forks.update(each.extra(anyio.abc.SocketAttribute.raw_socket) for each in listener.listeners)
+        return cast("Listener[ByteStream]", listener)
 
     async def run_sync(self, function: Callable[[], T]) -> T:
         limiter = anyio.CapacityLimiter(1)  # the default one makes a lease wait while the program uses all of its threads

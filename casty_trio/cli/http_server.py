@@ -13,7 +13,7 @@ import anyio
 from anyio.abc import SocketListener
 
 from casty_trio.cli.cluster_options import address
-from casty_trio.env import LOOPBACK, Env
+from casty_trio.env import LOOPBACK, Env, withheld_from_forks
 from casty_trio.errors import SettingsError
 from casty_trio.logs import Log, ThrottledLogger, library_logger
 from casty_trio.model.address import format_address
@@ -87,6 +87,7 @@ class HttpServer:
             listener = socket.create_server(self._address, family=family, backlog=socket.SOMAXCONN)
         except OSError as error:
             raise SettingsError(f"--http cannot listen on {format_address(*self._address)}: {error.strerror}") from error
+        withheld_from_forks.add(listener)
         self._address = listener.getsockname()[:2]
         return listener
 

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from casty_trio.errors import UsageError
+from casty_trio.failure_guards import replace_exit
 
 LIFETIME_OF_ATTRIBUTES: Final = (
     "Each call of an entity runs on a new object: keep data in self.state, and anything else that has to outlive a call in "
@@ -45,7 +46,10 @@ class ObjectFactory:
     def create(self, ctx: object) -> Any:
         instance = self._cls.__new__(self._cls)
         instance.ctx = ctx
-        self._construct(instance)
+        try:
+            self._construct(instance)
+        except SystemExit as error:
+            raise replace_exit(error) from error
         return instance
 
     def check_constructor(self, old: object, new: object, log: logging.LoggerAdapter[logging.Logger]) -> None:

@@ -21,7 +21,7 @@ from anyio import current_time
 from anyio.lowlevel import checkpoint, current_token
 
 from casty_trio.connection_strings import may_contain_password, safe_repr
-from casty_trio.env import RealEnv
+from casty_trio.env import RealEnv, withheld_from_forks
 from casty_trio.errors import SettingsError, StoreLayoutError
 from casty_trio.model.entity import hash_of
 from casty_trio.model.member_table import MemberChange
@@ -558,6 +558,7 @@ class Database:
         if fcntl is not None and (path := self._real_path()):
             opener = partial(os.open, mode=Path(path).stat().st_mode & 0o777)
             self._lock_file = open(f"{path}-lock", "ab", opener=opener)  # noqa: SIM115 - `close` closes it
+            withheld_from_forks.add(self._lock_file)
 
     def _guard_files(self) -> None:
         """Create the `FileGuard`, if the database uses a write-ahead log."""

@@ -32,6 +32,14 @@ class Tool(Entity[None]):
         pass
 
 
+class Parser(Entity[None]):
+    def __init__(self) -> None:
+        sys.exit(0)
+
+    async def use(self) -> None:
+        pass
+
+
 class Script(Workflow[bool, str]):
     @step(attempts=1, on_failure="raise")
     def in_thread(self) -> None:
@@ -57,6 +65,13 @@ async def test_exit_fails_only_its_method() -> None:
         for method in (command.exit, command.exit_in_group, system.entity(Tool, "ann").use):
             with pytest.raises(ActorFailedError, match=r"SystemExit\(0\)"):
                 await method()
+
+
+async def test_exit_in_a_constructor_fails_only_its_call() -> None:
+    async with ClusteredActorSystem("shop", store=MemoryStore()) as system:
+        system.serve(Parser)
+        with pytest.raises(ActorFailedError, match=r"SystemExit\(0\)"):
+            await system.entity(Parser, "ann").use()
 
 
 @pytest.mark.parametrize("is_async", [False, True])
