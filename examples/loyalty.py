@@ -7,7 +7,9 @@ Node and client run in one process, so that their output is in order. `loyalty_t
 
 from __future__ import annotations
 
+import io
 import os
+import sys
 import tempfile
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -90,6 +92,8 @@ async def main(folder: Path) -> None:
 
 
 if __name__ == "__main__":
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(encoding="utf-8")  # on Windows, the encoding of a pipe lacks the lines of the headings
     loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
     with tempfile.TemporaryDirectory() as place:
         anyio.run(main, Path(place), backend=loop)

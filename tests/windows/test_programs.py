@@ -29,8 +29,9 @@ def serve(system):
 pytestmark = pytest.mark.slow
 
 
-def python(folder: Path, *arguments: str) -> str:
-    result = subprocess.run([sys.executable, *arguments], cwd=folder, input="", capture_output=True, text=True, timeout=100)
+def python(folder: Path, *arguments: str, encoding: str = "locale") -> str:
+    command = [sys.executable, *arguments]
+    result = subprocess.run(command, cwd=folder, input="", capture_output=True, encoding=encoding, timeout=100)
     assert result.returncode == 0, result.stderr
     return result.stdout
 
@@ -47,7 +48,7 @@ def test_program_of_the_readme_prints_its_output(block: Block, tmp_path: Path) -
 
 def test_example_of_the_readme_prints_its_output(tmp_path: Path) -> None:
     example = ROOT / "examples" / "loyalty.py"
-    assert python(tmp_path, str(example)) == example.with_suffix(".out").read_text(encoding="utf-8")
+    assert python(tmp_path, str(example), encoding="utf-8") == example.with_suffix(".out").read_text(encoding="utf-8")
 
 
 @pytest.fixture(scope="module", params=["trio", "asyncio"])
