@@ -21,19 +21,6 @@ os.environ.setdefault("UV_SYSTEM_CERTS", "1")  # as pip does: company proxies ha
 
 ROOT = Path(__file__).parent
 PYTHONS = ["3.11", "3.12", "3.13", "3.14", "3.15"]
-PURE = [  # state machines and values; pyproject.toml lists them, too
-    "casty_trio/model/*",
-    "casty_trio/serialization/*",
-    *(f"casty_trio/transport/{name}.py" for name in ("authentication", "crossing_dials", "frames", "messages")),
-    "casty_trio/transport/handshake_and_session.py",
-    *(f"casty_trio/cluster/{name}.py" for name in ("bootstrap", "failure_detector", "split_brain_strategies")),
-    "casty_trio/cluster/broken_links.py",
-    *(f"casty_trio/cluster/{name}.py" for name in ("gossip", "membership_check", "membership_view", "messages")),
-    *(f"casty_trio/data/{name}.py" for name in ("crdt_replica", "journal", "kind_conflicts")),
-    "casty_trio/registry/registry.py",
-    *(f"casty_trio/sharding/{name}.py" for name in ("coordinator", "messages", "region_assignments")),
-    "casty_trio/sharding/singleton_placement.py",
-]
 USUAL = "not long and not servers"  # they need nothing but packages from PyPI
 USUAL_TESTS = ["-m", USUAL]
 EXTENDED = "(extended or slow)"  # divides the usual tests between the sessions `tests` and `extended`
@@ -41,6 +28,12 @@ WITHOUT_PROGRAMS = ["--ignore=tests/docs", "--ignore-glob=tests/examples/*exampl
 PINNED = ["--constraint", "constraints.txt"]
 UNPINNED_GROUPS = {"bench", "fuzz", "peers"}  # their packages must not hold back the versions of the others
 PROJECT = nox.project.load_toml(ROOT / "pyproject.toml")
+PURE = [  # state machines and values
+    module.replace(".", "/") + ending
+    for contract in PROJECT["tool"]["importlinter"]["contracts"]
+    for module in contract.get("source_modules", ())
+    for ending in (".py", "/*")
+]
 
 
 def pyenv_folders() -> Iterator[str]:

@@ -15,12 +15,68 @@ from casty_trio import (
     stores as stores,
     tls as tls,
 )
-from casty_trio.actors.mailbox_sides import MailboxSendChannel, open_mailbox
-from casty_trio.actors.shutdown_signals import SignalScope
-from casty_trio.actors.system_shutdown import ShutdownHook
-from casty_trio.client.client import ClusterClient
-from casty_trio.client.sync_client import SyncClient, SyncEntity, SyncWorkflowHandle
-from casty_trio.cluster.split_brain_strategies import (
+from casty_trio._actors.behaviors.allocation import (
+    AllocationStrategy,
+    ExplicitShards,
+    LeastShards,
+    RendezvousHash,
+    ShardHost,
+)
+from casty_trio._actors.behaviors.behavior import Behaviors, SnapshotEvery
+from casty_trio._actors.behaviors.projection import PersistedEvent
+from casty_trio._actors.behaviors.receive_channel import MailboxReceiveChannel
+from casty_trio._actors.mailbox.sides import MailboxSendChannel, open_mailbox
+from casty_trio._actors.shutdown.phases import ShutdownHook
+from casty_trio._base.env import Env, RealEnv
+from casty_trio._base.interfaces.context import ActorContext, Behavior, Mailbox, System
+from casty_trio._base.interfaces.events import (
+    ActorStopped,
+    ClusterState,
+    EventStream,
+    Lagged,
+    Signal,
+    Terminated,
+    TopologySnapshot,
+)
+from casty_trio._base.interfaces.lease import Lease
+from casty_trio._base.interfaces.member import Member, MemberStatus
+from casty_trio._base.interfaces.pubsub import ClientReceptionist, Delivery, PubSub, Topic
+from casty_trio._base.interfaces.services import (
+    Deregister,
+    Find,
+    Listing,
+    ReceptionistMessage,
+    Register,
+    ServiceEntry,
+    ServiceInstance,
+    ServiceKey,
+    Subscribe,
+    Unsubscribe,
+)
+from casty_trio._base.interfaces.shared_data import (
+    SharedCounter,
+    SharedData,
+    SharedFlag,
+    SharedMap,
+    SharedRegister,
+    SharedSet,
+)
+from casty_trio._base.interfaces.workflow_handle import WorkflowHandle, WorkflowInfo
+from casty_trio._base.recurrence import Cron, Every
+from casty_trio._base.refs.address import ActorAddress
+from casty_trio._base.refs.entity import EntityInfo, Passivation, ShardEnvelope, daemon_id
+from casty_trio._base.refs.ref import ActorRef, BroadcastRef, DaemonsRef
+from casty_trio._base.restart_strategies import (
+    AllForOneStrategy,
+    Backoff,
+    Directive,
+    OneForOneStrategy,
+    RestForOneStrategy,
+    SupervisionStrategy,
+)
+from casty_trio._client.client import ClusterClient
+from casty_trio._client.sync_client import SyncClient, SyncEntity, SyncWorkflowHandle
+from casty_trio._cluster.membership.split_brain_strategies import (
     Decision,
     DownAll,
     DowningStrategy,
@@ -30,10 +86,23 @@ from casty_trio.cluster.split_brain_strategies import (
     Situation,
     StaticQuorum,
 )
-from casty_trio.entities.context import EntityContext
-from casty_trio.entities.entity import Entity
-from casty_trio.entities.resources import resource
-from casty_trio.env import Env, RealEnv
+from casty_trio._durable.entities.context import EntityContext
+from casty_trio._durable.entities.entity import Entity
+from casty_trio._durable.entities.resources import resource
+from casty_trio._node.shutdown_signals import SignalScope
+from casty_trio._node.system import ActorSystem, ClusteredActorSystem, shutdown_on_signals
+from casty_trio._stores.postgres.store import PostgresStore
+from casty_trio._stores.sqlite.store import MemoryStore, SqliteStore
+from casty_trio._stores.state_store import StateStore
+from casty_trio._wire.serialization.custom_serializers import Serializer, as_converter
+from casty_trio._wire.serialization.types.type_names import message
+from casty_trio._workflows.context import WorkflowContext, current_workflow
+from casty_trio._workflows.queues.queue_options import Queue, QueueInfo
+from casty_trio._workflows.schedules.access import Schedules
+from casty_trio._workflows.schedules.schedule_info import ScheduleInfo
+from casty_trio._workflows.steps.decorator import StepKeywords, step
+from casty_trio._workflows.steps.rate import Rate
+from casty_trio._workflows.workflow import Workflow, WorkflowCancelled
 from casty_trio.errors import (
     ActorFailedError,
     ActorStoppedError,
@@ -53,55 +122,7 @@ from casty_trio.errors import (
     UnknownActorError,
     UsageError,
 )
-from casty_trio.model.address import ActorAddress
-from casty_trio.model.allocation import AllocationStrategy, ExplicitShards, LeastShards, RendezvousHash, ShardHost
-from casty_trio.model.behavior import Behaviors, SnapshotEvery
-from casty_trio.model.context import ActorContext, Behavior, Mailbox, System
-from casty_trio.model.cron_and_intervals import Cron, Every
-from casty_trio.model.entity import EntityInfo, Passivation, ShardEnvelope, daemon_id
-from casty_trio.model.events import ActorStopped, ClusterState, EventStream, Lagged, Signal, Terminated, TopologySnapshot
-from casty_trio.model.lease import Lease
-from casty_trio.model.member import Member, MemberStatus
-from casty_trio.model.projection import PersistedEvent
-from casty_trio.model.pubsub import ClientReceptionist, Delivery, PubSub, Topic
-from casty_trio.model.rate import Rate
-from casty_trio.model.ref import ActorRef, BroadcastRef, DaemonsRef
-from casty_trio.model.restart_strategies import (
-    AllForOneStrategy,
-    Backoff,
-    Directive,
-    OneForOneStrategy,
-    RestForOneStrategy,
-    SupervisionStrategy,
-)
-from casty_trio.model.schedule_info import ScheduleInfo
-from casty_trio.model.services import (
-    Deregister,
-    Find,
-    Listing,
-    ReceptionistMessage,
-    Register,
-    ServiceEntry,
-    ServiceInstance,
-    ServiceKey,
-    Subscribe,
-    Unsubscribe,
-)
-from casty_trio.model.shared_data import SharedCounter, SharedData, SharedFlag, SharedMap, SharedRegister, SharedSet
-from casty_trio.model.workflow_handle import WorkflowHandle, WorkflowInfo
-from casty_trio.queues.queue_options import Queue, QueueInfo
-from casty_trio.receive_channel import MailboxReceiveChannel
-from casty_trio.schedules.access import Schedules
-from casty_trio.serialization.custom_serializers import Serializer, as_converter
-from casty_trio.serialization.type_names import message
 from casty_trio.settings import Settings, ShardingSettings
-from casty_trio.stores.postgres_store import PostgresStore
-from casty_trio.stores.sqlite_store import MemoryStore, SqliteStore
-from casty_trio.stores.state_store import StateStore
-from casty_trio.system import ActorSystem, ClusteredActorSystem, shutdown_on_signals
-from casty_trio.workflows.context import WorkflowContext, current_workflow
-from casty_trio.workflows.step_decorator import StepKeywords, step
-from casty_trio.workflows.workflow import Workflow, WorkflowCancelled
 
 __all__ = [
     "ActorAddress",

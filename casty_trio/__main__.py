@@ -1,8 +1,8 @@
-"""``python -m casty_trio``. The commands are in `casty_trio.cli.commands`."""
+"""``python -m casty_trio``. The commands are in `casty_trio._cli.commands`."""
 
 import sys
 
-from casty_trio.cli.commands import main
+from casty_trio._cli.commands import main
 
 if __name__ == "__main__":
     sys.exit(main())

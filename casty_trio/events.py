@@ -4,7 +4,7 @@
 to actors. The base classes `ClusterEvent`, `ShardEvent`, `LeaseEvent` and `ClientEvent` select a whole group.
 """
 
-from casty_trio.model.events import (
+from casty_trio._base.interfaces.events import (
     ActorFailed,
     ActorRestarted,
     ActorStarted,
@@ -54,7 +54,7 @@ from casty_trio.model.events import (
     UnhandledMessage,
     UnreachableMember,
 )
-from casty_trio.model.lease import LeaseAcquired, LeaseEvent, LeaseFailed, LeaseLost
+from casty_trio._base.interfaces.lease import LeaseAcquired, LeaseEvent, LeaseFailed, LeaseLost
 
 __all__ = [
     "ActorFailed",

@@ -3,16 +3,17 @@
 Each value is a frozen copy from the moment of the call.
 """
 
-from casty_trio.client.client import ClientStatistics
-from casty_trio.model.projection import ProjectionStatus
-from casty_trio.model.statistics import (
+from casty_trio._actors.behaviors.projection import ProjectionStatus
+from casty_trio._actors.behaviors.receive_channel import MailboxStatistics
+from casty_trio._actors.metrics.statistics import (
     AccessStatistics,
     DetectorStatistics,
     MembershipStatistics,
     PeerStatistics,
     RegionState,
 )
-from casty_trio.monitoring.reports import (
+from casty_trio._client.client import ClientStatistics
+from casty_trio._node.monitoring.metrics.reports import (
     Histogram,
     MemberReport,
     MethodReport,
@@ -23,8 +24,7 @@ from casty_trio.monitoring.reports import (
     TypeReport,
     WorkflowReport,
 )
-from casty_trio.receive_channel import MailboxStatistics
-from casty_trio.transport.link import LinkStatistics
+from casty_trio._wire.transport.link import LinkStatistics
 
 __all__ = [
     "AccessStatistics",

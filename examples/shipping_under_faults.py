@@ -26,7 +26,17 @@ from casty_trio import (
     MemoryStore,
     NodeDownedError,
 )
-from casty_trio.testing import Bench, Invariant, InvariantError, NodeProgram, Plan, Swarm, faults, run_plan, shrink
+from casty_trio.testing import (
+    Bench,
+    Invariant,
+    InvariantError,
+    NodeProgram,
+    Plan,
+    Swarm,
+    _faults as faults,
+    run_plan,
+    shrink,
+)
 
 PORT = 25_520
 

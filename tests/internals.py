@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from casty_trio.cluster.membership_view import unreachable_pairs
-from casty_trio.registry.broadcast import AllMembersRef
+from casty_trio._cluster.broadcast import AllMembersRef
+from casty_trio._cluster.membership.membership_view import unreachable_pairs
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from casty_trio import ActorRef, ActorSystem, ClusteredActorSystem
-    from casty_trio.actors.cell import ActorCell
-    from casty_trio.actors.runtime import ActorRuntime, MessageCounts
-    from casty_trio.cluster.service import ClusterService
-    from casty_trio.cluster_runtime.runtime import ClusterRuntime
-    from casty_trio.remote.node import Node
+    from casty_trio._actors.cell import ActorCell
+    from casty_trio._actors.runtime import ActorRuntime, MessageCounts
+    from casty_trio._cluster.membership.service import ClusterService
+    from casty_trio._cluster.remote.node import Node
+    from casty_trio._node.runtime.runtime import ClusterRuntime
 
 __all__ = [
     "actors_of",

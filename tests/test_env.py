@@ -11,7 +11,8 @@ import pytest
 import trio
 import trio.testing
 
-from casty_trio import RealEnv, env
+from casty_trio import RealEnv
+from casty_trio._base import env
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems do not have both clocks")

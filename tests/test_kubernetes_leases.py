@@ -10,7 +10,7 @@ import anyio
 import pytest
 
 from casty_trio import leases
-from casty_trio.discovery.kubernetes import ApiResponse, KubernetesApi
+from casty_trio._wire.discovery.kubernetes import ApiResponse, KubernetesApi
 from tests.kubernetes import NEEDS_KUBERNETES, Namespace
 
 pytestmark = [pytest.mark.anyio, *NEEDS_KUBERNETES]

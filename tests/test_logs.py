@@ -10,7 +10,15 @@ import trio.testing
 from hypothesis import given, strategies as st
 
 from casty_trio import ActorContext, ActorSystem, Behavior, Behaviors
-from casty_trio.logs import LOG_PERIOD, MAX_MESSAGE, MAX_TRACEBACK, MAX_WARNINGS, LossLog, ThrottledLogger, library_logger
+from casty_trio._base.logs import (
+    LOG_PERIOD,
+    MAX_MESSAGE,
+    MAX_TRACEBACK,
+    MAX_WARNINGS,
+    LossLog,
+    ThrottledLogger,
+    library_logger,
+)
 from casty_trio.testing import Simulation, simulate
 from tests.actors.helpers import Get, counter
 from tests.sim.shop import make_client, make_node

@@ -8,7 +8,8 @@ import pytest
 
 import casty_trio
 from casty_trio import errors, events, settings, statistics, stores
-from casty_trio.model import events as event_definitions, lease, statistics as statistics_definitions
+from casty_trio._actors.metrics import statistics as statistics_definitions
+from casty_trio._base.interfaces import events as event_definitions, lease
 
 
 def subclasses_in(module: ModuleType, base: type) -> set[str]:

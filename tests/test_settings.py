@@ -14,9 +14,10 @@ import pytest
 
 import casty_trio
 from casty_trio import ActorSystem, ClusterClient, ClusteredActorSystem, Settings
-from casty_trio.actors.watchdog import CLUSTERED_LIMIT
+from casty_trio._actors.diagnostics.watchdog import CLUSTERED_LIMIT
+from casty_trio._base.settings import load_settings, merge_settings
 from casty_trio.errors import SettingsError
-from casty_trio.settings import AccessSettings, ActorSettings, ClientSettings, LinkSettings, load_settings, merge_settings
+from casty_trio.settings import AccessSettings, ActorSettings, ClientSettings, LinkSettings
 from tests.internals import node_of, runtime_of
 
 ROOT = Path(__file__).parents[1]
@@ -35,7 +36,7 @@ def node(**arguments: Any) -> ClusteredActorSystem:
 
 def package_sources() -> Iterator[str]:
     for path in sorted(PACKAGE.rglob("*.py")):
-        if path != PACKAGE / "settings.py":  # a key there does not count as used
+        if path != PACKAGE / "_base/settings.py":  # a key there does not count as used
             yield path.read_text(encoding="utf-8")
 
 

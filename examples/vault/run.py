@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 
-from casty_trio.cli.commands import main
+from casty_trio._cli.commands import main
 
 ROOT = Path(__file__).parents[2]
 

@@ -8,7 +8,7 @@ import anyio
 import pytest
 
 from casty_trio import ActorSystem, Behavior, Behaviors, Directive, OneForOneStrategy
-from casty_trio.model.failures import flatten
+from casty_trio._base.failures import flatten
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Ref, kept_cancellation
 from tests.actors.supervised_actors import Boom, checked_system

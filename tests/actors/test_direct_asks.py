@@ -24,7 +24,7 @@ from casty_trio import (
     OneForOneStrategy,
     Terminated,
 )
-from casty_trio.actors.hosted_actor import HostedActor
+from casty_trio._actors.hosting.hosted_actor import HostedActor
 from casty_trio.errors import CircularAskError, SelfAskError
 from casty_trio.events import DeadLetter, LoopBlocked, SpyEvent
 from casty_trio.settings import ActorSettings

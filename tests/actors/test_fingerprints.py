@@ -16,9 +16,9 @@ import pydantic
 import pytest
 
 from casty_trio import message
-from casty_trio.actors.idempotency_keys import AskKey, KeyedMessage, fingerprint, is_same_request, request_fingerprint
+from casty_trio._actors.asks.idempotency_keys import AskKey, KeyedMessage, fingerprint, is_same_request, request_fingerprint
+from casty_trio._wire.serialization.codec import Codec
 from casty_trio.errors import DecodeError, EncodeError
-from casty_trio.serialization.codec import Codec
 
 
 @dataclass

@@ -4,7 +4,7 @@ import anyio
 import pytest
 
 from casty_trio import ActorSystem, Behavior, Behaviors, OneForOneStrategy
-from casty_trio.actors.life_cycle import ActorState, LifeCycle
+from casty_trio._actors.supervision.life_cycle import ActorState, LifeCycle
 from tests.actors.helpers import Ctx
 
 pytestmark = pytest.mark.anyio

@@ -25,7 +25,7 @@ from casty_trio import (
     Unsubscribe,
     UsageError,
 )
-from casty_trio.actors.local_receptionist import REPORT_INTERVAL
+from casty_trio._actors.subscriptions.local_receptionist import REPORT_INTERVAL
 from casty_trio.errors import SettingsError, SystemClosedError
 from casty_trio.events import DeadLetter, SpyEvent
 from casty_trio.testing import wait_all_tasks_blocked

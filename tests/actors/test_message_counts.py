@@ -23,7 +23,7 @@ from casty_trio import (
     MailboxFullError,
     OutcomeUnknownError,
 )
-from casty_trio.actors.ask import AskSlot
+from casty_trio._actors.asks.ask import AskSlot
 from casty_trio.errors import SystemClosedError
 from casty_trio.events import ActorStarted, DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked

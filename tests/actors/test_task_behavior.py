@@ -21,9 +21,9 @@ from casty_trio import (
     OneForOneStrategy,
     Terminated,
 )
+from casty_trio._actors.behaviors.behavior import behavior_message_types
 from casty_trio.errors import CircularAskError, DeathPactError, SelfAskError
 from casty_trio.events import ActorFailed, ActorStarted, ActorStopped, DeadLetter
-from casty_trio.model.behavior import behavior_message_types
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Get, Ref, ask_into, recorder, silent

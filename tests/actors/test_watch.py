@@ -20,10 +20,10 @@ from casty_trio import (
     Terminated,
     UsageError,
 )
-from casty_trio.actors.refs import LastingRef
+from casty_trio._actors.refs import LastingRef
+from casty_trio._base.refs.address import ActorAddress
 from casty_trio.errors import DeathPactError
 from casty_trio.events import ActorFailed, UnhandledMessage
-from casty_trio.model.address import ActorAddress
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Gated, Get, Ref, assert_no_message_lost, counter, hung, recorder
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor, supervised

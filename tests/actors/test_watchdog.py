@@ -17,9 +17,9 @@ import anyio
 import pytest
 
 from casty_trio import ActorSystem, Behavior, Behaviors, ClusteredActorSystem, Settings
-from casty_trio.actors.watchdog import find_running_actor
-from casty_trio.env import RealEnv
-from casty_trio.event_loop import running_loop
+from casty_trio._actors.diagnostics.watchdog import find_running_actor
+from casty_trio._base.env import RealEnv
+from casty_trio._base.event_loop import running_loop
 from casty_trio.events import LoopBlocked
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import Simulation, simulate, wait_all_tasks_blocked
@@ -215,7 +215,7 @@ async def test_code_that_creates_an_actor_belongs_to_its_parent(monkeypatch: pyt
     """The watchdog may inspect the stack while the constructor runs, when the new actor has no path yet."""
     found: list[tuple[str, str] | None] = []
     monkeypatch.setattr(
-        "casty_trio.actors.current_behavior.check_initial_behavior",
+        "casty_trio._actors.current_behavior.check_initial_behavior",
         lambda *_: found.append(find_running_actor(running_loop(), sys._getframe())),
     )
 
@@ -247,7 +247,7 @@ async def test_line_that_spawns_actors_is_reported_instead_of_a_line_of_casty_tr
     """L14: a handler may spawn thousands."""
     found: list[tuple[str, str] | None] = []
     monkeypatch.setattr(
-        "casty_trio.actors.current_behavior.check_initial_behavior",
+        "casty_trio._actors.current_behavior.check_initial_behavior",
         lambda *_: found.append(find_running_actor(running_loop(), sys._getframe(1))),
     )
     async with ActorSystem() as system:

@@ -10,7 +10,7 @@ import pytest
 from pydantic_ai import Agent
 
 from casty_trio import ClusteredActorSystem, Workflow
-from casty_trio.event_loop.loop_thread import await_on_asyncio
+from casty_trio._base.event_loop.loop_thread import await_on_asyncio
 from casty_trio.pydantic_ai import CastyDurability
 from tests.agents.scripts import Script, calls
 

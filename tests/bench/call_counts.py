@@ -23,8 +23,8 @@ from types import FrameType
 from typing import TypeVar
 
 from casty_trio import ActorRef, Behaviors, ClusterClient, ClusteredActorSystem, Queue, Workflow, step
+from casty_trio._stores.sqlite.store import Database
 from casty_trio.stores import MemoryStore
-from casty_trio.stores.sqlite_store import Database
 from casty_trio.testing import Simulation, simulate
 from tests.bench.programs import calls_casty_trio, counting, workflows
 from tests.bench.programs.measuring import WORKFLOW_STEPS, check

@@ -16,7 +16,7 @@ import pytest
 import trio
 
 from casty_trio import ApplicationError, ClusterClient, Entity, Workflow
-from casty_trio.cli.commands import main
+from casty_trio._cli.commands import main
 
 pytestmark = pytest.mark.slow
 

@@ -13,10 +13,10 @@ import pytest
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from casty_trio.cli.commands import main
-from casty_trio.env import RealEnv
+from casty_trio._base.env import RealEnv
+from casty_trio._cli.commands import main
+from casty_trio._wire.transport.authentication import SharedSecret
 from casty_trio.tls import Config
-from casty_trio.transport.authentication import SharedSecret
 
 pytestmark = pytest.mark.extended
 
@@ -181,8 +181,8 @@ def test_invalid_command_lines_print_the_usage(command: str, capsys: pytest.Capt
 def test_missing_cryptography_package_is_named_with_its_extra(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delitem(sys.modules, "casty_trio.cli.certificates", raising=False)
-    monkeypatch.delattr("casty_trio.cli.certificates", raising=False)
+    monkeypatch.delitem(sys.modules, "casty_trio._cli.certificates", raising=False)
+    monkeypatch.delattr("casty_trio._cli.certificates", raising=False)
     monkeypatch.setitem(sys.modules, "cryptography", None)
     assert "pip install 'casty-trio[certs]'" in error_of(capsys, "cert", "ca", "--out", tmp_path)
     assert not list(tmp_path.iterdir())

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from casty_trio.cli.commands import main
-from casty_trio.cli.event_loops import LOOPS
-from casty_trio.cli.option_parser import OptionParser
+from casty_trio._cli.commands import main
+from casty_trio._cli.node.event_loops import LOOPS
+from casty_trio._cli.option_parser import OptionParser
 from tests.discovery.azurite import azure_tables, connection_string_of, free_port
 
 ROOT = Path(__file__).parents[2]

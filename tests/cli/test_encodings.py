@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from casty_trio import ClusteredActorSystem, Entity
-from casty_trio.cli.commands import main
+from casty_trio._cli.commands import main
 
 CITY = "Łódź🏙"
 

@@ -15,8 +15,8 @@ import pytest
 import trio
 
 from casty_trio import ActorContext, ActorSystem, Behaviors, shutdown_on_signals
-from casty_trio.cli.commands import main
-from casty_trio.cli.event_loops import LOOPS
+from casty_trio._cli.commands import main
+from casty_trio._cli.node.event_loops import LOOPS
 from casty_trio.testing import wait_all_tasks_blocked
 
 ROOT = Path(__file__).parents[2]

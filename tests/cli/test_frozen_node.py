@@ -18,8 +18,8 @@ import pytest
 import trio
 
 from casty_trio import ClusterClient
-from casty_trio.cli.commands import main
-from casty_trio.cli.freeze_monitor import is_stopped
+from casty_trio._cli.commands import main
+from casty_trio._cli.node.freeze_monitor import is_stopped
 from casty_trio.errors import PoisonMessageError
 from tests.cli.program import Harm
 from tests.long_cases import long_after

@@ -20,8 +20,8 @@ import httpx
 import pytest
 
 from casty_trio import ClusteredActorSystem
-from casty_trio.cli.commands import main
-from casty_trio.cli.event_loops import LOOPS
+from casty_trio._cli.commands import main
+from casty_trio._cli.node.event_loops import LOOPS
 
 T = TypeVar("T")
 

@@ -16,7 +16,7 @@ import pytest
 from h2.connection import H2Connection
 from h2.settings import SettingCodes
 
-from casty_trio.cli.event_loops import LOOPS
+from casty_trio._cli.node.event_loops import LOOPS
 from tests.cli.test_http_and_workers import Node
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc and 127.0.0.2")]

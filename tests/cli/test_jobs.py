@@ -11,10 +11,10 @@ import anyio
 import pytest
 
 from casty_trio import ClusteredActorSystem, Every
-from casty_trio.cli.commands import main
-from casty_trio.cli.state import BATCH
+from casty_trio._cli.commands import main
+from casty_trio._cli.state import BATCH
+from casty_trio._node.monitoring import store_view
 from casty_trio.errors import WorkflowPausedError
-from casty_trio.monitoring import store_view
 from casty_trio.settings import AccessSettings
 from casty_trio.stores import SqliteStore, StoredMessage
 from tests.monitoring.jobs import Binder, Nightly, Scan

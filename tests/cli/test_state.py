@@ -28,12 +28,12 @@ from casty_trio import (
     ShardEnvelope,
     SqliteStore,
 )
-from casty_trio.cli import state
-from casty_trio.cli.commands import main
-from casty_trio.monitoring.stored_values import plain_value
-from casty_trio.serialization.state_codec import encode
+from casty_trio._cli import state
+from casty_trio._cli.commands import main
+from casty_trio._node.monitoring.stored_values import plain_value
+from casty_trio._stores.records import StateClaim, StateCommit, StateSummary, StoredMessage
+from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio.stores import FailedMessage, StateStore
-from casty_trio.stores.records import StateClaim, StateCommit, StateSummary, StoredMessage
 from tests.cli import program
 from tests.durable.tills import Sales, sell, till
 from tests.store_reports import store_report

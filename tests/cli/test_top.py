@@ -18,13 +18,21 @@ import pytest
 import trio
 
 from casty_trio import AwaitedWorkflowCancelledError, ClusteredActorSystem, Entity, Workflow
-from casty_trio.cli.commands import main
-from casty_trio.cli.entity_details import entity_lines
-from casty_trio.cli.output import json_text, table_lines, width_of
-from casty_trio.cli.top import Overview, overview_lines
+from casty_trio._cli.cluster.entity_details import entity_lines
+from casty_trio._cli.cluster.top import Overview, overview_lines
+from casty_trio._cli.commands import main
+from casty_trio._cli.output import json_text, table_lines, width_of
+from casty_trio._node.monitoring.inspector_results import (
+    Activity,
+    ClusterDetail,
+    EntityDetail,
+    History,
+    MemberDetail,
+    Top,
+    Value,
+)
+from casty_trio._node.monitoring.metrics.reports import NodeReport, StoreReport, TypeReport
 from casty_trio.errors import WorkflowPausedError
-from casty_trio.monitoring.inspector_results import Activity, ClusterDetail, EntityDetail, History, MemberDetail, Top, Value
-from casty_trio.monitoring.reports import NodeReport, StoreReport, TypeReport
 from casty_trio.settings import AccessSettings
 from tests.cli.test_http_and_workers import Node, node  # noqa: F401 - a fixture
 

@@ -11,8 +11,8 @@ import anyio
 import pytest
 
 from casty_trio import ActorRef, ClusteredActorSystem, Entity, Workflow, step
-from casty_trio.cli.commands import main
-from casty_trio.monitoring import stored_workflows
+from casty_trio._cli.commands import main
+from casty_trio._node.monitoring import stored_workflows
 
 pytestmark = pytest.mark.extended
 

@@ -6,10 +6,10 @@ from typing import Any
 import trio
 from anyio.abc import ByteStream
 
+from casty_trio._wire.transport.link import open_link
+from casty_trio._wire.transport.session import Identity, Session
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation
-from casty_trio.transport.handshake_and_session import Identity, Session
-from casty_trio.transport.link import open_link
 from tests.sim.shop import PORT
 
 

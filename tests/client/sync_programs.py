@@ -13,8 +13,8 @@ from pathlib import Path
 import anyio
 
 from casty_trio import ClusterClient, SyncClient
+from casty_trio._cluster.membership.member_table import MemberTable
 from casty_trio.errors import SystemClosedError
-from casty_trio.model.member_table import MemberTable
 from casty_trio.stores import SqliteStore
 from tests.client.sync_shop import Added, Cart, Greeting
 

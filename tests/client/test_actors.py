@@ -32,10 +32,10 @@ from casty_trio import (
     Terminated,
     UsageError,
 )
-from casty_trio.client.refs import ClientRef
+from casty_trio._client.refs import ClientRef
+from casty_trio._cluster.remote.client_gateway import ClientActorRef
 from casty_trio.errors import NameInUseError, SettingsError, SystemClosedError
 from casty_trio.events import ClientEvent, Connected, LinkLost
-from casty_trio.remote.client_gateway import ClientActorRef
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.actors.supervised_actors import collect_events

@@ -20,6 +20,8 @@ from casty_trio import (
     Settings,
     ShardEnvelope,
 )
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._wire.transport.messages import pack_reply
 from casty_trio.errors import LinkFullError, ReconnectTimeoutError, SettingsError, SystemClosedError
 from casty_trio.events import (
     ClientEvent,
@@ -35,8 +37,6 @@ from casty_trio.events import (
 )
 from casty_trio.settings import ClientSettings
 from casty_trio.testing import Conditions, Simulation, simulate
-from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.messages import pack_reply
 from tests.client.desks import contact_of
 from tests.client.fake_nodes import fake_node
 from tests.internals import node_of, services_of

@@ -10,8 +10,9 @@ import pytest
 import trio
 
 from casty_trio import ActorRef, Behaviors, ClusterClient, ServiceKey, Settings
+from casty_trio._base.settings import load_settings
 from casty_trio.errors import HandshakeError, SettingsError
-from casty_trio.settings import ReceptionistSettings, load_settings
+from casty_trio.settings import ReceptionistSettings
 from casty_trio.testing import Simulation, simulate
 from tests.client.desks import SHARDS, Desks, Where, spawn_desks, to_entity, wait_for_assignments
 from tests.client.node_in_thread import NodeInThread

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from casty_trio import Settings
-from casty_trio.client.contact_points import Contact, ContactFinder, accepting_members
-from casty_trio.model.events import TopologySnapshot
-from casty_trio.model.member import Member, MemberStatus
+from casty_trio._base.interfaces.events import TopologySnapshot
+from casty_trio._base.interfaces.member import Member, MemberStatus
+from casty_trio._client.contact_points import Contact, ContactFinder, accepting_members
 from casty_trio.settings import ClientSettings
 
 

@@ -26,10 +26,10 @@ from casty_trio import (
     ShardingSettings,
     Terminated,
 )
-from casty_trio.client.streams import SETTLED, NodeStream
+from casty_trio._client.streams import SETTLED, NodeStream
+from casty_trio._wire.transport.link import Link
 from casty_trio.errors import HandshakeError
 from casty_trio.testing import Conditions, Simulation, simulate
-from casty_trio.transport.link import Link
 from tests.client.desks import SHARDS, Desks, NoReply, Note, Notes, Where, spawn_desks, to_entity, wait_for_assignments
 from tests.cluster import simulated_clusters
 from tests.internals import node_of

@@ -15,10 +15,10 @@ import trio
 from psycopg.conninfo import make_conninfo
 
 from casty_trio import ActorSystem, Behaviors, ClusterClient, ClusteredActorSystem, MemoryStore
+from casty_trio._stores.member_directory import rotate_secret
 from casty_trio.errors import ConnectError
 from casty_trio.settings import ClientSettings
 from casty_trio.stores import StateStore
-from casty_trio.stores.member_directory import rotate_secret
 from casty_trio.testing import Simulation, simulate
 from tests.durable.accounts import account_entity, deposit
 from tests.remote.nodes import until

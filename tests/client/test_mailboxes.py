@@ -22,9 +22,10 @@ from casty_trio import (
     Settings,
     ShardEnvelope,
 )
+from casty_trio._base.settings import Overflow
 from casty_trio.errors import SettingsError
 from casty_trio.events import MessageDropped
-from casty_trio.settings import ActorSettings, ClientSettings, Overflow
+from casty_trio.settings import ActorSettings, ClientSettings
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import Ctx, GetAll, make_client, make_node
 

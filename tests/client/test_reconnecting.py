@@ -18,13 +18,13 @@ from casty_trio import (
     Settings,
     ShardEnvelope,
 )
+from casty_trio._wire.transport import messages as wire
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._wire.transport.link import open_link
+from casty_trio._wire.transport.session import Identity, Session
 from casty_trio.errors import NotConnectedError, ReconnectTimeoutError, SystemClosedError
 from casty_trio.settings import ClientSettings, LinkSettings
 from casty_trio.testing import Conditions, SimulatedEnv, Simulation, simulate
-from casty_trio.transport import messages as wire
-from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.handshake_and_session import Identity, Session
-from casty_trio.transport.link import open_link
 from tests.internals import node_of
 from tests.long_cases import long_after
 from tests.sim.shop import (

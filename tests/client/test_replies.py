@@ -20,9 +20,9 @@ from casty_trio import (
     ShardEnvelope,
     UnknownActorError,
 )
-from casty_trio.client.refs import ClientRef
+from casty_trio._base.refs.address import ActorAddress
+from casty_trio._client.refs import ClientRef
 from casty_trio.errors import EncodeError, ReplyNotSentError
-from casty_trio.model.address import ActorAddress
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
 from tests.internals import node_of, runtime_of

@@ -22,10 +22,10 @@ from casty_trio import (
     Topic,
     UnknownActorError,
 )
-from casty_trio.client.refs import ClientRef
+from casty_trio._base.refs.address import ActorAddress
+from casty_trio._client.refs import ClientRef
 from casty_trio.errors import ReconnectTimeoutError, RequestRefusedError, SystemClosedError
 from casty_trio.events import Lagged
-from casty_trio.model.address import ActorAddress
 from casty_trio.settings import ClientSettings
 from tests.client.node_in_thread import NodeInThread
 from tests.internals import runtime_of

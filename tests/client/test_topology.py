@@ -6,11 +6,11 @@ import pytest
 import trio
 
 from casty_trio import ClusterClient, TopologySnapshot
-from casty_trio.client.parts import topology_of
+from casty_trio._base.interfaces.member import Member, MemberStatus
+from casty_trio._client.parts import topology_of
+from casty_trio._wire.transport import messages
 from casty_trio.errors import ProtocolError
-from casty_trio.model.member import Member, MemberStatus
 from casty_trio.testing import Simulation, simulate
-from casty_trio.transport import messages
 from tests.cluster.simulated_clusters import NAME, PORT, cluster
 
 

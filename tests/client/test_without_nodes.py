@@ -24,7 +24,7 @@ from casty_trio.errors import (
     WrongStoreError,
 )
 from casty_trio.testing import Simulation, simulate
-from casty_trio.testing.simulation import SimulatedEnv
+from casty_trio.testing._simulation import SimulatedEnv
 from tests.stores.postgres import new_database
 
 pytestmark = pytest.mark.extended

@@ -12,7 +12,7 @@ import math
 import random
 from collections.abc import Callable, Iterable
 
-from casty_trio.cluster.failure_detector import (
+from casty_trio._cluster.membership.failure_detector import (
     DetectorEffect,
     FailureDetector,
     NodeLate,
@@ -20,7 +20,7 @@ from casty_trio.cluster.failure_detector import (
     SuspectMember,
     TrustMember,
 )
-from casty_trio.cluster.messages import DetectorMessage
+from casty_trio._cluster.membership.messages import DetectorMessage
 from casty_trio.settings import DetectorSettings
 
 DEFAULTS = DetectorSettings()

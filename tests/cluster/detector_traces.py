@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from casty_trio.cluster.failure_detector import (
+from casty_trio._cluster.membership.failure_detector import (
     DetectorEffect,
     FailureDetector,
     NodeLate,
@@ -27,7 +27,7 @@ from casty_trio.cluster.failure_detector import (
     SuspectMember,
     TrustMember,
 )
-from casty_trio.cluster.messages import Ping, Pong, Probe, ProbeReply
+from casty_trio._cluster.membership.messages import Ping, Pong, Probe, ProbeReply
 from casty_trio.settings import DetectorSettings
 
 FOLDER = Path(__file__).parent / "golden"

@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Any
 
-from casty_trio.cluster.gossip import Gossip, GossipEffect, MembershipEnded, Sender, ViewChanged
-from casty_trio.cluster.membership_view import MembershipView, converged, digest, leader
-from casty_trio.cluster.messages import SendToAddress
-from casty_trio.model.member import Member, MemberStatus
+from casty_trio._base.interfaces.member import Member, MemberStatus
+from casty_trio._cluster.membership.gossip import Gossip, GossipEffect, MembershipEnded, Sender, ViewChanged
+from casty_trio._cluster.membership.membership_view import MembershipView, converged, digest, leader
+from casty_trio._cluster.membership.messages import SendToAddress
 from casty_trio.settings import ClusterSettings
 
 Address = tuple[str, int]

@@ -1,4 +1,6 @@
-"""Complete members without Trio: membership, failure detection and downing, connected as in `casty_trio.cluster.service`.
+"""Complete members without Trio.
+
+Membership, failure detection and downing, connected as in `casty_trio._cluster.membership.service`.
 
 Nodes crash, pause, restart and are cut off. The state machines are not told: they detect it, decide, and join again.
 Messages between two nodes keep their order, as on a connection, and after a partition it takes a while until two nodes are
@@ -14,13 +16,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from casty_trio.cluster import failure_detector, gossip as effects
-from casty_trio.cluster.failure_detector import FailureDetector
-from casty_trio.cluster.gossip import Gossip, GossipEffect, MembershipEnded, Sender
-from casty_trio.cluster.membership_view import MembershipView, unreachable_pairs, unreachable_uids
-from casty_trio.cluster.messages import DetectorMessage, SendToAddress
-from casty_trio.cluster.split_brain_strategies import Downing, KeepMajority, Situation
-from casty_trio.model.member import Member, MemberStatus
+from casty_trio._base.interfaces.member import Member, MemberStatus
+from casty_trio._cluster.membership import failure_detector, gossip as effects
+from casty_trio._cluster.membership.failure_detector import FailureDetector
+from casty_trio._cluster.membership.gossip import Gossip, GossipEffect, MembershipEnded, Sender
+from casty_trio._cluster.membership.membership_view import MembershipView, unreachable_pairs, unreachable_uids
+from casty_trio._cluster.membership.messages import DetectorMessage, SendToAddress
+from casty_trio._cluster.membership.split_brain_strategies import Downing, KeepMajority, Situation
 from casty_trio.settings import ClusterSettings, DetectorSettings
 from tests.cluster.gossip_model import Address, GossipCluster, Node, address
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from casty_trio.cluster.bootstrap import FIRST_SURVEY_INTERVAL, Bootstrap
-from casty_trio.cluster.messages import Address, FoundingClaim, FoundingClaimReply, SendToAddress, SurveyReply
-from casty_trio.model.member import Member
+from casty_trio._base.interfaces.member import Member
+from casty_trio._cluster.membership.bootstrap import FIRST_SURVEY_INTERVAL, Bootstrap
+from casty_trio._cluster.membership.messages import Address, FoundingClaim, FoundingClaimReply, SendToAddress, SurveyReply
 
 SEEDS: tuple[Address, ...] = (("n1", 1), ("n2", 1), ("n3", 1))
 FREE = SurveyReply(0, 0, able=True, counts=True)

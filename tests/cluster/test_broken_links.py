@@ -9,11 +9,11 @@ import pytest
 import trio
 
 from casty_trio import web
-from casty_trio.cluster.broken_links import LinkWatcher
-from casty_trio.cluster.gossip import Gossip
-from casty_trio.cluster.membership_view import MembershipView
+from casty_trio._base.interfaces.member import Member, MemberStatus
+from casty_trio._cluster.membership.broken_links import LinkWatcher
+from casty_trio._cluster.membership.gossip import Gossip
+from casty_trio._cluster.membership.membership_view import MembershipView
 from casty_trio.errors import NodeDownedError
-from casty_trio.model.member import Member, MemberStatus
 from casty_trio.settings import ClusterSettings
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import Cluster, cluster

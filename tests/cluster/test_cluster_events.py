@@ -26,7 +26,7 @@ from casty_trio.events import (
     UnreachableMember,
 )
 from casty_trio.testing import Conditions, Simulation
-from casty_trio.testing.nodes_and_invariants import EventRef
+from casty_trio.testing._nodes_and_invariants import EventRef
 from tests.cluster.simulated_clusters import cluster, run
 from tests.remote.nodes import sink
 from tests.sim.shop import cart

@@ -9,7 +9,9 @@ from functools import partial
 import pytest
 from hypothesis import given, strategies as st
 
-from casty_trio.cluster.split_brain_strategies import (
+from casty_trio._base.interfaces.lease import Lease
+from casty_trio._base.interfaces.member import Member, MemberStatus
+from casty_trio._cluster.membership.split_brain_strategies import (
     Decision,
     DownAll,
     Downing,
@@ -22,8 +24,6 @@ from casty_trio.cluster.split_brain_strategies import (
     stable_after,
 )
 from casty_trio.errors import SettingsError
-from casty_trio.model.lease import Lease
-from casty_trio.model.member import Member, MemberStatus
 from casty_trio.settings import ClusterSettings
 
 JOINING, WEAKLY_UP, UP = MemberStatus.JOINING, MemberStatus.WEAKLY_UP, MemberStatus.UP

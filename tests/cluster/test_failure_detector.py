@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, strategies as st
 from msgspec.msgpack import Decoder, encode
 
-from casty_trio.cluster.failure_detector import (
+from casty_trio._cluster.membership.failure_detector import (
     MAX_HELPER_PROBES,
     MAX_OPEN_PINGS,
     DetectorEffect,
@@ -20,7 +20,7 @@ from casty_trio.cluster.failure_detector import (
     TrustMember,
     ring_position,
 )
-from casty_trio.cluster.messages import DetectorMessage, Ping, Pong, Probe, ProbeReply
+from casty_trio._cluster.membership.messages import DetectorMessage, Ping, Pong, Probe, ProbeReply
 from casty_trio.errors import SettingsError
 from casty_trio.settings import DetectorSettings
 from tests.cluster.detector_figures import crash_detection_times, partition_detection_times, pause_a_node, run_without_faults

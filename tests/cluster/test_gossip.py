@@ -9,8 +9,9 @@ import pytest
 from hypothesis import given, strategies as st
 from msgspec.structs import replace
 
-from casty_trio.cluster import membership_view
-from casty_trio.cluster.gossip import (
+from casty_trio._base.interfaces.member import Member, MemberStatus
+from casty_trio._cluster.membership import membership_view
+from casty_trio._cluster.membership.gossip import (
     Gossip,
     GossipEffect,
     JoinRejected,
@@ -18,8 +19,9 @@ from casty_trio.cluster.gossip import (
     Sender,
     ViewChanged,
 )
-from casty_trio.cluster.membership_view import MembershipView
-from casty_trio.cluster.messages import (
+from casty_trio._cluster.membership.member_table import MemberRow, MemberTable
+from casty_trio._cluster.membership.membership_view import MembershipView
+from casty_trio._cluster.membership.messages import (
     FoundingClaim,
     FoundingClaimReply,
     GossipStatus,
@@ -30,8 +32,6 @@ from casty_trio.cluster.messages import (
     Survey,
     SurveyReply,
 )
-from casty_trio.model.member import Member, MemberStatus
-from casty_trio.model.member_table import MemberRow, MemberTable
 from casty_trio.settings import ClusterSettings
 from tests.cluster.gossip_model import GossipCluster, Node, address
 

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from casty_trio import NodeDownedError, Settings
-from casty_trio.cluster.membership_check import MembershipCheck
-from casty_trio.cluster.split_brain_strategies import Decision, DowningStrategy, Situation
+from casty_trio._cluster.membership.membership_check import MembershipCheck
+from casty_trio._cluster.membership.split_brain_strategies import Decision, DowningStrategy, Situation
 from casty_trio.settings import ClusterSettings, DetectorSettings, LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.simulated_clusters import Cluster, cluster

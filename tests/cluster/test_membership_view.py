@@ -6,8 +6,9 @@ import msgspec
 import pytest
 from hypothesis import given, strategies as st
 
-from casty_trio.cluster import membership_view as module
-from casty_trio.cluster.membership_view import (
+from casty_trio._base.interfaces.member import Member, MemberStatus
+from casty_trio._cluster.membership import membership_view as module
+from casty_trio._cluster.membership.membership_view import (
     MAX_MEMBERS,
     MAX_REMOVED,
     MembershipView,
@@ -22,9 +23,8 @@ from casty_trio.cluster.membership_view import (
     unreachable_pairs,
     unreachable_uids,
 )
-from casty_trio.cluster.messages import GossipView, pack, unpack
+from casty_trio._cluster.membership.messages import GossipView, pack, unpack
 from casty_trio.errors import ProtocolError
-from casty_trio.model.member import Member, MemberStatus
 
 UIDS = st.integers(1, 6)
 ALIVE = st.sampled_from([status for status in MemberStatus if status != MemberStatus.REMOVED])

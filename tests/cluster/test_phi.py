@@ -7,7 +7,7 @@ import statistics
 import pytest
 from hypothesis import example, given, strategies as st
 
-from casty_trio.cluster.failure_detector import ASSUMED_SAMPLES, MAX_SAMPLES, PhiDetector
+from casty_trio._cluster.membership.failure_detector import ASSUMED_SAMPLES, MAX_SAMPLES, PhiDetector
 from casty_trio.settings import DetectorSettings
 
 INTERVALS = st.lists(st.floats(0.0, 3.0), max_size=40)

@@ -4,10 +4,10 @@ import pytest
 import trio
 
 from casty_trio import Behaviors, ClusteredActorSystem
+from casty_trio._wire.transport import messages
+from casty_trio._wire.transport.frames import FrameKind
 from casty_trio.errors import WaitTimeoutError
 from casty_trio.testing import Simulation, simulate
-from casty_trio.transport import messages
-from casty_trio.transport.frames import FrameKind
 from tests.internals import runtime_of
 from tests.remote.bad_peers import linked
 from tests.sim.shop import NAME, PORT, cart, make_node

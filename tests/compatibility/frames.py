@@ -12,19 +12,20 @@ from typing import Any, NamedTuple
 
 from msgspec import Raw, Struct
 
-from casty_trio.cluster import messages as cluster
-from casty_trio.cluster.membership_view import MembershipView, Observation, SeenView
-from casty_trio.data import crdt_replica
-from casty_trio.model.member import Member, MemberStatus
-from casty_trio.model.shared_data import Entry, Position, ValueChange
-from casty_trio.model.timeout_reason import Delay
-from casty_trio.registry import registry
+from casty_trio._base.interfaces.member import Member, MemberStatus
+from casty_trio._base.interfaces.shared_data import Entry, Position, ValueChange
+from casty_trio._cluster.membership import messages as cluster
+from casty_trio._cluster.membership.membership_view import MembershipView, Observation, SeenView
+from casty_trio._cluster.receptionist import registry
+from casty_trio._cluster.sharding import messages as shards
+from casty_trio._cluster.singletons import placement as singleton
+from casty_trio._durable.shared_data import crdt_replica
+from casty_trio._wire.transport import messages as wire
+from casty_trio._wire.transport.authentication import SharedSecret
+from casty_trio._wire.transport.frames import HEADER_SIZE, FrameKind, encode_frame
+from casty_trio._wire.transport.session import Dial, HandshakeRefusal, Identity, Session
+from casty_trio._wire.transport.timeout_reason import Delay
 from casty_trio.settings import LinkSettings
-from casty_trio.sharding import messages as shards, singleton_placement as singleton
-from casty_trio.transport import messages as wire
-from casty_trio.transport.authentication import SharedSecret
-from casty_trio.transport.frames import HEADER_SIZE, FrameKind, encode_frame
-from casty_trio.transport.handshake_and_session import Dial, HandshakeRefusal, Identity, Session
 from tests.compatibility.shop import RECORDINGS
 
 Line = tuple[str, bytes]

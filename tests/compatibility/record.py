@@ -26,9 +26,9 @@ import anyio
 import pytest
 
 from casty_trio import ClusterClient, ClusteredActorSystem, Cron, MemoryStore
-from casty_trio.env import RealEnv
-from casty_trio.transport.frames import HANDSHAKE_KINDS, RUNNING_KINDS, Frame, FrameReader, kind_name
-from casty_trio.transport.handshake_and_session import Session
+from casty_trio._base.env import RealEnv
+from casty_trio._wire.transport.frames import HANDSHAKE_KINDS, RUNNING_KINDS, Frame, FrameReader, kind_name
+from casty_trio._wire.transport.session import Session
 from tests.compatibility.frames import LIMITS, SAMPLES, Line, as_text, two_nodes, whole_frame
 from tests.compatibility.shop import RECORDINGS, Account, Bonus, Checkout, Packing, add, call_account, ledger, total
 from tests.stores.postgres import new_database, query, shared_server

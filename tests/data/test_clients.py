@@ -10,6 +10,10 @@ import pytest
 import trio
 
 from casty_trio import ActorRef, Behaviors, ClusterClient, OutcomeUnknownError
+from casty_trio._base.interfaces.shared_data import Delta, ValueChange
+from casty_trio._wire.serialization.refs import pack_singleton
+from casty_trio._wire.serialization.stored.state_codec import StateCodec
+from casty_trio._wire.transport import messages
 from casty_trio.errors import (
     NotConnectedError,
     NotEnoughNodesError,
@@ -19,11 +23,7 @@ from casty_trio.errors import (
     SettingsError,
 )
 from casty_trio.events import Disconnected
-from casty_trio.model.shared_data import Delta, ValueChange
-from casty_trio.serialization.refs import pack_singleton
-from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.settings import AccessSettings
-from casty_trio.transport import messages
 from tests.client.node_in_thread import NodeInThread
 from tests.cluster.simulated_clusters import NAME as CLUSTER, PORT, Cluster
 from tests.data.programs import THREE, Contact, Unknown, User, with_client

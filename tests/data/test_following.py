@@ -11,10 +11,10 @@ import trio
 from hypothesis import given, strategies as st
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient
-from casty_trio.model import immutable_collections
-from casty_trio.model.immutable_collections import ABSENT, SetSnapshot, Trie
-from casty_trio.model.shared_data import SharedData, SharedValue
-from casty_trio.serialization.codec import Codec
+from casty_trio._base.interfaces.shared_data import SharedData, SharedValue
+from casty_trio._wire.serialization.codec import Codec
+from casty_trio._wire.serialization.types import immutable_collections
+from casty_trio._wire.serialization.types.immutable_collections import ABSENT, SetSnapshot, Trie
 from tests.cluster.simulated_clusters import Cluster
 from tests.data.programs import on_one_node, with_client
 from tests.sim.shop import small_link

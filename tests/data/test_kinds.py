@@ -11,10 +11,10 @@ import pytest
 import trio
 
 from casty_trio import ClusterClient, UsageError
-from casty_trio.data import kind_conflicts, storage
-from casty_trio.data.journal import Shape
+from casty_trio._base.interfaces.shared_data import SharedData, SharedValue, ValueChange, ValueName
+from casty_trio._durable.shared_data import kind_conflicts, storage
+from casty_trio._durable.shared_data.journal import Shape
 from casty_trio.errors import RequestRefusedError
-from casty_trio.model.shared_data import SharedData, SharedValue, ValueChange, ValueName
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster
 from tests.data.programs import Unknown, on_one_node, on_three_nodes, with_client, with_clusters
 from tests.internals import services_of

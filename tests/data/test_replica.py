@@ -11,9 +11,7 @@ import pytest
 import trio
 from hypothesis import given, settings, strategies as st
 
-from casty_trio.data import crdt_replica
-from casty_trio.data.crdt_replica import KEPT_AUTHORS, Edit, Edits, Message, Replica, StatePart, edits_in_parts
-from casty_trio.model.shared_data import (
+from casty_trio._base.interfaces.shared_data import (
     DataAccess,
     Entry,
     Level,
@@ -22,7 +20,17 @@ from casty_trio.model.shared_data import (
     ValueChanges,
     ValueName,
 )
-from casty_trio.model.shared_views import ItemReader, View
+from casty_trio._durable.shared_data import crdt_replica
+from casty_trio._durable.shared_data.crdt_replica import (
+    KEPT_AUTHORS,
+    Edit,
+    Edits,
+    Message,
+    Replica,
+    StatePart,
+    edits_in_parts,
+)
+from casty_trio._durable.shared_data.views import ItemReader, View
 
 NODES = 3
 

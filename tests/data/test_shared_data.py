@@ -13,10 +13,10 @@ import pytest
 import trio
 
 from casty_trio import ActorRef, Behaviors, ClusteredActorSystem, UsageError
-from casty_trio.data import crdt_replica, quorums, replication, service
+from casty_trio._base.interfaces.shared_data import Level, SharedData, SharedSet, SharedValue, ValueName
+from casty_trio._durable.shared_data import crdt_replica, quorums, replication, service
+from casty_trio._durable.shared_data.views import ItemReader
 from casty_trio.errors import EncodeError, NotEnoughNodesError, SettingsError, SystemClosedError
-from casty_trio.model.shared_data import Level, SharedData, SharedSet, SharedValue, ValueName
-from casty_trio.model.shared_views import ItemReader
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run

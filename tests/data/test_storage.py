@@ -11,9 +11,9 @@ import pytest
 import trio
 
 from casty_trio import ActorRef, Behaviors, MemoryStore
-from casty_trio.data import storage
+from casty_trio._durable.shared_data import storage
+from casty_trio._stores.records import StateClaim, StateCommit, StoredState
 from casty_trio.errors import NotEnoughNodesError
-from casty_trio.stores.records import StateClaim, StateCommit, StoredState
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import Cluster, cluster, run
 from tests.data.programs import THREE, with_clusters

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import trio
 
+from casty_trio._base.interfaces.shared_data import Entry, Kind, SharedData, ValueName
+from casty_trio._durable.shared_data.views import ItemReader, View
 from casty_trio.errors import DecodeError, UnknownTypeNameError
-from casty_trio.model.shared_data import Entry, Kind, SharedData, ValueName
-from casty_trio.model.shared_views import ItemReader, View
 from tests.data.programs import on_one_node
 
 

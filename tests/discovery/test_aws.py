@@ -14,7 +14,7 @@ from anyio.abc import ByteStream
 from moto.server import ThreadedMotoServer
 
 from casty_trio import discovery
-from casty_trio.discovery import aws
+from casty_trio._wire.discovery import aws
 from casty_trio.errors import DiscoveryError, SettingsError
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]

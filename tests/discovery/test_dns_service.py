@@ -78,7 +78,7 @@ def test_missing_package_is_named_with_its_extra(monkeypatch: pytest.MonkeyPatch
     def missing(name: str) -> None:
         raise ImportError(f"no module {name}")
 
-    monkeypatch.setattr("casty_trio.validation.import_module", missing)
+    monkeypatch.setattr("casty_trio._base.validation.import_module", missing)
     with pytest.raises(SettingsError, match=r"pip install 'casty-trio\[dns\]'"):
         discovery.DnsService(NAME)
 

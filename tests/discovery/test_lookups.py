@@ -8,8 +8,8 @@ import sniffio
 import trio
 
 from casty_trio import ClusterClient, ConnectError, Settings, discovery
-from casty_trio.discovery.lookups import parse_address
-from casty_trio.env import RealEnv
+from casty_trio._base.env import RealEnv
+from casty_trio._wire.discovery.lookups import parse_address
 from casty_trio.errors import DiscoveryError, SettingsError
 from casty_trio.settings import ClientSettings
 from casty_trio.testing import Simulation, simulate

@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.handshake_and_session import REFUSALS
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._wire.transport.session import REFUSALS
 from tests.transport.sessions import state_table
 
 DOCS = Path(__file__).parents[2] / "docs"

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from casty_trio import ActorSystem
-from casty_trio.durable.service import PersistenceService
-from casty_trio.durable.store_calls import StoreCalls
+from casty_trio._durable.engine.service import PersistenceService
+from casty_trio._durable.engine.store_calls import StoreCalls
 from tests.internals import runtime_of
 
 

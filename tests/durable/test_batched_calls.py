@@ -9,10 +9,10 @@ import pytest
 from trio.testing import MockClock
 
 from casty_trio import ActorSystem, MemoryStore
-from casty_trio.durable.remembered_entity_store import DurableEntityStore
-from casty_trio.durable.service import PersistenceService
-from casty_trio.durable.store_calls import BatchedCalls
-from casty_trio.model.entity import ShardClaim
+from casty_trio._base.refs.entity import ShardClaim
+from casty_trio._durable.engine.remembered_entity_store import DurableEntityStore
+from casty_trio._durable.engine.service import PersistenceService
+from casty_trio._durable.engine.store_calls import BatchedCalls
 from tests.internals import runtime_of
 
 pytestmark = pytest.mark.anyio

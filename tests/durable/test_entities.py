@@ -28,7 +28,7 @@ from casty_trio import (
     UnknownActorError,
     daemon_id,
 )
-from casty_trio.actors.refs import instance_of
+from casty_trio._actors.refs import instance_of
 from casty_trio.stores import StateClaim
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import cluster

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from casty_trio import ActorContext, ActorSystem, Behavior, Behaviors, MemoryStore, PersistedEvent, UsageError
+from casty_trio._wire.serialization.stored.state_codec import encode
+from casty_trio._wire.serialization.types import type_names
 from casty_trio.errors import DecodeError, SettingsError
-from casty_trio.serialization import type_names
-from casty_trio.serialization.state_codec import encode
 from casty_trio.stores import StoredEvent
 from tests.durable.accounts import FaultyStore
 from tests.store_reports import store_report
@@ -254,7 +254,7 @@ async def test_events_of_a_newer_version_do_not_stop_readers_of_other_classes(mo
     store = MemoryStore()
     async with ActorSystem(store=store) as system:
         with monkeypatch.context() as newer:
-            newer.setattr("casty_trio.serialization.state_codec.upcasters_of", lambda cls: (*known(cls), dict))
+            newer.setattr("casty_trio._wire.serialization.stored.state_codec.upcasters_of", lambda cls: (*known(cls), dict))
             system.spawn(till("a")).tell("-tea")
             await anext(system.persisted_events(Returned))
         system.spawn(till("b")).tell("cake")
@@ -267,7 +267,7 @@ async def test_reader_waits_at_an_event_of_a_newer_version_with_one_warning(
     known = type_names.upcasters_of
     async with ActorSystem(store=MemoryStore()) as system:
         with monkeypatch.context() as newer:
-            newer.setattr("casty_trio.serialization.state_codec.upcasters_of", lambda cls: (*known(cls), dict))
+            newer.setattr("casty_trio._wire.serialization.stored.state_codec.upcasters_of", lambda cls: (*known(cls), dict))
             system.spawn(till("a")).tell("tea")
             await anext(system.persisted_events(Sold))
         reader = system.persisted_events(Sold)

@@ -21,8 +21,8 @@ from casty_trio import (
     SnapshotEvery,
     message,
 )
+from casty_trio._wire.serialization.types import type_names
 from casty_trio.events import StateRecovered
-from casty_trio.serialization import type_names
 from casty_trio.stores import StoredEvent
 
 pytestmark = pytest.mark.anyio

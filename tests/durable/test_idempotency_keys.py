@@ -22,7 +22,7 @@ from casty_trio import (
     MemoryStore,
     ShardEnvelope,
 )
-from casty_trio.actors.idempotency_keys import KEY_LIFETIME
+from casty_trio._actors.asks.idempotency_keys import KEY_LIFETIME
 from casty_trio.errors import KeyReusedError, ReplyNotSentError, RequestRefusedError, SettingsError, StoreUnavailableError
 from casty_trio.events import DeadLetter
 from casty_trio.testing import Simulation, simulate

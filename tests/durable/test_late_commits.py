@@ -9,11 +9,11 @@ import pytest
 from trio.testing import MockClock
 
 from casty_trio import ActorSystem, MemoryStore
-from casty_trio.data.storage import StoredRows
-from casty_trio.durable.remembered_entity_store import DurableEntityStore
+from casty_trio._base.refs.entity import ShardClaim
+from casty_trio._durable.engine.remembered_entity_store import DurableEntityStore
+from casty_trio._durable.shared_data.storage import StoredRows
+from casty_trio._stores.records import StateCommit
 from casty_trio.errors import StaleOwnerError
-from casty_trio.model.entity import ShardClaim
-from casty_trio.stores.records import StateCommit
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.durable.store_calls import store_calls
 from tests.internals import runtime_of

@@ -14,10 +14,10 @@ import pytest
 import trio
 
 from casty_trio import ClusterClient
-from casty_trio.cli.commands import main
-from casty_trio.cli.event_loops import LOOPS
-from casty_trio.model.member_table import MemberTable
-from casty_trio.stores.store_urls import parse_store
+from casty_trio._cli.commands import main
+from casty_trio._cli.node.event_loops import LOOPS
+from casty_trio._cluster.membership.member_table import MemberTable
+from casty_trio._stores.store_urls import parse_store
 from tests.cli.program import Count
 from tests.remote.nodes import until
 from tests.stores.postgres import new_database, postgres_server

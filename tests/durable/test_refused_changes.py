@@ -10,12 +10,12 @@ import pytest
 from trio.testing import MockClock
 
 from casty_trio import ActorContext, ActorFailedError, ActorRef, ActorSystem, Behavior, Behaviors, MemoryStore
-from casty_trio.actors.mailbox_items import MESSAGES_WAITING
-from casty_trio.durable.remembered_entity_store import DurableEntityStore
+from casty_trio._actors.mailbox.items import MESSAGES_WAITING
+from casty_trio._base.refs.entity import ShardClaim
+from casty_trio._durable.engine.remembered_entity_store import DurableEntityStore
+from casty_trio._stores.records import StoredEvent, StoredMessage
 from casty_trio.errors import StoreUnavailableError
-from casty_trio.model.entity import ShardClaim
 from casty_trio.stores import StateClaim, StateCommit, StoredState
-from casty_trio.stores.records import StoredEvent, StoredMessage
 from tests.durable.accounts import Balance, Command, account, deposit
 from tests.durable.store_calls import store_calls
 from tests.internals import runtime_of

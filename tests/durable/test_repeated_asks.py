@@ -26,13 +26,13 @@ from casty_trio import (
     ShardEnvelope,
     UnknownActorError,
 )
-from casty_trio.actors.local_refs import LocalRef
-from casty_trio.actors.refs import ReplySlot
-from casty_trio.durable import reply_and_row_cleanup
+from casty_trio._actors.local_refs import LocalRef
+from casty_trio._actors.refs import ReplySlot
+from casty_trio._cluster.sharding import routing
+from casty_trio._durable.engine import expiry as reply_and_row_cleanup
+from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio.errors import ReplyNotSentError
-from casty_trio.serialization.state_codec import encode
 from casty_trio.settings import ClientSettings
-from casty_trio.sharding import routing
 from casty_trio.stores import StateCommit
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.simulated_clusters import cluster
@@ -434,7 +434,7 @@ def test_ask_of_an_id_that_the_factory_refuses_fails_immediately() -> None:
 def shorten_times(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep replies for 40 seconds instead of 10 minutes, and repeat asks for 20 seconds instead of 8 minutes."""
     monkeypatch.setattr(reply_and_row_cleanup, "MAX_REPLY_AGE", 40.0)
-    monkeypatch.setattr("casty_trio.client.asks.REPEAT_FOR", 20.0)
+    monkeypatch.setattr("casty_trio._client.asks.REPEAT_FOR", 20.0)
     monkeypatch.setattr(routing, "REPEAT_FOR", 20.0)
 
 

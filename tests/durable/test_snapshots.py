@@ -10,8 +10,8 @@ from typing import Any, Literal, Optional, TypedDict, Union
 import pytest
 
 from casty_trio import ActorRef, ActorSystem, Behavior, Behaviors, MemoryStore, SnapshotEvery, message
+from casty_trio._wire.serialization.codec import Codec
 from casty_trio.events import StateRecovered
-from casty_trio.serialization.codec import Codec
 from casty_trio.stores import StateCommit, StoredEvent
 
 pytestmark = pytest.mark.anyio

@@ -27,12 +27,13 @@ from casty_trio import (
     ShardEnvelope,
     UsageError,
 )
-from casty_trio.durable import inbox, message_and_outbox_delivery, transaction
+from casty_trio._durable.engine import inbox, stored_message_delivery as message_and_outbox_delivery
+from casty_trio._durable.engine.transactions import transaction
+from casty_trio._node.monitoring.stored_values import plain_value
+from casty_trio._stores.records import DueMessage, FailedMessage, StateClaim, StateCommit, StoredMessage
+from casty_trio._wire.serialization.stored.state_codec import encode
+from casty_trio._wire.serialization.types import type_names
 from casty_trio.errors import DecodeError
-from casty_trio.monitoring.stored_values import plain_value
-from casty_trio.serialization import type_names
-from casty_trio.serialization.state_codec import encode
-from casty_trio.stores.records import DueMessage, FailedMessage, StateClaim, StateCommit, StoredMessage
 from casty_trio.testing import Simulation, simulate
 from tests.actors.helpers import Panic
 
@@ -325,7 +326,9 @@ def test_message_of_a_newer_version_waits_until_the_node_is_updated(recipient: s
         await node.run(tell(recipient, "direct", 15))
         assert await node.read(recipient) == ["later", "direct"]
 
-        monkeypatch.setattr("casty_trio.serialization.state_codec.upcasters_of", lambda cls: [lambda fields: fields])
+        monkeypatch.setattr(
+            "casty_trio._wire.serialization.stored.state_codec.upcasters_of", lambda cls: [lambda fields: fields]
+        )
         for _ in range(2):
             await node.run(sleep(5))
             assert await node.read(recipient) == ["later", "direct", "newer"]
@@ -364,7 +367,9 @@ def test_stored_message_of_an_older_version_is_converted(timer: str, monkeypatch
         node = Node(sim, diary(lambda ctx, entries, message: (*entries, message)))
         await node.store_unannounced("bob", encode(("str", 1, "older")), timer=timer)
         upcasters = {str: [str.upper]}
-        monkeypatch.setattr("casty_trio.serialization.state_codec.upcasters_of", lambda cls: upcasters.get(cls, []))
+        monkeypatch.setattr(
+            "casty_trio._wire.serialization.stored.state_codec.upcasters_of", lambda cls: upcasters.get(cls, [])
+        )
         await node.run(sleep(5))
         assert await node.read("bob") == ["OLDER"]
 

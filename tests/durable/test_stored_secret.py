@@ -11,9 +11,9 @@ import pytest
 import trio
 
 from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, MemoryStore
+from casty_trio._cluster.membership.member_table import MemberTable
+from casty_trio._stores.member_directory import rotate_secret
 from casty_trio.errors import ConnectError, HandshakeError, SettingsError
-from casty_trio.model.member_table import MemberTable
-from casty_trio.stores.member_directory import rotate_secret
 from casty_trio.testing import Simulation, simulate
 from tests.durable.accounts import account_entity, deposit
 

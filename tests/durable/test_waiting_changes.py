@@ -20,7 +20,7 @@ from casty_trio import (
     MemoryStore,
     OneForOneStrategy,
 )
-from casty_trio.durable.deduplicating_handler import MAX_CHANGES
+from casty_trio._durable.engine.deduplicating_handler import MAX_CHANGES
 from casty_trio.stores import StateClaim, StateCommit, StoredState
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.durable.accounts import Balance, Command, Fail, FaultyStore, account, deposit

@@ -21,7 +21,7 @@ from casty_trio import (
     Entity,
     MemoryStore,
 )
-from casty_trio.entities.messages import Call, Raised, Refused
+from casty_trio._durable.entities.messages import Call, Raised, Refused
 from casty_trio.errors import InvalidCallError, PoisonMessageError, UnknownActorError
 from casty_trio.settings import Settings
 from casty_trio.testing import Simulation, TestSystem

@@ -27,7 +27,8 @@ from casty_trio import (
     SqliteStore,
     message,
 )
-from casty_trio.entities.find import FindQuery
+from casty_trio._durable.entities.find import FindQuery
+from casty_trio._stores.sqlite.store import Database
 from casty_trio.errors import (
     AskTimeoutError,
     DecodeError,
@@ -37,7 +38,6 @@ from casty_trio.errors import (
     UsageError,
 )
 from casty_trio.stores import StateClaim, StateCommit, StatePage, StateQuery, StateStore
-from casty_trio.stores.sqlite_store import Database
 from casty_trio.testing import TestSystem
 from tests.stores.postgres import new_database
 

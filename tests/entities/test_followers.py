@@ -12,7 +12,7 @@ import pytest
 from anyio.abc import TaskGroup
 
 from casty_trio import Behavior, Behaviors, ClusterClient, ClusteredActorSystem, Env, Settings
-from casty_trio.entities.messages import ReadEvents
+from casty_trio._durable.entities.messages import ReadEvents
 from casty_trio.errors import RequestRefusedError
 from casty_trio.settings import AccessSettings, ClientSettings
 from casty_trio.testing import Simulation, simulate

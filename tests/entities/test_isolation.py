@@ -11,7 +11,7 @@ import anyio
 import pytest
 
 from casty_trio import ActorFailedError, ApplicationError, Entity
-from casty_trio.event_loop.clean_up import CLEAN_UP_TIME
+from casty_trio._base.event_loop.clean_up import CLEAN_UP_TIME
 from casty_trio.testing import TestSystem
 from tests.entities.notebooks import TIME_LIMIT, Notebook, open_desk
 from tests.event_loops import only_on_asyncio

@@ -11,8 +11,8 @@ import pytest
 from anyio.lowlevel import checkpoint
 
 from casty_trio import ApplicationError, Entity
+from casty_trio._wire.serialization.codec import Codec
 from casty_trio.errors import CastyError
-from casty_trio.serialization.codec import Codec
 from casty_trio.testing import TestSystem, wait_all_tasks_blocked
 from tests.durable.accounts import FaultyStore
 

@@ -17,7 +17,7 @@ from trio.testing import MockClock
 
 from casty_trio import ApplicationError, ClusteredActorSystem, Entity, MemoryStore, SqliteStore, resource
 from casty_trio.errors import SettingsError, UnknownActorError
-from casty_trio.testing import ActorFailures, LivelockError, Simulation, TestSystem, simulate, system as system_module
+from casty_trio.testing import ActorFailures, LivelockError, Simulation, TestSystem, _system as system_module, simulate
 
 pytestmark = pytest.mark.anyio
 

@@ -11,9 +11,9 @@ import anyio
 import pytest
 
 from casty_trio import ActorRef, ActorSystem, Behavior, Behaviors, ClusteredActorSystem, Mailbox
+from casty_trio._wire.transport.frames import FrameKind
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import wait_all_tasks_blocked
-from casty_trio.transport.frames import FrameKind
 from tests.actors.helpers import Ctx
 from tests.event_loops import only_on_asyncio
 from tests.transport.streams import running_links

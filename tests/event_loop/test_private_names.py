@@ -58,8 +58,8 @@ def test_only_the_simulator_and_the_loop_of_workflows_use_private_names() -> Non
     own = set[str]().union(*map(defined_names, trees.values()), OF_OTHER_MODULES)
     found = {name: private for name, tree in trees.items() if (private := foreign_private_names(tree, own))}
     assert found == {
-        "testing/virtual_clock.py": {"trio._core._run"},
-        "event_loop/workflow_loop.py": {
+        "testing/_virtual_clock.py": {"trio._core._run"},
+        "_workflows/loop/workflow_loop.py": {
             *("_enter_task", "_leave_task", "_get_running_loop", "_set_running_loop", "_parent_scope"),
             *("anyio._backends._asyncio.CancelScope", "anyio._backends._asyncio._task_states"),
             *("_fut_waiter", "_cancelling_at_enter"),

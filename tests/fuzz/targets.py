@@ -14,20 +14,20 @@ from typing import Any, Final
 import msgspec
 from hypothesis import Phase, given, settings
 
-from casty_trio.cluster import messages
-from casty_trio.cluster.failure_detector import FailureDetector
-from casty_trio.cluster.gossip import Gossip, Sender
-from casty_trio.cluster.membership_view import MembershipView, Observation, SeenView, is_consistent
+from casty_trio._base.interfaces.member import Member, MemberStatus
+from casty_trio._base.refs.address import ActorAddress
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._cluster.membership import messages
+from casty_trio._cluster.membership.failure_detector import FailureDetector
+from casty_trio._cluster.membership.gossip import Gossip, Sender
+from casty_trio._cluster.membership.membership_view import MembershipView, Observation, SeenView, is_consistent
+from casty_trio._wire.serialization import refs
+from casty_trio._wire.transport import messages as wire
+from casty_trio._wire.transport.authentication import SharedSecret
+from casty_trio._wire.transport.frames import Frame, FrameKind, FrameReader
+from casty_trio._wire.transport.session import HANDSHAKING, REFUSALS, Identity, Session, SessionState
 from casty_trio.errors import DecodeError, HandshakeError, ProtocolError
-from casty_trio.model.address import ActorAddress
-from casty_trio.model.member import Member, MemberStatus
-from casty_trio.model.ref import ActorRef
-from casty_trio.serialization import refs
 from casty_trio.settings import ClusterSettings, DetectorSettings, LinkSettings
-from casty_trio.transport import messages as wire
-from casty_trio.transport.authentication import SharedSecret
-from casty_trio.transport.frames import Frame, FrameKind, FrameReader
-from casty_trio.transport.handshake_and_session import HANDSHAKING, REFUSALS, Identity, Session, SessionState
 from tests.serialization.generated_messages import CODEC, MESSAGES, FakeRef
 from tests.transport.sessions import client_identity
 

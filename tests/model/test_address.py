@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, strategies as st
 
 from casty_trio import ActorAddress
+from casty_trio._base.refs.address import check_name, checked_address_map, quote_name
 from casty_trio.errors import SettingsError
-from casty_trio.model.address import check_name, checked_address_map, quote_name
 
 NAME = st.from_regex(r"[A-Za-z0-9_.~:@$+=,;!*'()&%-]{1,40}", fullmatch=True).filter(lambda name: name not in (".", ".."))
 SYSTEM = st.from_regex(r"[A-Za-z0-9_-]{1,20}", fullmatch=True)

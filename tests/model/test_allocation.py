@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, strategies as st
 
 from casty_trio import AllocationStrategy, ExplicitShards, LeastShards, RendezvousHash, ShardHost
+from casty_trio._actors.behaviors.allocation import choose_host, choose_moves
 from casty_trio.errors import SettingsError
-from casty_trio.model.allocation import choose_host, choose_moves
 
 NAMES = ("a", "b", "c", "d", "e")
 STRATEGIES: tuple[AllocationStrategy, ...] = (

@@ -5,7 +5,7 @@ import math
 from hypothesis import given, strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from casty_trio.model.deadlines import DeadlineHeap, ScheduledCall
+from casty_trio._base.deadlines import DeadlineHeap, ScheduledCall
 
 
 class Entry:

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
-from casty_trio.model.failures import describe_error, exit_nursery
+from casty_trio._base.failures import describe_error, exit_nursery
 
 
 class StopError(Exception):

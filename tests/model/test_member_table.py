@@ -1,6 +1,6 @@
 """The table of members in a store."""
 
-from casty_trio.model.member_table import MemberChange
+from casty_trio._cluster.membership.member_table import MemberChange
 
 
 def test_repr_of_a_change_leaves_out_the_secrets() -> None:

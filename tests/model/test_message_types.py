@@ -10,10 +10,15 @@ from typing import TYPE_CHECKING, Annotated, Any, NewType, Optional, TypeVar, Un
 
 import pytest
 
-from casty_trio.model.behavior import Behaviors, Sharded
-from casty_trio.model.context import Behavior
-from casty_trio.model.entity import ShardEnvelope
-from casty_trio.model.message_types import factory_message_types, handler_message_types, strip_annotation, union_members
+from casty_trio._actors.behaviors.behavior import Behaviors, Sharded
+from casty_trio._base.interfaces.context import Behavior
+from casty_trio._base.refs.entity import ShardEnvelope
+from casty_trio._wire.serialization.types.message_types import (
+    factory_message_types,
+    handler_message_types,
+    strip_annotation,
+    union_members,
+)
 
 if TYPE_CHECKING:
     from fractions import Fraction

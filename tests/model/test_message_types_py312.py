@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 from typing import Any
 
-from casty_trio.model.context import Behavior
-from casty_trio.model.message_types import factory_message_types
+from casty_trio._base.interfaces.context import Behavior
+from casty_trio._wire.serialization.types.message_types import factory_message_types
 
 
 @dataclass

@@ -7,10 +7,9 @@ from collections.abc import Callable
 import pytest
 
 from casty_trio import ActorRef, Behaviors
-from casty_trio.errors import SettingsError
-from casty_trio.model.address import checked_address_map
-from casty_trio.model.behavior import behavior_message_types
-from casty_trio.validation import (
+from casty_trio._actors.behaviors.behavior import behavior_message_types
+from casty_trio._base.refs.address import checked_address_map
+from casty_trio._base.validation import (
     check_addresses,
     check_given,
     check_hook,
@@ -20,13 +19,14 @@ from casty_trio.validation import (
     check_text,
     check_types,
 )
+from casty_trio.errors import SettingsError
 
 
 @pytest.mark.parametrize(
     ("check", "error"),
     [
-        (lambda: check_given("ref", None, ActorRef), "ref must be of class casty_trio.model.ref.ActorRef, not None"),
-        (lambda: check_given("ref", 1, ActorRef), "ref must be of class casty_trio.model.ref.ActorRef, not 1"),
+        (lambda: check_given("ref", None, ActorRef), "ref must be of class casty_trio._base.refs.ref.ActorRef, not None"),
+        (lambda: check_given("ref", 1, ActorRef), "ref must be of class casty_trio._base.refs.ref.ActorRef, not 1"),
         (lambda: check_hook("decider", 3), "decider must be a function, not 3"),
         (lambda: check_text("topic", ""), "topic must be a string of 1 to 255 characters"),
         (lambda: check_text("topic", "x" * 256), "topic must be a string of 1 to 255 characters"),

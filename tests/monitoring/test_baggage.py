@@ -24,7 +24,7 @@ from casty_trio import (
     Workflow,
     step,
 )
-from casty_trio.actors.baggage import MAX_ENTRIES, with_baggage
+from casty_trio._actors.tracing.baggage import MAX_ENTRIES, with_baggage
 from casty_trio.settings import Settings
 from casty_trio.testing import TestSystem
 from tests.monitoring.traces import Traces

@@ -11,9 +11,9 @@ import msgspec
 import pytest
 
 from casty_trio import ClusterClient, ClusteredActorSystem, tls
+from casty_trio._node.monitoring.inspector import Inspector
+from casty_trio._node.monitoring.problem_detection import find_problems
 from casty_trio.errors import ActorFailedError, AskTimeoutError, RequestRefusedError, SettingsError
-from casty_trio.monitoring.inspector import Inspector
-from casty_trio.monitoring.problem_detection import find_problems
 from casty_trio.settings import AccessSettings
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import run

@@ -14,8 +14,8 @@ import msgspec
 import pytest
 
 from casty_trio import ActorContext, ActorFailedError, AskError, Behavior, Behaviors, MemoryStore
+from casty_trio._stores.records import StateSummary, StoredState
 from casty_trio.errors import RequestRefusedError, SettingsError, SystemClosedError
-from casty_trio.stores.records import StateSummary, StoredState
 from casty_trio.testing import TestSystem
 from tests.entities.notebooks import Desk, Notebook, PageFullError, Written, open_desk
 

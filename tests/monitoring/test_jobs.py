@@ -11,13 +11,13 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from casty_trio import Every, MemoryStore
-from casty_trio.cli.entity_details import entity_lines
-from casty_trio.cli.top import Overview, overview_lines
+from casty_trio._cli.cluster.entity_details import entity_lines
+from casty_trio._cli.cluster.top import Overview, overview_lines
+from casty_trio._node.monitoring.metrics.reports import QueueReport
+from casty_trio._node.monitoring.problem_detection import STANDSTILL_AFTER, Problem, find_problems
+from casty_trio._stores.state_index import StatePage, StateQuery
+from casty_trio._workflows.queues.records import QUEUE_TYPE
 from casty_trio.errors import RequestRefusedError, SettingsError
-from casty_trio.monitoring.problem_detection import STANDSTILL_AFTER, Problem, find_problems
-from casty_trio.monitoring.reports import QueueReport
-from casty_trio.queues.records import QUEUE_TYPE
-from casty_trio.stores.state_index import StatePage, StateQuery
 from casty_trio.testing import TestSystem
 from tests.dashboard.program import HOSTILE_IDS
 from tests.dashboard.test_pages import addresses, browser, words

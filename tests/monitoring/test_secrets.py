@@ -17,14 +17,14 @@ import pytest
 from pydantic import BaseModel, Secret, SecretBytes, SecretStr
 
 from casty_trio import ActorFailedError, ApplicationError, ClusteredActorSystem, Entity, Workflow, step, web
-from casty_trio.cli.commands import main
-from casty_trio.entities.messages import Call, Raised, Returned, stored_reply
-from casty_trio.monitoring.actor_activity import message_text
-from casty_trio.monitoring.stored_values import plain_value
-from casty_trio.serialization.codec import Codec
-from casty_trio.serialization.json_values import from_json, to_json
-from casty_trio.serialization.state_codec import StateCodec, encode
-from casty_trio.serialization.type_names import message
+from casty_trio._cli.commands import main
+from casty_trio._durable.entities.messages import Call, Raised, Returned, stored_reply
+from casty_trio._node.monitoring.actor_activity import message_text
+from casty_trio._node.monitoring.stored_values import plain_value
+from casty_trio._wire.serialization.codec import Codec
+from casty_trio._wire.serialization.json_values import from_json, to_json
+from casty_trio._wire.serialization.stored.state_codec import StateCodec, encode
+from casty_trio._wire.serialization.types.type_names import message
 from casty_trio.testing import TestSystem
 from tests.monitoring.traces import Traces
 

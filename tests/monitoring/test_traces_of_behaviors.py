@@ -26,10 +26,10 @@ from casty_trio import (
     MailboxReceiveChannel,
     ShardEnvelope,
 )
+from casty_trio._base.refs.traced_message import TraceContext, TracedMessage
+from casty_trio._wire.serialization.codec import Codec
 from casty_trio.errors import DecodeError, SettingsError
 from casty_trio.events import DeadLetter
-from casty_trio.model.traced_message import TraceContext, TracedMessage
-from casty_trio.serialization.codec import Codec
 from casty_trio.settings import Settings, TraceSettings
 from casty_trio.testing import Simulation, TestSystem
 from tests.cluster.simulated_clusters import NAME, PORT, cluster, run

@@ -254,7 +254,7 @@ async def test_global_provider_is_used_unless_traces_are_off(enabled: bool, monk
 
 
 async def test_entities_work_without_opentelemetry(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in [name for name in sys.modules if name.startswith(("opentelemetry", "casty_trio.actors.spans"))]:
+    for name in [name for name in sys.modules if name.startswith(("opentelemetry", "casty_trio._actors.tracing.spans"))]:
         monkeypatch.setitem(sys.modules, name, None)
     async with TestSystem() as system:
         system.serve(Till)

@@ -15,11 +15,11 @@ from opentelemetry.trace import StatusCode
 from prometheus_client import CollectorRegistry
 
 from casty_trio import ApplicationError, Backoff, Entity, MemoryStore, Workflow, step, web
-from casty_trio.cli.entity_details import entity_lines
+from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
+from casty_trio._cli.cluster.entity_details import entity_lines
+from casty_trio._node.monitoring.inspector_results import Resumed, WorkflowDetail
+from casty_trio._node.monitoring.problem_detection import find_problems
 from casty_trio.errors import RequestRefusedError, WorkflowPausedError
-from casty_trio.model.workflow_handle import WorkflowStatus
-from casty_trio.monitoring.inspector_results import Resumed, WorkflowDetail
-from casty_trio.monitoring.problem_detection import find_problems
 from casty_trio.testing import TestSystem
 from tests.monitoring.traces import Till, Traces
 

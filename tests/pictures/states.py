@@ -8,8 +8,17 @@ from collections.abc import Collection, Mapping
 from enum import Enum
 from typing import NamedTuple, TypeVar
 
-from casty_trio.actors.life_cycle import ENDED, FINISHING, RESTARTING, RUNNING, STARTING, STOPPING, TRANSITIONS, ActorState
-from casty_trio.model.member import MemberStatus
+from casty_trio._actors.supervision.life_cycle import (
+    ENDED,
+    FINISHING,
+    RESTARTING,
+    RUNNING,
+    STARTING,
+    STOPPING,
+    TRANSITIONS,
+    ActorState,
+)
+from casty_trio._base.interfaces.member import MemberStatus
 from tests.pictures.drawing import Anchor, Box, Drawing, Point, Tone
 
 State = TypeVar("State", bound=Enum)

@@ -10,9 +10,9 @@ import pytest
 from trio.testing import MockClock
 
 from casty_trio import ClusterClient, ClusteredActorSystem, Entity, MemoryStore, Queue, Workflow
+from casty_trio._workflows.queues import queue_entity
+from casty_trio._workflows.queues.records import QUEUE_TYPE
 from casty_trio.errors import UnknownActorError
-from casty_trio.queues import queue_entity
-from casty_trio.queues.records import QUEUE_TYPE
 from casty_trio.testing import CrashingSystem, Simulation, TestSystem, check_workflow, simulate
 from tests.event_loops import long_on_asyncio
 from tests.queues.workshop import Finish, Records, Workshop, open_workshop, task_class

@@ -9,10 +9,10 @@ from typing import Any, TypeVar
 import pytest
 from hypothesis import given, strategies as st
 
-from casty_trio.queues import row_cache
-from casty_trio.queues.dequeue_order import DequeueOrder
-from casty_trio.queues.records import Limits, QueueState, Ticket
-from casty_trio.queues.row_cache import RowCache
+from casty_trio._workflows.queues import row_cache
+from casty_trio._workflows.queues.dequeue_order import DequeueOrder
+from casty_trio._workflows.queues.records import Limits, QueueState, Ticket
+from casty_trio._workflows.queues.row_cache import RowCache
 
 pytestmark = pytest.mark.extended
 

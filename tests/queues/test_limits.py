@@ -11,8 +11,8 @@ import pytest
 from trio.testing import MockClock
 
 from casty_trio import Entity, MemoryStore, Queue, Workflow
+from casty_trio._workflows.queues.queue_entity import BATCH
 from casty_trio.errors import InvalidCallError, SettingsError, UnknownQueueError, UsageError
-from casty_trio.queues.queue_entity import BATCH
 from casty_trio.testing import TestSystem
 from tests.event_loops import long_on_asyncio
 from tests.queues.workshop import Finish, Records, Task, Workshop, open_workshop, settle, task_class

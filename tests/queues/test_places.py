@@ -9,8 +9,8 @@ import pytest
 from trio.testing import MockClock
 
 from casty_trio import AwaitedWorkflowCancelledError, Backoff, MemoryStore, Queue, Workflow, step
+from casty_trio._workflows.queues.records import QUEUE_TYPE
 from casty_trio.errors import WorkflowPausedError
-from casty_trio.queues.records import QUEUE_TYPE
 from casty_trio.testing import ActorFailures, TestSystem
 from tests.event_loops import long_on_asyncio
 from tests.queues.workshop import Finish, Records, Task, Workshop, open_workshop, settle

@@ -11,7 +11,7 @@ from typing import Unpack, cast
 import anyio
 
 from casty_trio import ApplicationError, MemoryStore, Queue, QueueInfo, Workflow, WorkflowHandle, step
-from casty_trio.model.workflow_handle import StartKeywords
+from casty_trio._base.interfaces.workflow_handle import StartKeywords
 from casty_trio.testing import TestSystem
 
 

@@ -11,11 +11,11 @@ import pytest
 import trio
 
 from casty_trio import Behaviors, ClusteredActorSystem, NodeDownedError, UsageError
-from casty_trio.cluster.member_connections import MemberConnections
-from casty_trio.cluster_runtime.polling import POLL_INTERVAL
+from casty_trio._cluster.membership.member_connections import MemberConnections
+from casty_trio._node.runtime.polling import POLL_INTERVAL
+from casty_trio._wire.transport.frames import FrameKind
 from casty_trio.errors import SettingsError, SystemClosedError, WaitTimeoutError
 from casty_trio.testing import Conditions, Simulation, TestProbe
-from casty_trio.transport.frames import FrameKind
 from tests.cluster.simulated_clusters import PORT, Cluster, cluster, run
 from tests.internals import member_of
 from tests.sharding.recorded_singleton import Log, Note

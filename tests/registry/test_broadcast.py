@@ -26,7 +26,8 @@ from casty_trio import (
     UnknownActorError,
     UsageError,
 )
-from casty_trio.env import Env
+from casty_trio._base.env import Env
+from casty_trio._wire.serialization import refs
 from casty_trio.errors import (
     BroadcastAskError,
     BroadcastAskTimeoutError,
@@ -38,7 +39,6 @@ from casty_trio.errors import (
     UnsupportedTypeError,
 )
 from casty_trio.events import DeadLetter
-from casty_trio.serialization import refs
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import Cluster, cluster, run
 from tests.internals import broadcast_ref_of

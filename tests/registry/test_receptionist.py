@@ -22,12 +22,12 @@ from casty_trio import (
     Subscribe,
     UsageError,
 )
+from casty_trio._cluster.receptionist import registry as buckets, replication
+from casty_trio._cluster.receptionist.registry import FullBucket, RegistryEntry
+from casty_trio._wire.transport.frames import FrameKind
 from casty_trio.errors import ProtocolError, UnsupportedTypeError
 from casty_trio.events import DeadLetter
-from casty_trio.registry import registry as buckets, replication
-from casty_trio.registry.registry import FullBucket, RegistryEntry
 from casty_trio.testing import Conditions, Simulation
-from casty_trio.transport.frames import FrameKind
 from tests.cluster.simulated_clusters import Cluster, cluster, run
 from tests.internals import node_of, runtime_of, services_of
 from tests.long_cases import long_after

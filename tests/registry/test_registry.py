@@ -9,9 +9,8 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, given, settings, strategies as st
 
-from casty_trio.errors import ProtocolError, UsageError
-from casty_trio.registry import registry as buckets
-from casty_trio.registry.registry import (
+from casty_trio._cluster.receptionist import registry as buckets
+from casty_trio._cluster.receptionist.registry import (
     MAX_TEXT,
     BucketDelta,
     BucketVersions,
@@ -21,7 +20,8 @@ from casty_trio.registry.registry import (
     RegistryEntry,
     RequestBuckets,
 )
-from casty_trio.transport.messages import MAX_ENTRIES, MAX_PATH_LENGTH
+from casty_trio._wire.transport.messages import MAX_ENTRIES, MAX_PATH_LENGTH
+from casty_trio.errors import ProtocolError, UsageError
 
 ONE, TWO, THREE = 11, 22, 33
 

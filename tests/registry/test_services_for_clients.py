@@ -23,14 +23,14 @@ from casty_trio import (
     TopologySnapshot,
     UnknownActorError,
 )
-from casty_trio.client.refs import ClientRef
+from casty_trio._base.interfaces.services import ServiceEntry
+from casty_trio._client.refs import ClientRef
+from casty_trio._wire.transport import messages as listings
+from casty_trio._wire.transport.messages import ServiceRow, ServicesFrame, frames_of
 from casty_trio.errors import ProtocolError, RequestRefusedError, SettingsError, SystemClosedError
 from casty_trio.events import ClientEvent
-from casty_trio.model.services import ServiceEntry
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation
-from casty_trio.transport import messages as listings
-from casty_trio.transport.messages import ServiceRow, ServicesFrame, frames_of
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.internals import node_of, runtime_of
 
@@ -288,7 +288,7 @@ def test_client_may_send_refs_that_it_has_received_before_their_node_became_its_
 
 def test_node_remembers_the_latest_refs_sent_to_a_client(monkeypatch: pytest.MonkeyPatch) -> None:
     """K7: the client may send only these refs back, and only on the connection that brought them."""
-    monkeypatch.setattr("casty_trio.remote.ref_resolver.MAX_SENT_REFS", 3)
+    monkeypatch.setattr("casty_trio._cluster.remote.ref_resolver.MAX_SENT_REFS", 3)
 
     async def program(sim: Simulation, nodes: Cluster, client: ClusterClient) -> None:
         one, two = (each.ref for each in client.lookup(ECHO).instances)
@@ -413,7 +413,7 @@ def test_client_refuses_inconsistent_service_frames(monkeypatch: pytest.MonkeyPa
         # Then the node sends all services of that version.
         services.on_frame(memoryview(listings.pack(ServicesFrame(0, 5, False, (), ()))))
         assert not services.registry
-        monkeypatch.setattr("casty_trio.client.listings.MAX_SERVICES", 50)
+        monkeypatch.setattr("casty_trio._client.listings.MAX_SERVICES", 50)
         for _ in range(50):
             services.on_frame(memoryview(listings.pack(ServicesFrame(4, 5, True, (), ()))))
         with pytest.raises(ProtocolError, match="more than 50 services"):

@@ -24,13 +24,13 @@ from casty_trio import (
     Topic,
     UsageError,
 )
+from casty_trio._cluster.receptionist.registry import path_key
+from casty_trio._wire.transport import messages
+from casty_trio._wire.transport.frames import FrameKind
 from casty_trio.errors import EncodeError, ProtocolError, SettingsError, SystemClosedError
 from casty_trio.events import DeadLetter
-from casty_trio.registry.registry import path_key
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation
-from casty_trio.transport import messages
-from casty_trio.transport.frames import FrameKind
 from tests.actors.helpers import Gated, Get
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.internals import member_of, node_of, services_of
@@ -122,7 +122,7 @@ def test_subscribed_singleton_gets_messages_of_other_nodes_after_it_has_sent_man
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """P1: other nodes reach only the latest adapters, but the singleton itself subscribes with a kind of adapter, too."""
-    monkeypatch.setattr("casty_trio.actors.local_refs.MAX_ADAPTERS", 3)
+    monkeypatch.setattr("casty_trio._actors.local_refs.MAX_ADAPTERS", 3)
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, messages=[News, Question]) as nodes:

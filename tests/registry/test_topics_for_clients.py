@@ -22,11 +22,11 @@ from casty_trio import (
     UnknownActorError,
     UsageError,
 )
+from casty_trio._wire.transport import messages as publications
+from casty_trio._wire.transport.frames import FrameKind
 from casty_trio.errors import ProtocolError, RequestRefusedError, SettingsError, SystemClosedError
 from casty_trio.events import ClusterClientEvent, ClusterClientUnreachable, ClusterClientUp
 from casty_trio.testing import Simulation, simulate
-from casty_trio.transport import messages as publications
-from casty_trio.transport.frames import FrameKind
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.internals import node_of
 from tests.remote.bad_peers import linked

@@ -8,7 +8,7 @@ import sys
 import anyio
 
 from casty_trio import ClusteredActorSystem
-from casty_trio.cli.event_loops import run_on
+from casty_trio._cli.node.event_loops import run_on
 from tests.sim.shop import NAME, open_shop
 
 

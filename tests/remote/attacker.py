@@ -12,10 +12,10 @@ from contextlib import suppress
 
 import msgspec
 
-from casty_trio.serialization.refs import pack_reply
+from casty_trio._wire.serialization.refs import pack_reply
+from casty_trio._wire.transport.frames import FrameKind, pack_header
+from casty_trio._wire.transport.session import Session, SessionState
 from casty_trio.settings import LinkSettings
-from casty_trio.transport.frames import FrameKind, pack_header
-from casty_trio.transport.handshake_and_session import Session, SessionState
 from tests.sim.shop import NAME
 from tests.transport.sessions import client_identity
 

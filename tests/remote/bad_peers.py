@@ -9,10 +9,10 @@ from weakref import WeakKeyDictionary
 import trio
 from anyio.abc import ByteStream
 
+from casty_trio._wire.transport.link import Link, open_link
+from casty_trio._wire.transport.session import Session
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation
-from casty_trio.transport.handshake_and_session import Session
-from casty_trio.transport.link import Link, open_link
 from tests.sim.shop import NAME, PORT
 from tests.transport.sessions import client_identity
 

@@ -11,7 +11,7 @@ import sys
 import anyio
 
 from casty_trio import ClusterClient, ClusteredActorSystem
-from casty_trio.remote.node import ACCEPT_PAUSE
+from casty_trio._cluster.remote.node import ACCEPT_PAUSE
 from tests.sim.shop import NAME, SHARDS, Carts, GetAll, entity_request, open_shop
 
 CONNECTIONS = 40

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 import anyio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem
+from casty_trio._cluster.remote.peers import Peer
 from casty_trio.events import Event
-from casty_trio.remote.peers import Peer
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation
 from tests.internals import node_of

@@ -13,15 +13,15 @@ import trio
 from anyio.abc import ByteStream
 
 from casty_trio import ClusteredActorSystem, ConnectError, ShardEnvelope
+from casty_trio._cluster.remote.admission import RateLimiter
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._wire.transport.link import open_link
+from casty_trio._wire.transport.messages import CancelFrame, pack
+from casty_trio._wire.transport.session import Offer, Session
 from casty_trio.errors import HandshakeError, OverloadedError, SettingsError
-from casty_trio.remote.admission import RateLimiter
 from casty_trio.settings import AccessSettings, LinkSettings
 from casty_trio.statistics import AccessStatistics
 from casty_trio.testing import Conditions, Simulation, simulate
-from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.handshake_and_session import Offer, Session
-from casty_trio.transport.link import open_link
-from casty_trio.transport.messages import CancelFrame, pack
 from tests.internals import node_of
 from tests.remote.bad_peers import dial, linked
 from tests.sim.shop import NAME, PORT, Fill, GetAll, Ignore, Put, carts_of, entity_request, make_client, make_node, open_shop

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from casty_trio.transport import messages
-from casty_trio.transport.frames import FrameKind
+from casty_trio._wire.transport import messages
+from casty_trio._wire.transport.frames import FrameKind
 
 
 @pytest.mark.parametrize("budget", [None, 1.5])

@@ -16,7 +16,7 @@ import pytest
 import trio
 
 from casty_trio import ClusterClient
-from casty_trio.cli.event_loops import LOOPS
+from casty_trio._cli.node.event_loops import LOOPS
 from tests.remote.attacker import ATTACKS
 from tests.sim.shop import NAME, SHARDS, Carts, GetAll, entity_request
 

@@ -8,9 +8,9 @@ from itertools import product
 
 import pytest
 
+from casty_trio._wire.transport.crossing_dials import CrossingDials
+from casty_trio._wire.transport.session import Dial, Offer
 from casty_trio.errors import HandshakeError
-from casty_trio.transport.crossing_dials import CrossingDials
-from casty_trio.transport.handshake_and_session import Dial, Offer
 
 LOW, OWN, HIGH = 1, 2, 3
 """Uids: this node has ``OWN``, and the other node has a lower or a higher uid."""

@@ -13,9 +13,9 @@ import trio
 from trio.testing import MockClock
 
 from casty_trio import ClusterClient, ClusteredActorSystem, MemoryStore, PostgresStore, tls
-from casty_trio.env import RealEnv
+from casty_trio._base.env import RealEnv
+from casty_trio._base.refs.address import certificate_uri
 from casty_trio.errors import SettingsError
-from casty_trio.model.address import certificate_uri
 from casty_trio.testing import Simulation, simulate
 from tests.transport.authority import Authority
 

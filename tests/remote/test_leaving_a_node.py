@@ -11,7 +11,7 @@ from casty_trio import ActorRef
 from casty_trio.errors import LinkClosedError
 from casty_trio.events import LinkLost
 from casty_trio.testing import Conditions, SimulatedEnv, Simulation, simulate
-from casty_trio.testing.nodes_and_invariants import EventRef
+from casty_trio.testing._nodes_and_invariants import EventRef
 from tests.internals import node_of
 from tests.long_cases import long_after
 from tests.remote.nodes import Note, collect_events, create_node, peer_of, running_nodes, sink, until, uri, watcher

@@ -14,13 +14,13 @@ import trio.testing
 from anyio.abc import ByteStream, Listener
 
 from casty_trio import ActorStoppedError, ClusterClient, ClusteredActorSystem, ShardEnvelope
-from casty_trio.env import RealEnv
+from casty_trio._base.env import RealEnv
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._wire.transport.link import open_link
+from casty_trio._wire.transport.session import Session
 from casty_trio.errors import HandshakeError, SettingsError, SystemClosedError
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
-from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.handshake_and_session import Session
-from casty_trio.transport.link import open_link
 from tests.internals import node_of
 from tests.long_cases import long_after
 from tests.remote.bad_peers import dial

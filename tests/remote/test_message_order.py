@@ -11,10 +11,10 @@ import pytest
 import trio
 
 from casty_trio import ActorAddress, ActorRef, ClusteredActorSystem
+from casty_trio._wire.transport import messages as wire
+from casty_trio._wire.transport.frames import FrameKind
 from casty_trio.events import DeadLetter, LinkLost
 from casty_trio.testing import Conditions, Simulation, simulate
-from casty_trio.transport import messages as wire
-from casty_trio.transport.frames import FrameKind
 from tests.internals import node_of, runtime_of
 from tests.remote.nodes import Note, collect_events, create_node, peer_of, quick_link, running_nodes, sink, until, uri
 from tests.sim.shop import Host, assert_no_message_lost, running_tasks, small_link

@@ -14,17 +14,17 @@ import trio
 from hypothesis import given, strategies as st
 
 from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, ShardEnvelope, Terminated
-from casty_trio.actors.refs import ADAPTER
+from casty_trio._actors.refs import ADAPTER
+from casty_trio._cluster.remote.client_gateway import ABSENT_FOR, ClientActorRef
+from casty_trio._cluster.remote.connection import PeerConnection
+from casty_trio._wire.serialization import refs
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._wire.transport.link import open_link
+from casty_trio._wire.transport.messages import pack_actor
+from casty_trio._wire.transport.session import Identity, Session
 from casty_trio.errors import HandshakeError, LinkClosedError
-from casty_trio.remote.client_gateway import ABSENT_FOR, ClientActorRef
-from casty_trio.remote.connection import PeerConnection
-from casty_trio.serialization import refs
 from casty_trio.settings import AccessSettings, LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
-from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.handshake_and_session import Identity, Session
-from casty_trio.transport.link import open_link
-from casty_trio.transport.messages import pack_actor
 from tests.internals import node_of, runtime_of
 from tests.remote.bad_peers import dial, ended, linked
 from tests.remote.nodes import Hand, running_nodes, until, uri, watcher

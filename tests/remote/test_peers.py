@@ -8,15 +8,15 @@ import pytest
 import trio
 
 from casty_trio import ActorAddress, ActorRef, AskTimeoutError, Behaviors, ShardEnvelope
+from casty_trio._cluster.remote import peers
+from casty_trio._cluster.remote.connection import CLIENT_KINDS
+from casty_trio._wire.transport import messages
+from casty_trio._wire.transport.frames import CONTROL_KINDS, RUNNING_KINDS, FrameKind
+from casty_trio._wire.transport.session import Offer
 from casty_trio.errors import LinkFullError, MessageTooLargeError
 from casty_trio.events import DeadLetter
-from casty_trio.remote import peers
-from casty_trio.remote.connection import CLIENT_KINDS
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
-from casty_trio.transport import messages
-from casty_trio.transport.frames import CONTROL_KINDS, RUNNING_KINDS, FrameKind
-from casty_trio.transport.handshake_and_session import Offer
 from tests.internals import node_of, runtime_of
 from tests.remote.bad_peers import linked
 from tests.remote.nodes import Hand, Note, collect_events, peer_of, running_nodes, sink, until, uri, watcher
@@ -62,7 +62,7 @@ def test_ask_whose_message_could_not_be_queued_is_not_open(size: int, error: typ
 def test_stored_state_of_peers_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """W6: the oldest quarantined processes and adapters are removed."""
     monkeypatch.setattr(peers, "MAX_QUARANTINED", 3)
-    monkeypatch.setattr("casty_trio.actors.local_refs.MAX_ADAPTERS", 3)
+    monkeypatch.setattr("casty_trio._actors.local_refs.MAX_ADAPTERS", 3)
 
     async def scenario(sim: Simulation) -> None:
         async with running_nodes(sim) as [one, other]:

@@ -17,8 +17,8 @@ import pytest
 from anyio.abc import Process
 
 from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem, OutcomeUnknownError
+from casty_trio._base.event_loop import running_loop
 from casty_trio.errors import NodeGoneError
-from casty_trio.event_loop import running_loop
 from casty_trio.events import DeadLetter, Event, LinkLost
 from tests.event_loops import long_on_asyncio
 from tests.fault_proxy import FaultProxy, fault_proxy

@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from casty_trio import ClusterClient, ClusteredActorSystem
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._wire.transport.session import HANDSHAKING, Session, SessionState
 from casty_trio.settings import LinkSettings
-from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.handshake_and_session import HANDSHAKING, Session, SessionState
 from tests.sim.shop import NAME, GetAll, carts_of, entity_request, open_shop
 from tests.transport.sessions import client_identity
 

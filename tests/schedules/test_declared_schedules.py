@@ -8,8 +8,8 @@ import anyio
 import pytest
 
 from casty_trio import ClusteredActorSystem, Cron, Every, MemoryStore, Workflow
+from casty_trio._workflows.schedules.declarations import ROLLBACK_DELAY, Declarations, NodeRule
 from casty_trio.errors import DeclaredScheduleError, InvalidCallError, SettingsError
-from casty_trio.schedules.declarations import ROLLBACK_DELAY, Declarations, NodeRule
 from casty_trio.testing import ScenarioSystem, Simulation, TestSystem, check_workflow
 from tests.cluster.simulated_clusters import Cluster, cluster, run
 from tests.schedules.jobs import DAY, HOUR, MINUTE, Digest, Report, Runs, go_to, node_after, release
@@ -220,7 +220,7 @@ async def old_node(sim: Simulation, when: Cron | Every | None, runs: Runs) -> As
 @pytest.mark.parametrize("old", [OLD, None], ids=["changed", "added"])
 def test_schedule_follows_a_new_node_until_it_is_taken_back(old: Cron | None, monkeypatch: pytest.MonkeyPatch) -> None:
     """J9: an old node that joins later does not undo it."""
-    monkeypatch.setattr("casty_trio.schedules.declarations.ROLLBACK_DELAY", 50.0)
+    monkeypatch.setattr("casty_trio._workflows.schedules.declarations.ROLLBACK_DELAY", 50.0)
 
     async def scenario(sim: Simulation) -> None:
         async with old_node(sim, old, runs := Runs()) as nodes:

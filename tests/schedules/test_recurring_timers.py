@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 from casty_trio import ApplicationError, ClusterClient, ClusteredActorSystem, Cron, Entity, Every, MemoryStore
-from casty_trio.env import Env
+from casty_trio._base.env import Env
 from casty_trio.errors import HandlerTimeoutError, SettingsError
 from casty_trio.testing import ActorFailures, Simulation, TestSystem
 from tests.cluster.simulated_clusters import NAME, PORT, run

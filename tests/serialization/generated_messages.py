@@ -15,10 +15,10 @@ import msgspec
 from hypothesis import strategies as st
 from hypothesis.strategies import SearchStrategy
 
-from casty_trio.model.address import ActorAddress
-from casty_trio.model.entity import ShardEnvelope
-from casty_trio.model.ref import ActorRef
-from casty_trio.serialization.codec import Codec
+from casty_trio._base.refs.address import ActorAddress
+from casty_trio._base.refs.entity import ShardEnvelope
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._wire.serialization.codec import Codec
 
 T = TypeVar("T")
 CODE = 5

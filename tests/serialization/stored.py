@@ -4,8 +4,8 @@ from typing import Any
 
 import cattrs
 
-from casty_trio.serialization.codec import Codec
-from casty_trio.serialization.state_codec import StateCodec
+from casty_trio._wire.serialization.codec import Codec
+from casty_trio._wire.serialization.stored.state_codec import StateCodec
 from tests.serialization.generated_messages import read_ref, write_ref
 
 

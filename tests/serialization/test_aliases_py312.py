@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from casty_trio.serialization.codec import Codec
+from casty_trio._wire.serialization.codec import Codec
 from tests.serialization.generated_messages import round_trip
 
 

@@ -5,8 +5,8 @@ from typing import Annotated, Any
 
 import pytest
 
+from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCodec
 from casty_trio.errors import EncodeError
-from casty_trio.serialization.annotation_codec import AnnotationCodec
 from tests.serialization.stored import state_codec
 
 

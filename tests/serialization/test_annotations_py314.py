@@ -12,9 +12,9 @@ import pydantic
 import pytest
 
 from casty_trio import ActorRef, ActorSystem, Behavior, Behaviors, MemoryStore
+from casty_trio._wire.serialization.codec import Codec
+from casty_trio._wire.serialization.types.message_types import factory_message_types, handler_message_types
 from casty_trio.errors import UnsupportedTypeError
-from casty_trio.model.message_types import factory_message_types, handler_message_types
-from casty_trio.serialization.codec import Codec
 from tests.serialization.generated_messages import round_trip
 from tests.serialization.stored import reloaded
 

@@ -14,14 +14,14 @@ import cattrs
 import msgspec
 import pytest
 
+from casty_trio._base.refs.entity import ShardEnvelope
+from casty_trio._base.refs.keyed_message import AskKey, KeyedMessage
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._wire.serialization.codec import Codec
+from casty_trio._wire.serialization.encoded_message import EncodedMessage
+from casty_trio._wire.serialization.types import type_names
+from casty_trio._wire.serialization.types.type_names import message, wire_name
 from casty_trio.errors import DecodeError, EncodeError, UnknownTypeNameError, UnsupportedTypeError
-from casty_trio.model.entity import ShardEnvelope
-from casty_trio.model.keyed_message import AskKey, KeyedMessage
-from casty_trio.model.ref import ActorRef
-from casty_trio.serialization import type_names
-from casty_trio.serialization.codec import Codec
-from casty_trio.serialization.encoded_message import EncodedMessage
-from casty_trio.serialization.type_names import message, wire_name
 from tests.serialization.converter import Wrapped, delegating_converter
 from tests.serialization.generated_messages import FakeRef, read_ref, round_trip, write_ref
 
@@ -226,7 +226,7 @@ def _output_of_main_names(code: str, arguments: list[str]) -> str:
     """Run a module that defines a class and `show`, which prints the encoded name of the class, and then runs some code."""
     root = Path(__file__).parent.parent.parent
     source = (
-        "from dataclasses import dataclass\nfrom casty_trio.serialization.codec import Codec\n"
+        "from dataclasses import dataclass\nfrom casty_trio._wire.serialization.codec import Codec\n"
         "@dataclass\nclass A:\n    n: int\ndef show():\n    print(Codec().encode(A(1), None)[0])\n"
         f"if __name__ == '__main__':\n    {code}\n"
     )

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from hypothesis import given, strategies as st
 
-from casty_trio.model.ref import ActorRef
-from casty_trio.serialization.codec import Codec
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._wire.serialization.codec import Codec
 from tests.serialization.generated_messages import (
     ANY,
     ATTRS,

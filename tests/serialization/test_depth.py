@@ -13,11 +13,11 @@ import pydantic
 import pytest
 from typing_extensions import TypedDict
 
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._wire.serialization.codec import Codec
+from casty_trio._wire.serialization.types.type_names import wire_name
+from casty_trio._wire.serialization.value_checks import MAX_DEPTH
 from casty_trio.errors import DecodeError, EncodeError
-from casty_trio.model.ref import ActorRef
-from casty_trio.serialization.codec import Codec
-from casty_trio.serialization.type_names import wire_name
-from casty_trio.serialization.value_checks import MAX_DEPTH
 from tests.serialization.generated_messages import read_ref, round_trip, write_ref
 from tests.serialization.stored import reloaded, state_codec
 

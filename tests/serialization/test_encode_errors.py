@@ -9,11 +9,11 @@ import msgspec
 import pytest
 from msgspec.msgpack import Ext
 
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._wire.serialization.codec import Codec
+from casty_trio._wire.serialization.types import type_names
+from casty_trio._wire.serialization.types.type_names import message
 from casty_trio.errors import DecodeError, EncodeError, UnsupportedTypeError
-from casty_trio.model.ref import ActorRef
-from casty_trio.serialization import type_names
-from casty_trio.serialization.codec import Codec
-from casty_trio.serialization.type_names import message
 from tests.serialization.converter import Wrapped, delegating_converter
 from tests.serialization.generated_messages import FakeRef, UnprintableError, read_ref, round_trip, write_ref
 

@@ -18,8 +18,8 @@ import pydantic
 import pytest
 
 from casty_trio import ActorContext, ActorFailedError, ActorRef, ActorSystem, Behavior, Behaviors, MemoryStore
+from casty_trio._wire.serialization.value_checks import check_copy
 from casty_trio.errors import EncodeError
-from casty_trio.serialization.value_checks import check_copy
 from tests.serialization.generated_messages import FakeRef
 from tests.serialization.stored import reloaded
 

@@ -6,8 +6,8 @@ from typing import Any
 import cattrs
 import pytest
 
+from casty_trio._wire.serialization.codec import Codec
 from casty_trio.errors import UnsupportedTypeError
-from casty_trio.serialization.codec import Codec
 from tests.serialization.converter import Wrapped, delegating_converter
 from tests.serialization.generated_messages import round_trip
 

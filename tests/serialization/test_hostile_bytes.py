@@ -13,11 +13,11 @@ import msgspec
 import pytest
 from hypothesis import given, strategies as st
 
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._wire.serialization.codec import Codec
+from casty_trio._wire.serialization.encoded_message import EncodedMessage
+from casty_trio._wire.serialization.types.type_names import wire_name
 from casty_trio.errors import DecodeError, EncodeError, UnknownTypeNameError
-from casty_trio.model.ref import ActorRef
-from casty_trio.serialization.codec import Codec
-from casty_trio.serialization.encoded_message import EncodedMessage
-from casty_trio.serialization.type_names import wire_name
 from tests.actors.helpers import Panic
 from tests.serialization.generated_messages import (
     CODE,

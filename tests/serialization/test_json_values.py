@@ -2,8 +2,8 @@
 
 import pytest
 
-from casty_trio.model.ref import ActorRef
-from casty_trio.serialization.json_values import from_json
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._wire.serialization.json_values import from_json
 
 
 def test_ref_cannot_be_made_from_json() -> None:

@@ -25,9 +25,9 @@ from casty_trio import (
     MemoryStore,
     Topic,
 )
+from casty_trio._wire.serialization.codec import Codec
+from casty_trio._wire.serialization.memory_limit import MIN_CONTAINER, MemoryLimit
 from casty_trio.errors import DecodeError, InvalidCallError, MessageTooLargeError, ReplyDecodeError, RequestRefusedError
-from casty_trio.serialization.codec import Codec
-from casty_trio.serialization.memory_limit import MIN_CONTAINER, MemoryLimit
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
 from tests.internals import message_counts

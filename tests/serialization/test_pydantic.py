@@ -22,9 +22,9 @@ from pydantic import BaseModel, Field, PrivateAttr, RootModel, Secret, SecretByt
 from pydantic.alias_generators import to_camel
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, MemoryStore, message
+from casty_trio._wire.serialization.codec import Codec
+from casty_trio._wire.serialization.types.type_names import wire_name
 from casty_trio.errors import DecodeError, EncodeError, UnsupportedTypeError
-from casty_trio.serialization.codec import Codec
-from casty_trio.serialization.type_names import wire_name
 from casty_trio.testing import Simulation, simulate
 from tests.serialization.generated_messages import FakeRef, read_ref, round_trip, write_ref
 from tests.serialization.stored import reloaded, state_codec
@@ -401,7 +401,7 @@ def test_models_of_a_client_survive_a_restart_of_the_cluster() -> None:
 @pytest.mark.slow
 def test_package_does_not_import_pydantic() -> None:
     program = (
-        "import sys, casty_trio.cli.commands; casty_trio.ClusterClient([('a', 1)], 'b'); "
+        "import sys, casty_trio._cli.commands; casty_trio.ClusterClient([('a', 1)], 'b'); "
         "assert 'pydantic' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -4,12 +4,13 @@ import msgspec
 import pydantic
 import pytest
 
+from casty_trio._wire.serialization import size_estimate
+from casty_trio._wire.serialization.stored.plain_values import encode_plain
+from casty_trio._wire.serialization.types import type_inspection
+from casty_trio._wire.serialization.types.field_defaults import NO_DEFAULT, defaults_of
+from casty_trio._wire.serialization.types.secret_values import MarkedSecret
+from casty_trio._wire.serialization.zoned_times import unpack_time
 from casty_trio.errors import DecodeError
-from casty_trio.serialization import size_estimate, type_inspection
-from casty_trio.serialization.field_defaults import NO_DEFAULT, defaults_of
-from casty_trio.serialization.plain_values import encode_plain
-from casty_trio.serialization.secret_values import MarkedSecret
-from casty_trio.serialization.zoned_times import unpack_time
 from tests.serialization.stored import reloaded
 
 

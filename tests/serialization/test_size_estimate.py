@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from casty_trio import ActorSystem, Behaviors
-from casty_trio.serialization.size_estimate import estimate_size
+from casty_trio._wire.serialization.size_estimate import estimate_size
 
 pytestmark = pytest.mark.anyio
 

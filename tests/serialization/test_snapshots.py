@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from casty_trio.model.immutable_collections import MapSnapshot, SetSnapshot, Trie
-from casty_trio.serialization.codec import Codec
+from casty_trio._wire.serialization.codec import Codec
+from casty_trio._wire.serialization.types.immutable_collections import MapSnapshot, SetSnapshot, Trie
 from tests.serialization.generated_messages import identical, round_trip
 from tests.serialization.stored import reloaded
 

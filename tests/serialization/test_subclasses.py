@@ -6,9 +6,9 @@ from typing import TypedDict
 
 import pytest
 
+from casty_trio._cluster.remote.serialization_check import SerializationCheck
+from casty_trio._wire.serialization.codec import Codec
 from casty_trio.errors import EncodeError
-from casty_trio.remote.serialization_check import SerializationCheck
-from casty_trio.serialization.codec import Codec
 from tests.serialization.generated_messages import round_trip, write_ref
 
 

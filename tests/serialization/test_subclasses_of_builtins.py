@@ -12,8 +12,8 @@ import pydantic
 import pytest
 
 from casty_trio import CastyError, Entity, Workflow, step
+from casty_trio._wire.serialization.codec import Codec
 from casty_trio.errors import EncodeError, UnsupportedTypeError
-from casty_trio.serialization.codec import Codec
 from casty_trio.testing import TestSystem
 from tests.serialization.generated_messages import write_ref
 from tests.serialization.stored import reloaded

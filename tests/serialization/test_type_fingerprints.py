@@ -6,7 +6,7 @@ from typing import Any
 
 import cattrs
 
-from casty_trio.serialization.codec import Codec
+from casty_trio._wire.serialization.codec import Codec
 
 
 def hooked_fingerprint(*fields: tuple[str, Any]) -> bytes:

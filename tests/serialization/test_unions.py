@@ -8,9 +8,9 @@ import attrs
 import msgspec
 import pytest
 
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._wire.serialization.codec import Codec
 from casty_trio.errors import DecodeError, EncodeError, UnknownTypeNameError
-from casty_trio.model.ref import ActorRef
-from casty_trio.serialization.codec import Codec
 from tests.serialization.generated_messages import FakeRef, identical, read_ref, round_trip, write_ref
 
 HERE = "tests.serialization.test_unions"

@@ -17,9 +17,9 @@ import pytest
 from hypothesis import given, strategies as st
 
 from casty_trio import ActorRef, message
+from casty_trio._wire.serialization.stored.state_codec import StateCodec
+from casty_trio._wire.serialization.stored.unknown_fields import find_unknown_fields
 from casty_trio.errors import EncodeError, UnsupportedTypeError
-from casty_trio.serialization.state_codec import StateCodec
-from casty_trio.serialization.unknown_fields import find_unknown_fields
 from tests.serialization.generated_messages import CODEC, MESSAGES, FakeRef, read_ref, write_ref
 from tests.serialization.stored import state_codec
 

@@ -14,10 +14,10 @@ import attrs
 import msgspec
 import pytest
 
+from casty_trio._base.interfaces.context import ActorContext, Behavior
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._wire.serialization.codec import Codec
 from casty_trio.errors import UnsupportedTypeError
-from casty_trio.model.context import ActorContext, Behavior
-from casty_trio.model.ref import ActorRef
-from casty_trio.serialization.codec import Codec
 
 if TYPE_CHECKING:
     from fractions import Fraction

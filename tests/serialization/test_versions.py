@@ -10,11 +10,11 @@ from typing import Any
 import msgspec
 import pytest
 
+from casty_trio._wire.serialization.codec import Codec
+from casty_trio._wire.serialization.stored.state_codec import StateCodec
+from casty_trio._wire.serialization.types.encoding_errors import name_of
+from casty_trio._wire.serialization.types.type_names import message, wire_name
 from casty_trio.errors import DecodeError
-from casty_trio.serialization.codec import Codec
-from casty_trio.serialization.encoding_errors import name_of
-from casty_trio.serialization.state_codec import StateCodec
-from casty_trio.serialization.type_names import message, wire_name
 from tests.serialization.class_versions import unnamed_version, version
 
 

@@ -17,10 +17,10 @@ import pydantic
 import pytest
 
 from casty_trio import ActorRef, Entity, message
+from casty_trio._node.monitoring.stored_values import plain_value
+from casty_trio._wire.serialization.codec import Codec
+from casty_trio._wire.serialization.encoded_message import EncodedMessage
 from casty_trio.errors import DecodeError, EncodeError
-from casty_trio.monitoring.stored_values import plain_value
-from casty_trio.serialization.codec import Codec
-from casty_trio.serialization.encoded_message import EncodedMessage
 from casty_trio.testing import TestSystem
 from tests.serialization.class_versions import unnamed_version, version
 from tests.serialization.generated_messages import FakeRef, read_ref, write_ref

@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from casty_trio import ClusteredActorSystem, LeastShards, Member, MemberStatus, ShardingSettings
-from casty_trio.model.allocation import AllocationStrategy
-from casty_trio.sharding.coordinator import ShardCoordinator
+from casty_trio._actors.behaviors.allocation import AllocationStrategy
+from casty_trio._cluster.sharding.coordinator import ShardCoordinator
 from tests.sim.shop import Carts
 
 Program = Callable[[ClusteredActorSystem, Carts], Awaitable[None]]

@@ -9,8 +9,8 @@ from typing import Any
 import trio
 
 from casty_trio import ActorRef, Behaviors, ClusteredActorSystem, Settings, ShardEnvelope
+from casty_trio._cluster.sharding.service import ShardingService
 from casty_trio.settings import EntitySettings
-from casty_trio.sharding.service import ShardingService
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import Cluster, cluster
 from tests.internals import services_of

@@ -9,8 +9,8 @@ from collections import deque
 from dataclasses import dataclass, field
 from random import Random
 
-from casty_trio.model.member import Member, MemberStatus
-from casty_trio.sharding.singleton_placement import (
+from casty_trio._base.interfaces.member import Member, MemberStatus
+from casty_trio._cluster.singletons.placement import (
     SendToMember,
     SingletonMessage,
     SingletonPhase,

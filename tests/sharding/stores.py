@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 import trio
 
 from casty_trio import MemoryStore
-from casty_trio.model.entity import hash_of
+from casty_trio._base.refs.entity import hash_of
 from casty_trio.stores import StateClaim, StateCommit, StoredState
 
 

@@ -11,8 +11,8 @@ import pytest
 import trio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, message
+from casty_trio._cluster.remote.circular_asks import CircularAskDetector
 from casty_trio.errors import CircularAskError
-from casty_trio.remote.circular_asks import CircularAskDetector
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
 

@@ -8,9 +8,8 @@ from typing import Any
 import pytest
 
 from casty_trio import LeastShards, MemberStatus, ShardHost
-from casty_trio.errors import ProtocolError
-from casty_trio.sharding.coordinator import MoveEnded, MoveStarted, ShardCoordinator
-from casty_trio.sharding.messages import (
+from casty_trio._cluster.sharding.coordinator import MoveEnded, MoveStarted, ShardCoordinator
+from casty_trio._cluster.sharding.messages import (
     Assignment,
     AssignmentPhase,
     AssignmentsAck,
@@ -21,7 +20,8 @@ from casty_trio.sharding.messages import (
     ShardAssignments,
     ShardTypeMessage,
 )
-from casty_trio.transport.messages import pack, unpack
+from casty_trio._wire.transport.messages import pack, unpack
+from casty_trio.errors import ProtocolError
 from tests.sharding.nodes import make_coordinator, make_member
 
 TERM = (1, 1)

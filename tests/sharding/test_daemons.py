@@ -24,8 +24,8 @@ from casty_trio import (
     UnknownActorError,
     daemon_id,
 )
+from casty_trio._base.refs.entity import MAX_DAEMONS, shard_of
 from casty_trio.errors import SettingsError, ShardCountError, UnsupportedTypeError
-from casty_trio.model.entity import MAX_DAEMONS, shard_of
 from casty_trio.settings import EntitySettings
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import PORT, Cluster, cluster, run

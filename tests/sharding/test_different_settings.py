@@ -10,9 +10,9 @@ import pytest
 import trio
 
 from casty_trio import AskTimeoutError, Behaviors, ClusteredActorSystem, ShardEnvelope
+from casty_trio._cluster.sharding.region import Region
 from casty_trio.errors import ShardCountError
 from casty_trio.settings import LinkSettings
-from casty_trio.sharding.region import Region
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import Cluster, cluster
 from tests.long_cases import long_after

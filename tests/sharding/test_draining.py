@@ -11,10 +11,10 @@ import trio
 from hypothesis import given, strategies as st
 
 from casty_trio import ActorRef, Behaviors, ClusteredActorSystem, Passivation, ShardEnvelope
-from casty_trio.model.entity import shard_of
-from casty_trio.sharding.entities import EntityChildren
-from casty_trio.sharding.held_messages import EntityMessage
-from casty_trio.sharding.local_shards import LocalShards
+from casty_trio._base.refs.entity import shard_of
+from casty_trio._cluster.sharding.entities.local_entities import EntityChildren
+from casty_trio._cluster.sharding.entities.local_shards import LocalShards
+from casty_trio._cluster.sharding.held_messages import EntityMessage
 from casty_trio.testing import Simulation, simulate
 from tests.internals import services_of
 from tests.sharding.recorded_entities import Close, Diary, GetActorNumber, Msg, Record

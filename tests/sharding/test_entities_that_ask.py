@@ -24,9 +24,9 @@ from casty_trio import (
     ShardEnvelope,
     ShardingSettings,
 )
+from casty_trio._base.refs.entity import shard_of
 from casty_trio.errors import SelfAskError
 from casty_trio.events import DeadLetter, HandOffFinished, LinkLost
-from casty_trio.model.entity import shard_of
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions
 from tests.cluster.simulated_clusters import PORT, Cluster

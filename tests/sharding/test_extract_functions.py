@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem, EntityInfo, ShardEnvelope, UsageError
-from casty_trio.model.entity import shard_of
+from casty_trio._base.refs.entity import shard_of
 from casty_trio.testing import Simulation, simulate
 from tests.internals import message_counts
 from tests.sharding.nodes import Runner

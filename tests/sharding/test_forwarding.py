@@ -25,11 +25,11 @@ from casty_trio import (
     Terminated,
     UnknownActorError,
 )
-from casty_trio.client.refs import ClientEntityRef
+from casty_trio._client.refs import ClientEntityRef
+from casty_trio._cluster.sharding.region import RETRY_REJECTED
+from casty_trio._wire.serialization.encoded_message import EncodedMessage
 from casty_trio.errors import ShardCountError
 from casty_trio.events import DeadLetter
-from casty_trio.serialization.encoded_message import EncodedMessage
-from casty_trio.sharding.region import RETRY_REJECTED
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.simulated_clusters import PORT, Cluster, cluster
 from tests.long_cases import long_after

@@ -22,6 +22,9 @@ from casty_trio import (
     ShardHost,
     ShardingSettings,
 )
+from casty_trio._base.refs.entity import shard_of
+from casty_trio._cluster.sharding.messages import RegionReport
+from casty_trio._cluster.sharding.region_assignments import RegionAssignments
 from casty_trio.events import (
     DeadLetter,
     HandOffAdvanced,
@@ -30,9 +33,6 @@ from casty_trio.events import (
     ShardHomeChanged,
     TakeOverAdvanced,
 )
-from casty_trio.model.entity import shard_of
-from casty_trio.sharding.messages import RegionReport
-from casty_trio.sharding.region_assignments import RegionAssignments
 from tests.cluster.simulated_clusters import PORT, Cluster
 from tests.internals import services_of
 from tests.sharding.nodes import make_coordinator, make_member

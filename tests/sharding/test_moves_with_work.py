@@ -24,9 +24,9 @@ from casty_trio import (
     Settings,
     ShardingSettings,
 )
+from casty_trio._base.refs.entity import shard_of
+from casty_trio._base.settings import Overflow
 from casty_trio.events import HandOffFinished
-from casty_trio.model.entity import shard_of
-from casty_trio.settings import Overflow
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.simulated_clusters import PORT, Cluster
 from tests.long_cases import long_after

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from casty_trio import ActorContext, Behavior, Behaviors, MemberStatus, NodeDownedError, Settings, ShardEnvelope
-from casty_trio.cluster.service import ClusterService
+from casty_trio._cluster.membership.service import ClusterService
 from casty_trio.settings import ClusterSettings
 from tests.cluster.simulated_clusters import Cluster
 from tests.long_cases import long_after

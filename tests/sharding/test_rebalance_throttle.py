@@ -7,7 +7,7 @@ import math
 from hypothesis import given, strategies as st
 
 from casty_trio import ShardingSettings
-from casty_trio.sharding.coordinator import FORGET_FACTOR, LEAVING_PAUSE, RebalanceThrottle
+from casty_trio._cluster.sharding.coordinator import FORGET_FACTOR, LEAVING_PAUSE, RebalanceThrottle
 
 
 def delay_of_next_move(throttle: RebalanceThrottle, now: float) -> float:

@@ -8,10 +8,9 @@ import msgspec
 import pytest
 
 from casty_trio import RendezvousHash, ShardHost
-from casty_trio.errors import ProtocolError
-from casty_trio.sharding import messages
-from casty_trio.sharding.coordinator import ShardCoordinator, StrategyFailed
-from casty_trio.sharding.messages import (
+from casty_trio._cluster.sharding import messages
+from casty_trio._cluster.sharding.coordinator import ShardCoordinator, StrategyFailed
+from casty_trio._cluster.sharding.messages import (
     Assignment,
     AssignmentPhase,
     AssignmentsAck,
@@ -24,7 +23,7 @@ from casty_trio.sharding.messages import (
     SendToNode,
     ShardAssignments,
 )
-from casty_trio.sharding.region_assignments import (
+from casty_trio._cluster.sharding.region_assignments import (
     DrainShard,
     ForgetShard,
     MessageSource,
@@ -35,7 +34,8 @@ from casty_trio.sharding.region_assignments import (
     SendRemaining,
     StartShard,
 )
-from casty_trio.transport.messages import pack, unpack
+from casty_trio._wire.transport.messages import pack, unpack
+from casty_trio.errors import ProtocolError
 from tests.sharding.nodes import make_coordinator, make_member
 
 TERM = (1, 1)

@@ -24,12 +24,12 @@ from casty_trio import (
     ShardHost,
     ShardingSettings,
 )
+from casty_trio._actors.behaviors.allocation import is_deterministic
+from casty_trio._base.refs.entity import shard_of
+from casty_trio._cluster.sharding.coordinator import ShardCoordinator
+from casty_trio._cluster.sharding.messages import AssignmentsAck, RegionReport
 from casty_trio.events import DeadLetter, HandOffFinished, HandOffStarted
-from casty_trio.model.allocation import is_deterministic
-from casty_trio.model.entity import shard_of
 from casty_trio.settings import ActorSettings
-from casty_trio.sharding.coordinator import ShardCoordinator
-from casty_trio.sharding.messages import AssignmentsAck, RegionReport
 from tests.cluster.simulated_clusters import Cluster
 from tests.sharding.asking_entities import IDS, SHARDS, SMALL, Note, Received, Work, ids_on, opener, work
 from tests.sharding.nodes import make_coordinator, make_member

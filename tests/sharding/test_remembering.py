@@ -23,8 +23,8 @@ from casty_trio import (
     ShardEnvelope,
     ShardingSettings,
 )
+from casty_trio._base.refs.entity import shard_of
 from casty_trio.errors import SettingsError, UsageError
-from casty_trio.model.entity import shard_of
 from casty_trio.settings import EntitySettings
 from casty_trio.stores import StateClaim, StateCommit, StoredState
 from casty_trio.testing import Simulation, simulate

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from casty_trio import ActorStoppedError, Behaviors, ClusteredActorSystem, ShardEnvelope, UnknownActorError
+from casty_trio._base.refs.entity import shard_of
 from casty_trio.errors import ShardCountError
-from casty_trio.model.entity import shard_of
 from tests.cluster.simulated_clusters import Cluster
 from tests.long_cases import long_after
 from tests.sharding.several_nodes import IDS, Log, recorded_carts, run_cluster, wait_shards_balanced

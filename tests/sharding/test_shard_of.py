@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from casty_trio.model.entity import shard_of
+from casty_trio._base.refs.entity import shard_of
 
 FIXED = [("", 0), ("user-1", 24), ("user-2", 50), ("Zoë", 78), ("客", 42), ("a/b c", 34)]
 

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from casty_trio import ActorContext, Behavior, Behaviors, MailboxFullError, NodeDownedError, Settings, UsageError
-from casty_trio.cluster.service import ClusterService
+from casty_trio._cluster.membership.service import ClusterService
 from casty_trio.errors import UnsupportedTypeError
 from casty_trio.settings import SingletonSettings
 from casty_trio.testing import Conditions, Simulation

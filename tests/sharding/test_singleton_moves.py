@@ -20,10 +20,10 @@ from casty_trio import (
     OneForOneStrategy,
     Settings,
 )
+from casty_trio._cluster.singletons.service import SingletonService
 from casty_trio.errors import SelfAskError
 from casty_trio.events import DeadLetter
 from casty_trio.settings import LinkSettings, SingletonSettings
-from casty_trio.sharding.singleton_service import SingletonService
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.simulated_clusters import cluster, run
 from tests.long_cases import long_after

@@ -8,10 +8,9 @@ from random import Random
 import pytest
 from hypothesis import given, strategies as st
 
-from casty_trio.errors import ProtocolError
-from casty_trio.model.member import Member, MemberStatus
-from casty_trio.sharding import singleton_placement
-from casty_trio.sharding.singleton_placement import (
+from casty_trio._base.interfaces.member import Member, MemberStatus
+from casty_trio._cluster.singletons import placement as singleton_placement
+from casty_trio._cluster.singletons.placement import (
     CHECK_FACTOR,
     HOLD_FOR,
     ClaimSingleton,
@@ -25,7 +24,8 @@ from casty_trio.sharding.singleton_placement import (
     SingletonState,
     reply_without_singleton,
 )
-from casty_trio.transport.messages import pack
+from casty_trio._wire.transport.messages import pack
+from casty_trio.errors import ProtocolError
 from tests.sharding.singleton_model import MARGIN, World
 
 NAME = "boss"

@@ -24,7 +24,7 @@ from casty_trio import (
     ShardEnvelope,
     Terminated,
 )
-from casty_trio.remote.client_gateway import ABSENT_FOR
+from casty_trio._cluster.remote.client_gateway import ABSENT_FOR
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster
 from tests.internals import broadcast_ref_of, node_of

@@ -29,15 +29,15 @@ from casty_trio import (
     NodeDownedError,
     Passivation,
 )
+from casty_trio._stores.records import DueMessage, StoredMessage
 from casty_trio.stores import StateClaim, StateCommit, StoredState
-from casty_trio.stores.records import DueMessage, StoredMessage
-from casty_trio.testing.nodes_and_invariants import Invariant, Life
-from casty_trio.testing.simulation import NodeProgram, SimulatedEnv
+from casty_trio.testing._nodes_and_invariants import Invariant, Life
+from casty_trio.testing._simulation import NodeProgram, SimulatedEnv
 from tests.sim.hand_offs import HandOffs
 from tests.sim.memberships import system_of
 
 if TYPE_CHECKING:
-    from casty_trio.testing.plan_runner import Bench
+    from casty_trio.testing._plan_runner import Bench
 
 __all__ = ["Deposit", "DurableChanges", "SimulatedStore", "accounts"]
 

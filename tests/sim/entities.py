@@ -11,24 +11,24 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from casty_trio._actors.behaviors.allocation import RendezvousHash
+from casty_trio._actors.behaviors.behavior import Behaviors
+from casty_trio._base.interfaces.context import ActorContext, Behavior
+from casty_trio._base.interfaces.events import ClusterState, Event, HandOffFinished, HandOffStarted, NodeGone
+from casty_trio._base.interfaces.member import Member
+from casty_trio._base.interfaces.services import Listing, ServiceKey, Subscribe
+from casty_trio._base.refs.entity import Passivation, ShardEnvelope
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._node.system import ClusteredActorSystem
 from casty_trio.errors import AskError
-from casty_trio.model.allocation import RendezvousHash
-from casty_trio.model.behavior import Behaviors
-from casty_trio.model.context import ActorContext, Behavior
-from casty_trio.model.entity import Passivation, ShardEnvelope
-from casty_trio.model.events import ClusterState, Event, HandOffFinished, HandOffStarted, NodeGone
-from casty_trio.model.member import Member
-from casty_trio.model.ref import ActorRef
-from casty_trio.model.services import Listing, ServiceKey, Subscribe
-from casty_trio.system import ClusteredActorSystem
-from casty_trio.testing.nodes_and_invariants import Invariant, Life
+from casty_trio.testing._nodes_and_invariants import Invariant, Life
 from tests.internals import member_of
 from tests.sim.hand_offs import first_fault
 from tests.sim.invariants import MessageOrder
 from tests.sim.memberships import system_of
 
 if TYPE_CHECKING:
-    from casty_trio.testing.plan_runner import Bench
+    from casty_trio.testing._plan_runner import Bench
 
 __all__ = ["AllHandled", "EntityTraffic", "HealthyStart", "Item", "OneInstance", "SettledShards", "Tally"]
 

@@ -14,7 +14,7 @@ from typing import Final
 
 import trio
 
-from casty_trio.model.events import (
+from casty_trio._base.interfaces.events import (
     Event,
     HandOffAdvanced,
     HandOffFinished,
@@ -23,10 +23,10 @@ from casty_trio.model.events import (
     TakeOverAdvanced,
 )
 from casty_trio.testing import Bench, Plan
-from casty_trio.testing.faults import Crash, Kill, Leave, Pause, Stage, Step
-from casty_trio.testing.network import Undo
-from casty_trio.testing.nodes_and_invariants import Invariant, Life
-from casty_trio.testing.plan import FORMING
+from casty_trio.testing._faults import Crash, Kill, Leave, Pause, Stage, Step
+from casty_trio.testing._network import Undo
+from casty_trio.testing._nodes_and_invariants import Invariant, Life
+from casty_trio.testing._plan import FORMING
 
 STEPS: Final = ("initiated", "held", "flushed", "stopped", "started", "released")
 """The steps of a hand-off, in order."""

@@ -13,9 +13,9 @@ from typing import Any
 
 import trio
 
-from casty_trio.model.events import DeadLetter, Event, LinkLost, NodeGone
-from casty_trio.system import ClusteredActorSystem
-from casty_trio.testing.nodes_and_invariants import Change, Invariant, Life
+from casty_trio._base.interfaces.events import DeadLetter, Event, LinkLost, NodeGone
+from casty_trio._node.system import ClusteredActorSystem
+from casty_trio.testing._nodes_and_invariants import Change, Invariant, Life
 from tests.internals import message_counts, node_of, runtime_of
 
 __all__ = [

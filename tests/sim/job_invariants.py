@@ -18,12 +18,12 @@ import msgspec
 import trio
 
 from casty_trio import AskError
+from casty_trio._workflows.queues.records import QUEUE_TYPE
+from casty_trio._workflows.schedules.records import SCHEDULE_TYPE
 from casty_trio.errors import HandlerTimeoutError, StaleOwnerError
 from casty_trio.events import ActorFailed, Event
-from casty_trio.queues.records import QUEUE_TYPE
-from casty_trio.schedules.records import SCHEDULE_TYPE
 from casty_trio.testing import Invariant, Life
-from casty_trio.testing.simulation import WALL_TIME_AT_START
+from casty_trio.testing._simulation import WALL_TIME_AT_START
 from tests.sim.method_invariants import decode
 from tests.sim.post_office import CHORES, INTERVAL, MAIL, QUEUES, Job
 from tests.sim.store_server import StoreServer

@@ -19,9 +19,9 @@ from typing import Final
 import trio
 
 from casty_trio import AskError, ClusteredActorSystem, Every
+from casty_trio._workflows.queues.records import QUEUE_TYPE
+from casty_trio._workflows.schedules.records import SCHEDULE_TYPE
 from casty_trio.errors import UnknownScheduleError, UnknownWorkflowError
-from casty_trio.queues.records import QUEUE_TYPE
-from casty_trio.schedules.records import SCHEDULE_TYPE
 from casty_trio.testing import Bench, Invariant, NodeProgram
 from tests.sim.job_invariants import DECLARED, SCHEDULED, Endings, Limits, Order, Pauses, PlannedTimes, Rules, Run, Tables
 from tests.sim.methods import KINDS, Access, nodes_and_client

@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from casty_trio import ClusteredActorSystem
+from casty_trio._base.interfaces.shared_data import Level, SharedData
 from casty_trio.errors import NotEnoughNodesError
-from casty_trio.model.shared_data import Level, SharedData
-from casty_trio.testing import faults
-from casty_trio.testing.nodes_and_invariants import Invariant, Life
+from casty_trio.testing import _faults as faults
+from casty_trio.testing._nodes_and_invariants import Invariant, Life
 
 if TYPE_CHECKING:
-    from casty_trio.testing.plan_runner import Bench
+    from casty_trio.testing._plan_runner import Bench
 
 KINDS: Final = ("register", "flag", "set", "map", "counter")
 TURN: Final = 4.0

@@ -10,10 +10,10 @@ from typing import Any
 
 import trio
 
-from casty_trio.model.events import Event, NodeGone
-from casty_trio.model.member import MemberStatus
-from casty_trio.system import ClusteredActorSystem
-from casty_trio.testing.nodes_and_invariants import Change, Invariant, Life
+from casty_trio._base.interfaces.events import Event, NodeGone
+from casty_trio._base.interfaces.member import MemberStatus
+from casty_trio._node.system import ClusteredActorSystem
+from casty_trio.testing._nodes_and_invariants import Change, Invariant, Life
 
 __all__ = ["Convergence", "MembershipInvariant", "ObservedView", "Suspicions", "Views", "system_of"]
 

@@ -19,8 +19,8 @@ import trio
 
 from casty_trio import AskError, ClusterClient, ClusteredActorSystem
 from casty_trio.errors import ConnectError, EventsDeletedError, KeyReusedError
-from casty_trio.testing import Bench, Invariant, NodeProgram, Plan, SimulatedEnv, Swarm, faults
-from casty_trio.testing.plan import FORMING
+from casty_trio.testing import Bench, Invariant, NodeProgram, Plan, SimulatedEnv, Swarm, _faults as faults
+from casty_trio.testing._plan import FORMING
 from tests.sim.accounts import PORT
 from tests.sim.method_invariants import Followers, Keys, Ledger, NestedCalls, Searches
 from tests.sim.store_server import TROUBLES, StoreConnection, StoreFault, StoreServer

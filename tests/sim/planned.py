@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from casty_trio.testing import Plan, run_plan
-from casty_trio.testing.faults import Leave, Step
+from casty_trio.testing._faults import Leave, Step
 from tests.doc_tables import DOCS, write_between
 from tests.run_results import describe_failure, keep, read, silence
 from tests.sim.clustered import clustered

@@ -23,15 +23,15 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from casty_trio import Settings
-from casty_trio.cluster import membership_view
-from casty_trio.cluster.bootstrap import Bootstrap
-from casty_trio.cluster.gossip import Gossip
-from casty_trio.cluster.membership_view import MembershipView, Observation, SeenView
-from casty_trio.model.member import Member
+from casty_trio._base.interfaces.member import Member
+from casty_trio._cluster.membership import membership_view
+from casty_trio._cluster.membership.bootstrap import Bootstrap
+from casty_trio._cluster.membership.gossip import Gossip
+from casty_trio._cluster.membership.membership_view import MembershipView, Observation, SeenView
+from casty_trio._cluster.sharding.region_assignments import RegionAssignments
 from casty_trio.settings import DetectorSettings
-from casty_trio.sharding.region_assignments import RegionAssignments
 from casty_trio.testing import Swarm, run_plan
-from casty_trio.testing.failures import InvariantError
+from casty_trio.testing._failures import InvariantError
 from tests.run_results import silence
 from tests.sim.clustered import clustered_with_crashes
 

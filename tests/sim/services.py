@@ -8,16 +8,16 @@ from typing import Any, Final
 
 import trio
 
-from casty_trio.actors.local_refs import AdapterRef, LocalRef
-from casty_trio.actors.refs import LastingRef
-from casty_trio.client.client import ClusterClient
+from casty_trio._actors.behaviors.behavior import Behaviors
+from casty_trio._actors.local_refs import AdapterRef, LocalRef
+from casty_trio._actors.refs import LastingRef
+from casty_trio._base.interfaces.services import Listing, ServiceKey
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._client.client import ClusterClient
+from casty_trio._node.system import ActorSystem
 from casty_trio.errors import ConnectError, SystemClosedError
-from casty_trio.model.behavior import Behaviors
-from casty_trio.model.ref import ActorRef
-from casty_trio.model.services import Listing, ServiceKey
-from casty_trio.system import ActorSystem
-from casty_trio.testing.nodes_and_invariants import Invariant
-from casty_trio.testing.simulation import SimulatedEnv
+from casty_trio.testing._nodes_and_invariants import Invariant
+from casty_trio.testing._simulation import SimulatedEnv
 from tests.internals import event_subscribers_of, runtime_of
 
 __all__ = ["Listings", "Subscriptions"]

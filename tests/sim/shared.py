@@ -18,16 +18,16 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from casty_trio import ClusteredActorSystem, MemoryStore, NodeDownedError
-from casty_trio.data import storage
+from casty_trio._base.interfaces.shared_data import Entry, EntryId
+from casty_trio._durable.shared_data import storage
 from casty_trio.errors import NotEnoughNodesError
-from casty_trio.model.shared_data import Entry, EntryId
-from casty_trio.testing.nodes_and_invariants import Invariant, Life
-from casty_trio.testing.simulation import NodeProgram, SimulatedEnv
+from casty_trio.testing._nodes_and_invariants import Invariant, Life
+from casty_trio.testing._simulation import NodeProgram, SimulatedEnv
 from tests.sim.accounts import SimulatedStore
 from tests.sim.majorities import MajorityReads, write_and_read
 
 if TYPE_CHECKING:
-    from casty_trio.testing.plan_runner import Bench
+    from casty_trio.testing._plan_runner import Bench
 
 __all__ = ["SharedNumbers", "shared"]
 

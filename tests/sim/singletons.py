@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
+from casty_trio._actors.behaviors.behavior import Behaviors
+from casty_trio._base.interfaces.context import ActorContext, Behavior
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._node.system import ClusteredActorSystem
 from casty_trio.errors import AskError
-from casty_trio.model.behavior import Behaviors
-from casty_trio.model.context import ActorContext, Behavior
-from casty_trio.model.ref import ActorRef
-from casty_trio.system import ClusteredActorSystem
-from casty_trio.testing.nodes_and_invariants import Invariant, Life
+from casty_trio.testing._nodes_and_invariants import Invariant, Life
 from tests.sim.entities import AllHandled, HealthyStart, Item, OneInstance, Tally
 from tests.sim.invariants import MessageOrder
 
 if TYPE_CHECKING:
-    from casty_trio.testing.plan_runner import Bench
+    from casty_trio.testing._plan_runner import Bench
 
 __all__ = ["OneSingleton", "SingletonComplete", "SingletonOnce", "SingletonReplies", "SingletonTraffic"]
 

@@ -37,8 +37,8 @@ from casty_trio import (
     StaticQuorum,
 )
 from casty_trio.testing import Bench, Invariant, Swarm
-from casty_trio.testing.faults import Crash, Isolate, LongPause, Partition, Pause, Restart, Stall
-from casty_trio.testing.simulation import NodeProgram, SimulatedEnv
+from casty_trio.testing._faults import Crash, Isolate, LongPause, Partition, Pause, Restart, Stall
+from casty_trio.testing._simulation import NodeProgram, SimulatedEnv
 from tests.sim.accounts import OWNERS, PORT, accounts
 from tests.sim.memberships import system_of
 

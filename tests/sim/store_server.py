@@ -10,12 +10,12 @@ import trio
 from msgspec.structs import replace
 
 from casty_trio import ClusteredActorSystem
-from casty_trio.durable.inbox import RETRY_DELAYS
+from casty_trio._durable.engine.inbox import RETRY_DELAYS
+from casty_trio._stores.sqlite.store import Database, SqliteTables
 from casty_trio.stores import FailedMessage, StateCommit
-from casty_trio.stores.sqlite_store import Database, SqliteTables
 from casty_trio.testing import Bench
-from casty_trio.testing.faults import Stage, Step
-from casty_trio.testing.network import Undo, do_nothing
+from casty_trio.testing._faults import Stage, Step
+from casty_trio.testing._network import Undo, do_nothing
 from tests.sim.accounts import AccountStore
 
 T = TypeVar("T")

@@ -19,10 +19,10 @@ from typing import Final
 import trio
 
 from casty_trio import ActorFailedError, AskError, ClusteredActorSystem, Entity, Passivation
+from casty_trio._actors.asks.retries import was_not_handled
 from casty_trio.errors import NotEnoughNodesError, NotJoinedError
-from casty_trio.model.ask_retries import was_not_handled
-from casty_trio.testing import Bench, Invariant, NodeProgram, Plan, Swarm, faults
-from casty_trio.testing.faults import Partition, Step
+from casty_trio.testing import Bench, Invariant, NodeProgram, Plan, Swarm, _faults as faults
+from casty_trio.testing._faults import Partition, Step
 from tests.sim.methods import Access, nodes_and_client
 from tests.sim.store_server import StoreFault, StoreServer
 

@@ -20,8 +20,8 @@ import trio
 
 from casty_trio import ClusteredActorSystem, MemberStatus
 from casty_trio.testing import Bench, Invariant, NodeProgram, Plan, SimulatedEnv, Swarm
-from casty_trio.testing.faults import Crash, Kill, LongPause, Step
-from casty_trio.testing.plan import FORMING
+from casty_trio.testing._faults import Crash, Kill, LongPause, Step
+from casty_trio.testing._plan import FORMING
 from tests.sim.accounts import OWNERS, PORT, TYPE, AccountTraffic
 from tests.sim.memberships import system_of
 from tests.sim.store_server import TROUBLES, Caller, StoreConnection, StoreFault, StoreServer

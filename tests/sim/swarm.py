@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from casty_trio.cli.imports import import_object
+from casty_trio._cli.imports import import_object
 from casty_trio.testing import Report, Setup, Swarm, run_plan
 from tests.doc_tables import DOCS, write_between
 from tests.run_results import describe_failure, keep, read, silence

@@ -9,16 +9,16 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from casty_trio.actors.mailbox_items import StoredItem
-from casty_trio.durable import behavior_runner
-from casty_trio.durable.inbox import ActorInbox
-from casty_trio.durable.outcome import Outcome
-from casty_trio.durable.pending_commits import PendingCommits
-from casty_trio.durable.store_calls import StoreCalls
-from casty_trio.held_calls import holding_threads
+from casty_trio._actors.mailbox.items import StoredItem
+from casty_trio._base.held_calls import holding_threads
+from casty_trio._durable.engine import behavior_runner
+from casty_trio._durable.engine.inbox import ActorInbox
+from casty_trio._durable.engine.store_calls import StoreCalls
+from casty_trio._durable.engine.transactions.outcome import Outcome
+from casty_trio._durable.engine.transactions.pending_commits import PendingCommits
+from casty_trio._stores.records import StoredMessage
+from casty_trio._stores.sqlite.store import MemoryStore
 from casty_trio.stores import StateCommit
-from casty_trio.stores.records import StoredMessage
-from casty_trio.stores.sqlite_store import MemoryStore
 from casty_trio.testing import InvariantError, Swarm, run_plan
 from tests.sim.accounts import accounts
 

@@ -9,8 +9,8 @@ import pytest
 import trio
 
 from casty_trio.testing import Bench, Plan, run_plan
-from casty_trio.testing.faults import Partition
-from casty_trio.testing.nodes_and_invariants import Life
+from casty_trio.testing._faults import Partition
+from casty_trio.testing._nodes_and_invariants import Life
 from tests.sim import entities
 from tests.sim.clustered import clustered
 from tests.sim.entities import OneInstance

@@ -10,8 +10,8 @@ import trio
 
 from casty_trio.errors import NodeDownedError
 from casty_trio.testing import Bench, Life, Plan, SimulatedEnv, Simulation, simulate
-from casty_trio.testing.faults import Leave
-from casty_trio.testing.nodes_and_invariants import Invariant
+from casty_trio.testing._faults import Leave
+from casty_trio.testing._nodes_and_invariants import Invariant
 from tests.sim.clustered import clustered
 from tests.sim.hand_offs import HAND_OFFS, PARTS, STEPS, CrashAtHandOff, HandOffs, Move, draw_crashes, kind_of
 

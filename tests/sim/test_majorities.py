@@ -2,7 +2,7 @@
 
 import pytest
 
-from casty_trio.model.shared_data import ValueChange
+from casty_trio._base.interfaces.shared_data import ValueChange
 from casty_trio.testing import InvariantError, Plan, run_plan
 from tests.sim.majorities import KINDS
 from tests.sim.shared import shared

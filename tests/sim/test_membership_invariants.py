@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from casty_trio.testing import Bench, InvariantError, Plan, SimulatedEnv, Simulation, run_plan, simulate
-from casty_trio.testing.faults import Isolate, Pause
-from casty_trio.testing.network import stall
+from casty_trio.testing._faults import Isolate, Pause
+from casty_trio.testing._network import stall
 from tests.sim.clustered import GossipRate, clustered, sides
 from tests.sim.memberships import MembershipInvariant, ObservedView, Suspicions, system_of
 from tests.testing.stories import A, B, C, Story, assert_violation, equal_views, run_story

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from casty_trio.cluster import membership_view
-from casty_trio.testing.failures import InvariantError
+from casty_trio._cluster.membership import membership_view
+from casty_trio.testing._failures import InvariantError
 from tests.sim import planted
 from tests.sim.planted import END, PLANTED, START, Bug, Finding
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from casty_trio.testing import Plan, run_plan
-from casty_trio.testing.faults import Leave
+from casty_trio.testing._faults import Leave
 from tests.sim.clustered import clustered
 
 pytestmark = pytest.mark.extended

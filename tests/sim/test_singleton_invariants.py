@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio.sharding.singleton import SingletonManager
-from casty_trio.sharding.singleton_placement import SingletonState
-from casty_trio.sharding.singleton_routing import SingletonRouter
+from casty_trio._cluster.singletons.placement import SingletonState
+from casty_trio._cluster.singletons.routing import SingletonRouter
+from casty_trio._cluster.singletons.singleton import SingletonManager
 from casty_trio.testing import InvariantError, Plan, Swarm, run_plan
-from casty_trio.testing.faults import Leave
-from casty_trio.testing.nodes_and_invariants import Life
+from casty_trio.testing._faults import Leave
+from casty_trio.testing._nodes_and_invariants import Life
 from tests.sim.clustered import clustered, clustered_with_crashes
 from tests.sim.planned import planned
 from tests.sim.singletons import OneSingleton

@@ -7,10 +7,10 @@ from unittest.mock import patch
 import pytest
 
 from casty_trio import KeepLease
-from casty_trio.remote.dialer import Dialer
+from casty_trio._cluster.remote.dialer import Dialer
 from casty_trio.testing import Bench, InvariantError, Plan, run_plan
-from casty_trio.testing.faults import LongPause
-from casty_trio.testing.simulation import NodeProgram
+from casty_trio.testing._faults import LongPause
+from casty_trio.testing._simulation import NodeProgram
 from tests.sim.accounts import accounts
 from tests.sim.splits import SWARM, ExpiringLease, OneCluster, echoes, splits
 

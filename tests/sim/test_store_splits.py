@@ -7,7 +7,7 @@ import random
 import pytest
 
 from casty_trio.testing import Plan, run_plan
-from casty_trio.testing.faults import Partition
+from casty_trio.testing._faults import Partition
 from tests.sim.store_splits import (
     CHECK_TIME,
     SETTLED_AFTER,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from casty_trio.actors import local_receptionist
+from casty_trio._actors.subscriptions import local_receptionist
 from casty_trio.testing import InvariantError, Plan, run_plan
-from casty_trio.testing.faults import Leave
+from casty_trio.testing._faults import Leave
 from tests.sim.clustered import clustered
 
 LEAVE = Leave(at=10.0, node="node-1", seconds=5.0)

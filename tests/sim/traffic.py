@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from casty_trio._actors.behaviors.behavior import Behaviors
+from casty_trio._base.interfaces.context import ActorContext, Behavior
+from casty_trio._base.interfaces.events import Terminated
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._node.system import ClusteredActorSystem
 from casty_trio.errors import AskError, AskTimeoutError, EncodeError, ReplyNotSentError
-from casty_trio.model.behavior import Behaviors
-from casty_trio.model.context import ActorContext, Behavior
-from casty_trio.model.events import Terminated
-from casty_trio.model.ref import ActorRef
-from casty_trio.system import ClusteredActorSystem
-from casty_trio.testing.nodes_and_invariants import Invariant, Life
+from casty_trio.testing._nodes_and_invariants import Invariant, Life
 from tests.internals import node_of
 from tests.sim.invariants import (
     PROMPT,
@@ -35,7 +35,7 @@ from tests.sim.invariants import (
 )
 
 if TYPE_CHECKING:
-    from casty_trio.testing.plan_runner import Bench
+    from casty_trio.testing._plan_runner import Bench
 
 __all__ = ["MESSAGES", "Traffic", "TrafficNote", "TrafficQuestion", "TrafficResult"]
 

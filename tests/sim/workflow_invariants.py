@@ -14,7 +14,7 @@ from casty_trio import AskError
 from casty_trio.errors import CircularAskError, HandlerTimeoutError, KeyReusedError, StaleOwnerError
 from casty_trio.events import ActorFailed, Event
 from casty_trio.testing import Invariant, Life
-from casty_trio.testing.simulation import WALL_TIME_AT_START
+from casty_trio.testing._simulation import WALL_TIME_AT_START
 from tests.sim.method_invariants import decode
 from tests.sim.store_server import StoreServer
 from tests.sim.tills import PlannedBugError

@@ -12,7 +12,7 @@ import psycopg
 
 from casty_trio import ClusteredActorSystem, Entity, Workflow, step
 from casty_trio.sql import first_time_sync
-from casty_trio.sql.drivers import run_to_end, sync_driver
+from casty_trio.sql._drivers import run_to_end, sync_driver
 
 FATAL = "fatal"
 """The booking whose step kills its node, after its own commit and before that of its result."""

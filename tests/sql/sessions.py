@@ -24,7 +24,7 @@ from psycopg.rows import dict_row
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from casty_trio.sql.drivers import Driver, async_driver, run_to_end, sync_driver
+from casty_trio.sql._drivers import Driver, async_driver, run_to_end, sync_driver
 from tests.stores import postgres
 
 T = TypeVar("T")

@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from casty_trio.errors import SettingsError
-from casty_trio.sql.drivers import async_driver, run_to_end, sync_driver
+from casty_trio.sql._drivers import async_driver, run_to_end, sync_driver
 from tests.sql.sessions import KINDS, new_database, query, transaction
 from tests.stores import postgres
 

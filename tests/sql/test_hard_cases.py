@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 
 from casty_trio import Workflow, step
 from casty_trio.errors import StoreUnavailableError
-from casty_trio.sql import Outbox, first_time_sync, outbox_table
+from casty_trio.sql import Outbox, _outbox_table as outbox_table, first_time_sync
 from casty_trio.stores import PostgresStore
 from casty_trio.testing import TestSystem
 from tests.sql.sessions import new_database, query, url

@@ -20,16 +20,17 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from trio.testing import MockClock
 
 from casty_trio import ActorSystem, ClusteredActorSystem, Entity
-from casty_trio.cli.commands import main
-from casty_trio.durable import store_calls
-from casty_trio.durable.store_calls import BATCH
+from casty_trio._cli.commands import main
+from casty_trio._durable.engine import store_calls
+from casty_trio._durable.engine.store_calls import BATCH
+from casty_trio._stores.sql_store import MAX_MOVED_BYTES, POSTED_COLUMNS, SqlStore, posted_row
+from casty_trio._stores.sqlite import store as sqlite_store
+from casty_trio._stores.store_urls import parse_store
 from casty_trio.errors import StoreUnavailableError
 from casty_trio.settings import TraceSettings
 from casty_trio.sql import Outbox
-from casty_trio.sql.outbox import take_rows
-from casty_trio.stores import MemoryStore, SqliteStore, StateStore, StoredMessage, sqlite_store
-from casty_trio.stores.sql_store import MAX_MOVED_BYTES, POSTED_COLUMNS, SqlStore, posted_row
-from casty_trio.stores.store_urls import parse_store
+from casty_trio.sql._outbox import take_rows
+from casty_trio.stores import MemoryStore, SqliteStore, StateStore, StoredMessage
 from casty_trio.testing import TestSystem
 from tests.sql.sessions import new_database, query
 from tests.sql.test_outbox import Approval, Lines, Note, Notebook, Review

@@ -19,24 +19,16 @@ import trio
 from msgspec.structs import replace
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, ClusteredActorSystem, MemoryStore
-from casty_trio.cli.commands import main
+from casty_trio._cli.commands import main
+from casty_trio._cluster.membership.member_table import MemberChange, MemberRow
+from casty_trio._stores import copying
+from casty_trio._stores.bulk_access import open_bulk_access
+from casty_trio._stores.copying import CLAIM_COLUMNS, NOT_COPIED, Progress, copied_tables, copy_store
+from casty_trio._stores.sql_store import MAX_ERASED, SqlStore
+from casty_trio._stores.state_store import MAX_ATTEMPTS
+from casty_trio._stores.store_urls import parse_store
 from casty_trio.errors import SettingsError, StoreLayoutError
-from casty_trio.model.member_table import MemberChange, MemberRow
-from casty_trio.stores import (
-    FailedMessage,
-    StateClaim,
-    StateCommit,
-    StateQuery,
-    StateStore,
-    StoredMessage,
-    StoredReply,
-    copying,
-)
-from casty_trio.stores.bulk_access import open_bulk_access
-from casty_trio.stores.copying import CLAIM_COLUMNS, NOT_COPIED, Progress, copied_tables, copy_store
-from casty_trio.stores.sql_store import MAX_ERASED, SqlStore
-from casty_trio.stores.state_store import MAX_ATTEMPTS
-from casty_trio.stores.store_urls import parse_store
+from casty_trio.stores import FailedMessage, StateClaim, StateCommit, StateQuery, StateStore, StoredMessage, StoredReply
 from tests.stores.postgres import new_database
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]
@@ -346,8 +338,8 @@ def test_interrupted_copy_is_refused_until_it_is_repeated(source: str, target: s
 
 KILLED = """
 import os, sys
-from casty_trio.stores.copying import copy_store
-from casty_trio.stores.store_urls import parse_store
+from casty_trio._stores.copying import copy_store
+from casty_trio._stores.store_urls import parse_store
 
 copy_store(*map(parse_store, sys.argv[1:]), messages=True, now=0, progress=lambda table, copied, _: copied and os._exit(9))
 """

@@ -18,10 +18,10 @@ from msgspec.structs import replace
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from casty_trio import ClusteredActorSystem, PostgresStore, Workflow, step
+from casty_trio._cluster.membership.member_table import MemberChange, MemberRow
+from casty_trio._stores.postgres.statements import MAX_PREPARED
 from casty_trio.leases import PostgresLease
-from casty_trio.model.member_table import MemberChange, MemberRow
 from casty_trio.stores import StateClaim, StateCommit, StoredMessage, StoredReply, StoredState
-from casty_trio.stores.postgres_statements import MAX_PREPARED
 from casty_trio.testing import check_state_store
 from tests.event_loops import long_on_asyncio
 from tests.remote.nodes import until

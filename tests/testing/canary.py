@@ -14,7 +14,7 @@ import anyio
 import trio
 from anyio.abc import ByteStream, Listener
 
-from casty_trio.testing import Simulation, simulate, simulation, virtual_clock
+from casty_trio.testing import Simulation, _simulation as simulation, _virtual_clock as virtual_clock, simulate
 
 WAITERS = 3_000
 HOSTS = [f"host-{number}" for number in range(5)]

@@ -27,12 +27,12 @@ from casty_trio.testing import (
     Simulation,
     Swarm,
     TestProbe,
-    faults,
+    _faults as faults,
     run_plan,
     shrink,
     simulate,
 )
-from casty_trio.testing.faults import Crash, Kill, Leave, Pause
+from casty_trio.testing._faults import Crash, Kill, Leave, Pause
 from tests.run_results import silence
 from tests.sim import invariants
 from tests.sim.invariants import AsksEnd, Conservation, Liveness, MessageOrder, QueueLimits, WatchesEnd

@@ -12,8 +12,19 @@ import trio
 from hypothesis import given, strategies as st
 
 from casty_trio.errors import SettingsError, UsageError
-from casty_trio.testing import Bench, Conditions, Knobs, Plan, SimulatedEnv, Simulation, Swarm, faults, shrink, simulate
-from casty_trio.testing.faults import Crash, Pause, Restart, Step
+from casty_trio.testing import (
+    Bench,
+    Conditions,
+    Knobs,
+    Plan,
+    SimulatedEnv,
+    Simulation,
+    Swarm,
+    _faults as faults,
+    shrink,
+    simulate,
+)
+from casty_trio.testing._faults import Crash, Pause, Restart, Step
 
 A, B, C = "node-1", "node-2", "node-3"
 

@@ -21,9 +21,9 @@ from casty_trio.testing import (
     Simulation,
     SimulationTimeoutError,
     UnsupportedTrioError,
+    _simulation as digest,
+    _virtual_clock as virtual_clock,
     simulate,
-    simulation as digest,
-    virtual_clock,
 )
 from tests.testing.real_and_simulated import accept_one
 

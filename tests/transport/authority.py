@@ -9,9 +9,10 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from casty_trio.cli.certificates import CertifiedKey, _issue, _read, _subject, make_authority, make_certificate
-from casty_trio.model.address import certificate_uri
-from casty_trio.tls import Config, _context, _hash, _Loaded
+from casty_trio._base.refs.address import certificate_uri
+from casty_trio._cli.certificates import CertifiedKey, _issue, _read, _subject, make_authority, make_certificate
+from casty_trio._wire.tls import _context, _hash, _Loaded
+from casty_trio.tls import Config
 
 NOW = datetime.now(UTC)
 LONG_AGO = NOW - timedelta(days=400)

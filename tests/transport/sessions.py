@@ -5,10 +5,10 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
+from casty_trio._wire.transport.frames import RUNNING_KINDS, FrameKind, encode_frame, kind_name
+from casty_trio._wire.transport.session import Confirm, HandshakeRefusal, Identity, Session, SessionState, uid_of
 from casty_trio.errors import HandshakeError
 from casty_trio.settings import LinkSettings
-from casty_trio.transport.frames import RUNNING_KINDS, FrameKind, encode_frame, kind_name
-from casty_trio.transport.handshake_and_session import Confirm, HandshakeRefusal, Identity, Session, SessionState, uid_of
 
 LIMITS = LinkSettings()
 ALICE = Identity("shop", "node", "alice", 1, "127.0.0.1", 25520)

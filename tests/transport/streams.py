@@ -9,9 +9,9 @@ import anyio
 import anyio.lowlevel
 from anyio.abc import ByteStream
 
+from casty_trio._wire.transport.link import Link, open_link
+from casty_trio._wire.transport.session import Session
 from casty_trio.settings import LinkSettings
-from casty_trio.transport.handshake_and_session import Session
-from casty_trio.transport.link import Link, open_link
 from tests.transport.sessions import LIMITS, acceptor, dialer
 
 

@@ -16,10 +16,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from casty_trio import tls
-from casty_trio.cli.certificates import CLOCK_TOLERANCE, CertifiedKey, _issue, _read, _subject, make_authority
-from casty_trio.env import Env, RealEnv
+from casty_trio._base.env import Env, RealEnv
+from casty_trio._base.refs.address import certificate_uri, is_valid_for_peer
+from casty_trio._cli.certificates import CLOCK_TOLERANCE, CertifiedKey, _issue, _read, _subject, make_authority
 from casty_trio.errors import HandshakeError, SettingsError
-from casty_trio.model.address import certificate_uri, is_valid_for_peer
 from casty_trio.tls import Config
 from tests.transport.authority import LONG_AGO, NOW, Authority
 from tests.transport.streams import pipes

@@ -8,11 +8,11 @@ import trio
 from anyio.abc import ByteStream, SocketAttribute
 from trio.testing import MockClock
 
-from casty_trio.env import UNSENT_OPTION, RealEnv
+from casty_trio._base.env import UNSENT_OPTION, RealEnv
+from casty_trio._wire.transport.connector import Connector
+from casty_trio._wire.transport.link import Link, open_link
+from casty_trio._wire.transport.session import Session
 from casty_trio.errors import HandshakeError, HandshakeTimeoutError
-from casty_trio.transport.connector import Connector
-from casty_trio.transport.handshake_and_session import Session
-from casty_trio.transport.link import Link, open_link
 from tests.transport.sessions import ALICE, LIMITS, acceptor, dialer
 from tests.transport.streams import pipes
 

@@ -5,8 +5,8 @@ import tracemalloc
 import pytest
 from hypothesis import given, strategies as st
 
-from casty_trio.transport import messages as wire
-from casty_trio.transport.frames import (
+from casty_trio._wire.transport import messages as wire
+from casty_trio._wire.transport.frames import (
     CONTROL_KINDS,
     HANDSHAKE_KINDS,
     MESSAGE_KINDS,

@@ -8,11 +8,11 @@ import sniffio
 import trio
 from anyio.abc import SocketAttribute, SocketStream
 
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._wire.transport.link import Link, open_link
+from casty_trio._wire.transport.session import Identity, Session
 from casty_trio.errors import HandshakeError, HandshakeTimeoutError
 from casty_trio.settings import LinkSettings
-from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.handshake_and_session import Identity, Session
-from casty_trio.transport.link import Link, open_link
 from tests.transport.sessions import ALICE, BOB, LIMITS, acceptor, dialer
 from tests.transport.streams import Pipe, open_links, pipes, running_links
 

@@ -9,10 +9,10 @@ import anyio.lowlevel
 import pytest
 import sniffio
 
+from casty_trio._wire.transport.frames import FrameKind, encode_frame, pack_header
+from casty_trio._wire.transport.link import MIN_PART, PART_TIME
 from casty_trio.errors import LinkClosedError, LinkFullError, MessageTooLargeError, ProtocolError
 from casty_trio.settings import LinkSettings
-from casty_trio.transport.frames import FrameKind, encode_frame, pack_header
-from casty_trio.transport.link import MIN_PART, PART_TIME
 from tests.transport.streams import open_links, running_links
 
 pytestmark = pytest.mark.anyio

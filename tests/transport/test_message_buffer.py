@@ -2,9 +2,9 @@
 
 import pytest
 
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._wire.transport.message_buffer import BufferedMessage, MessageBuffer
 from casty_trio.errors import MessageTooLargeError
-from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.message_buffer import BufferedMessage, MessageBuffer
 
 
 def message(number: int, uid: int = 0, size: int = 10) -> BufferedMessage:

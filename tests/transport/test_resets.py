@@ -11,8 +11,8 @@ import pytest
 from anyio.abc import ByteStream
 
 from casty_trio import ClusterClient, ClusteredActorSystem, RealEnv
-from casty_trio.cli.event_loops import LOOPS
-from casty_trio.env import limit_unsent
+from casty_trio._base.env import limit_unsent
+from casty_trio._cli.node.event_loops import LOOPS
 from tests.fault_proxy import LINGER
 
 pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("loop_name", LOOPS)]

@@ -7,11 +7,11 @@ import pickle
 import pytest
 from hypothesis import given, strategies as st
 
+from casty_trio._wire.transport.authentication import SharedSecret, Side
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._wire.transport.session import Identity, Session, SessionState, uid_of
 from casty_trio.errors import SettingsError
 from casty_trio.settings import LinkSettings
-from casty_trio.transport.authentication import SharedSecret, Side
-from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.handshake_and_session import Identity, Session, SessionState, uid_of
 from tests.transport.sessions import ALICE, BOB, LIMITS, peer_identity, refusal, shake_hands
 
 SECRET = "Zm9ydHktdHdvIGFuZCBub3QgYSBieXRlIGxlc3MgMTIzNDU"

@@ -7,10 +7,10 @@ from itertools import product
 import pytest
 from hypothesis import given, strategies as st
 
+from casty_trio._wire.transport.authentication import SharedSecret
+from casty_trio._wire.transport.frames import HANDSHAKE_KINDS, MESSAGE_KINDS, MORE, RUNNING_KINDS, FrameKind, pack_header
+from casty_trio._wire.transport.session import HANDSHAKING, REFUSALS, Identity, Session, SessionState
 from casty_trio.errors import HandshakeError, LinkError, ProtocolError
-from casty_trio.transport.authentication import SharedSecret
-from casty_trio.transport.frames import HANDSHAKE_KINDS, MESSAGE_KINDS, MORE, RUNNING_KINDS, FrameKind, pack_header
-from casty_trio.transport.handshake_and_session import HANDSHAKING, REFUSALS, Identity, Session, SessionState
 from tests.transport.sessions import (
     ALICE,
     BOB,

@@ -14,14 +14,14 @@ import pytest
 import sniffio
 from anyio.abc import ByteStream, SocketAttribute
 
-from casty_trio.env import RealEnv
+from casty_trio._base.env import RealEnv
+from casty_trio._wire.transport.authentication import SharedSecret
+from casty_trio._wire.transport.frames import FrameKind, pack_header
+from casty_trio._wire.transport.link import Secure, open_link
+from casty_trio._wire.transport.session import Identity, Offer, Session
 from casty_trio.errors import HandshakeError
 from casty_trio.settings import LinkSettings
 from casty_trio.tls import Config
-from casty_trio.transport.authentication import SharedSecret
-from casty_trio.transport.frames import FrameKind, pack_header
-from casty_trio.transport.handshake_and_session import Identity, Offer, Session
-from casty_trio.transport.link import Secure, open_link
 from tests.transport.authority import Authority
 from tests.transport.sessions import client_identity
 

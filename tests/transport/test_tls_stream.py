@@ -16,10 +16,11 @@ import trio
 from anyio.abc import SocketAttribute
 from hypothesis import given, strategies as st
 
-from casty_trio.env import RealEnv
+from casty_trio._base.env import RealEnv
+from casty_trio._wire.tls import TlsStream
+from casty_trio._wire.transport.link import open_link
 from casty_trio.errors import HandshakeError, HandshakeTimeoutError
-from casty_trio.tls import Config, TlsStream
-from casty_trio.transport.link import open_link
+from casty_trio.tls import Config
 from tests.transport.authority import Authority
 from tests.transport.sessions import acceptor, dialer
 from tests.transport.streams import Pipe, pipes

@@ -13,7 +13,7 @@ from casty_trio import (
     Passivation,
     ShardEnvelope,
 )
-from casty_trio.model.behavior import Daemons, Sharded
+from casty_trio._actors.behaviors.behavior import Daemons, Sharded
 from tests.typing.messages import Add, Get, Message, counter
 
 

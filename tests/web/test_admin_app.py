@@ -13,12 +13,12 @@ from fastapi import FastAPI
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from casty_trio import ClusterClient, ClusteredActorSystem, Entity, web
-from casty_trio.env import RealEnv
+from casty_trio._base.env import RealEnv
 from casty_trio.errors import SettingsError
 from casty_trio.testing import TestSystem
-from casty_trio.web.admin.json_api import ACTIONS, QUERIES
-from casty_trio.web.admin.login import SESSION_SECONDS
-from casty_trio.web.admin.tokens import LINK_PERIOD
+from casty_trio.web._admin.json_api import ACTIONS, QUERIES
+from casty_trio.web._admin.login import SESSION_SECONDS
+from casty_trio.web._admin.tokens import LINK_PERIOD
 
 pytestmark = pytest.mark.anyio
 

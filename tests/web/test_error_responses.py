@@ -31,7 +31,7 @@ from casty_trio import (
     web,
 )
 from casty_trio.testing import TestSystem
-from casty_trio.web.error_responses import status_of
+from casty_trio.web._error_responses import status_of
 
 pytestmark = pytest.mark.anyio
 

@@ -11,14 +11,14 @@ from typing import Any, Final, Literal, NamedTuple
 import pytest
 from hypothesis import strategies as st
 
-from casty_trio.entities.application_errors import ErrorCodec
-from casty_trio.event_loop.workflow_loop import wait_for_all
-from casty_trio.serialization.codec import Codec
-from casty_trio.serialization.state_codec import StateCodec, encode
-from casty_trio.workflows.execution_and_replay import RUNNING, Execution, Request
-from casty_trio.workflows.journal import Journal
-from casty_trio.workflows.records import EntryKind, JournalEntry, OperationKind
-from casty_trio.workflows.replay_matching import Arguments
+from casty_trio._durable.entities.application_errors import ErrorCodec
+from casty_trio._wire.serialization.codec import Codec
+from casty_trio._wire.serialization.stored.state_codec import StateCodec, encode
+from casty_trio._workflows.journal import Journal
+from casty_trio._workflows.loop.workflow_loop import wait_for_all
+from casty_trio._workflows.records import EntryKind, JournalEntry, OperationKind
+from casty_trio._workflows.replay.execution import RUNNING, Execution, Request
+from casty_trio._workflows.replay.matching import Arguments
 from tests.workflows.programs import Block, Interpreter, RefusedError
 
 ERRORS: Final = ErrorCodec(StateCodec(Codec(), lambda _: None, lambda *_: pytest.fail("there is no ref")))

@@ -13,7 +13,7 @@ import anyio
 from hypothesis import strategies as st
 
 from casty_trio import ApplicationError
-from casty_trio.workflows.records import OperationKind
+from casty_trio._workflows.records import OperationKind
 
 Kind: TypeAlias = Literal[
     "step", "poll", "report", "locked", "ask", "receive", "timed receive", "child", "sleep", "note", "checkpoint", "fail",

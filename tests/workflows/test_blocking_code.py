@@ -12,8 +12,8 @@ import anyio
 import pytest
 
 from casty_trio import ClusteredActorSystem, Workflow, step
+from casty_trio._workflows.loop import blocking_detection as workflow_blocking_detection
 from casty_trio.errors import WorkflowPausedError
-from casty_trio.event_loop import workflow_blocking_detection
 from casty_trio.testing import ActorFailures, TestSystem
 
 

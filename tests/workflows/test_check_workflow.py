@@ -573,7 +573,7 @@ def test_mistake_is_found_on_asyncio() -> None:
 
 @pytest.mark.extended
 def test_progress_is_printed(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setattr("casty_trio.testing.workflow_check.PROGRESS_INTERVAL", 0.0)
+    monkeypatch.setattr("casty_trio.testing._workflow_check.PROGRESS_INTERVAL", 0.0)
     report_of(paying(WithoutKey))
     assert "check_workflow: run 3 of 8, a crash before the step WithoutKey.book\n" in capsys.readouterr().err
 

@@ -20,8 +20,8 @@ import pytest
 import trio
 
 from casty_trio import ClusterClient
+from casty_trio._wire.serialization.stored.state_codec import decode_row
 from casty_trio.errors import AskError, WorkflowEndedError
-from casty_trio.serialization.state_codec import decode_row
 from tests.stores.postgres import crash, postgres_server, query
 from tests.workflows import checkout_node
 from tests.workflows.checkout_node import (

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import assume, event, given, note, settings, strategies as st
 from msgspec.msgpack import decode
 
-from casty_trio.workflows.execution_and_replay import ENDED
+from casty_trio._workflows.replay.execution import ENDED
 from tests.workflows.driver import Driver, Input, inputs, replayed, started
 from tests.workflows.programs import (
     TIMEOUTS,

@@ -188,7 +188,7 @@ async def test_wait_that_is_not_durable_pauses_only_its_workflow(
     office: Office, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """F11: it keeps its journal, and starts no compensation."""
-    monkeypatch.setattr("casty_trio.event_loop.workflow_loop.MAX_CALLBACKS", 2_000)
+    monkeypatch.setattr("casty_trio._workflows.loop.workflow_loop.MAX_CALLBACKS", 2_000)
     mistake, text = FOREIGN_WAITS[name]
 
     async def script(job: Job) -> None:

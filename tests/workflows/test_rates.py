@@ -14,9 +14,9 @@ from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
 from casty_trio import Backoff, ClusteredActorSystem, MemoryStore, Rate, Workflow, step
+from casty_trio._workflows.steps import limits as step_limits
 from casty_trio.errors import SettingsError, UsageError, WorkflowPausedError
 from casty_trio.testing import ActorFailures, CrashingSystem, TestSystem, check_workflow
-from casty_trio.workflows import step_limits
 from tests.workflows.limited import DAY, Calls, Service, busiest_window, start_all, statuses, step_report
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]

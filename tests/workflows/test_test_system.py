@@ -93,7 +93,7 @@ async def test_result_skips_the_delays_of_failed_attempts_which_do_not_fail_the_
 
 
 async def test_result_says_what_the_workflow_waits_for(entity_system: TestSystem, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("casty_trio.testing.system.RESULT_TIMEOUT", 0.0)
+    monkeypatch.setattr("casty_trio.testing._system.RESULT_TIMEOUT", 0.0)
     survey = await start(entity_system, Mailer())
     await entity_system.settle()
     with pytest.raises(WaitTimeoutError, match=r"still waits for receive Answer.*advance\(\)"):

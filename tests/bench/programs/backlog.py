@@ -27,10 +27,10 @@ import psycopg
 from msgspec.structs import replace
 
 from casty_trio import ClusterClient, ClusteredActorSystem, Queue, Workflow, step
-from casty_trio.queues.dequeue_order import LANES, DequeueOrder
-from casty_trio.queues.records import QUEUE_TYPE, QueueState
-from casty_trio.queues.row_cache import RowCache
-from casty_trio.workflows.records import WorkflowState
+from casty_trio._workflows.queues.dequeue_order import LANES, DequeueOrder
+from casty_trio._workflows.queues.records import QUEUE_TYPE, QueueState
+from casty_trio._workflows.queues.row_cache import RowCache
+from casty_trio._workflows.records import WorkflowState
 from tests.bench.programs.measuring import BACKLOGS, JOBS, Result, check, print_result, resident_kib, run
 from tests.bench.programs.serving import server
 from tests.stores.postgres import postgres_server, query

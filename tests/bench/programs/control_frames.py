@@ -11,9 +11,9 @@ import time
 import msgspec
 import trio
 
-from casty_trio.transport import messages as wire
-from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.link import Link
+from casty_trio._wire.transport import messages as wire
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._wire.transport.link import Link
 from tests.bench.programs.measuring import Result, print_result
 from tests.bench.programs.remote import Peer, node, other_node
 from tests.internals import node_of

@@ -70,7 +70,7 @@ async def measure(port: int, folder: str) -> None:
 
 def make_certificates(folder: str) -> None:
     """Create one certificate for both nodes."""
-    from casty_trio.cli.commands import main
+    from casty_trio._cli.commands import main
 
     with redirect_stdout(sys.stderr):  # the standard output is for results only
         main(["cert", "ca", "--out", folder])

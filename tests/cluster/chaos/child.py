@@ -20,8 +20,8 @@ from typing import Any
 import anyio
 
 from casty_trio import Behavior, Behaviors, ClusteredActorSystem, ClusterState, NodeDownedError
-from casty_trio.cli.event_loops import run_on
-from casty_trio.settings import load_settings
+from casty_trio._base.settings import load_settings
+from casty_trio._cli.node.event_loops import run_on
 from tests.internals import runtime_of
 
 NAME = "chaos"

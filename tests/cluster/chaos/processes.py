@@ -17,7 +17,7 @@ from typing import Any
 
 import trio
 
-from casty_trio.cli.event_loops import LOOPS
+from casty_trio._cli.node.event_loops import LOOPS
 from tests.cluster.chaos.child import HOST
 from tests.fault_proxy import FaultProxy, fault_proxy
 

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 import trio
 
 from casty_trio import ActorRef, AskError, Behaviors, ClusteredActorSystem, ShardEnvelope
-from casty_trio.settings import load_settings
+from casty_trio._base.settings import load_settings
 from tests.cluster.chaos.child import HOST, NAME
 from tests.cluster.chaos.processes import ChaosError, Processes
 from tests.sharding.processes.items import NUM_SHARDS, ROLE, SHARD_TYPE, Touch, item

@@ -9,7 +9,7 @@ from functools import partial
 import anyio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, shutdown_on_signals
-from casty_trio.cli.event_loops import run_on
+from casty_trio._cli.node.event_loops import run_on
 
 MODULE = "tests.sharding.processes.loading"
 LOADING = 2.0

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from casty_trio import ClusterClient, ShardEnvelope
-from casty_trio.cli.event_loops import LOOPS
+from casty_trio._cli.node.event_loops import LOOPS
 from tests.sharding.ask_load import AskLoad, MessageFactory
 from tests.sharding.processes.loading import MODULE, Echo
 

@@ -1,0 +1,134 @@
+"""Tracks the actor for which the running code works, in a context variable.
+
+An actor has one `ActorTask` for its handlers, and one for each background task. A task that a handler starts, in a nursery
+or with ``asyncio.gather``, inherits the variable. It counts as a part of the handler until the handler returns.
+A *step* is one such period: an awaited handler, a start, or the stop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import Context, ContextVar
+from types import FrameType
+from typing import TYPE_CHECKING, Protocol, TypeVar, cast
+
+from casty_trio._base.event_loop import EventLoop, NativeTask
+
+if TYPE_CHECKING:
+    from casty_trio._actors.refs import ReplySlot
+
+R = TypeVar("R")
+M = TypeVar("M")
+S = TypeVar("S")
+
+_owner: ContextVar[tuple[ActorTask, int] | None] = ContextVar("casty_trio.actor_task", default=None)
+"""The `ActorTask` from which the running task descends, and the number of the handler run that has started the task."""
+
+
+class TaskOwner(Protocol):
+    """The members of an `ActorCell` that its tasks use."""
+
+    @property
+    def loop(self) -> EventLoop: ...
+    @property
+    def path(self) -> str: ...
+
+
+class ActorTask:
+    """The task that runs the handlers of an actor, or one of its background tasks. Create it in that task.
+
+    Attributes:
+        cell: the actor.
+        group: the `Children` in whose nursery the task runs.
+        native: the task of the event loop.
+        context: the context variables of the task.
+        asks: the asks for which the task and the tasks in it wait, by their ids, because refs compare by address.
+        is_in_call: whether the actor's handler runs in the task of an asker now.
+    """
+
+    __slots__ = ("_label", "_step", "asks", "cell", "context", "group", "is_in_call", "loop", "native")
+
+    def __init__(self, cell: TaskOwner, group: object, label: str = "") -> None:
+        self.cell: TaskOwner = cell
+        self.group: object = group
+        self.loop: EventLoop = cell.loop
+        self.native: NativeTask = self.loop.current_task()
+        self.context: Context = cast("Context", self.loop.context_of(self.native))
+        self.asks: dict[int, ReplySlot] = {}
+        self._label = label
+        self.is_in_call: bool = False
+        self._step = 1
+        _owner.set((self, 0))
+
+    @property
+    def name(self) -> str:
+        """The path of the actor. For a background task, the name of its function follows in brackets."""
+        return f"{self.cell.path} ({self._label})" if self._label else self.cell.path
+
+    def start_step(self) -> None:
+        """Mark that the actor starts an async handler, its setup or its stop.
+
+        Tasks that this code starts belong to the actor until `end_step`: in them, `running_task` returns this object. So
+        deadlock detection sees their asks, too.
+        """
+        self._step += 1
+        _owner.set((self, self._step))
+
+    def end_step(self) -> None:
+        """Mark the end of a handler. Tasks that it has started and left running no longer belong to this actor."""
+        self._step += 1
+
+    def end(self) -> None:
+        """Reset the context variable that refers to this object, to leave no reference cycle. The task calls this last."""
+        self.end_step()
+        _owner.set(None)
+
+    def call(self, function: Callable[[M, S], R], message: M, slot: S) -> R:
+        """Call ``function(message, slot)`` in the asker's task, with the context variables of the asked actor's task."""
+        self.is_in_call = True
+        try:
+            return self.context.run(function, message, slot)
+        finally:
+            self.is_in_call = False
+
+    def includes_caller(self, step: int) -> bool:
+        """Whether the calling code runs in this task, or in a task that its running handler has started.
+
+        ``step`` is the number of the handler run from which the caller has inherited its context variables.
+        """
+        if self.is_in_call or self.loop.current_task() is self.native:
+            return True
+        return step == self._step and self.loop.may_run_within(self.native)
+
+
+def running_task() -> ActorTask | None:
+    """Return the `ActorTask` of the actor whose handler or background task is calling; None outside of any actor."""
+    owner = _owner.get()
+    return owner[0] if owner is not None and owner[0].includes_caller(owner[1]) else None
+
+
+def late_reply_reason(slot: ReplySlot) -> str:
+    """The reason for the dead letter of a late or second reply. It names the asked actor, or else the replying one."""
+    task = running_task()
+    actor = slot.asked or ("" if task is None else task.name)
+    ask = f"the ask of {actor}" if actor.startswith("/") else "the ask"
+    return f"{ask} is over: a late or second reply"
+
+
+def task_in(context: Context) -> ActorTask | None:
+    """Return the `ActorTask` that is recorded in a task's context variables; None if no actor has started that task.
+
+    Any thread may call this.
+    """
+    owner = context.get(_owner)
+    return None if owner is None else owner[0]
+
+
+def borrowed_context(frame: FrameType | None) -> Context | None:
+    """Search a stack for a handler that runs in its asker's task, and return the context variables of its actor.
+
+    ``frame`` is the innermost frame. Returns None if the stack has no such handler.
+    """
+    while frame is not None and frame.f_code is not ActorTask.call.__code__:
+        frame = frame.f_back
+    return None if frame is None else cast("ActorTask", frame.f_locals["self"]).context

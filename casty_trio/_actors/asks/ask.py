@@ -1,0 +1,292 @@
+"""Asks of local actors: the reply slot and time-outs.
+
+The slot is the reply ref and travels with the message. A reply or a failure wakes the asking task directly. If the actor is
+idle, its handler runs in the task of the asker. Then an ask needs a task switch only if the handler is a coroutine function,
+fails or does not reply immediately, or when `AskTurn` lets other tasks run. Asks have no cancel scope of their own: one
+task of the system sleeps until the earliest of all their deadlines.
+
+Only asks that go to durable entities are retried after a failure: on a node by
+`SentEntityAsk.repeat` (`_cluster.sharding.routing`), and on a client by `ClientAsks.repeat` (`_client.asks`).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from anyio.lowlevel import checkpoint
+
+from casty_trio._actors.actor_task import ActorTask, late_reply_reason, running_task
+from casty_trio._actors.asks.retries import after_repetition
+from casty_trio._actors.metrics.meters import outcome_of
+from casty_trio._actors.refs import AskableRef, AskId, Callee, Carrier, ReplySlot, SentAsk
+from casty_trio._base.deadlines import ScheduledCall
+from casty_trio._base.env import running_thread
+from casty_trio._base.event_loop import EventLoop, Parking, delay_ctrl_c
+from casty_trio._base.held_calls import HeldCall
+from casty_trio._base.refs.address import ActorAddress
+from casty_trio._base.refs.keyed_message import AskKey
+from casty_trio._base.refs.ref import describe_recipient
+from casty_trio._wire.transport.timeout_reason import timeout_error
+from casty_trio.errors import AskError, ReplyNotSentError
+
+if TYPE_CHECKING:
+    from casty_trio._actors.base_runtime import BaseRuntime
+
+
+TURN: Final = 0.001
+"""Seconds after which an asker lets other tasks run, if its asks get their replies without ever waiting."""
+
+ASKS_PER_TURN: Final = 1000
+"""The number of asks after which an asker lets other tasks run, even if the clock has not advanced by `TURN`."""
+
+
+def budget_of(slot: ReplySlot, now: float) -> float | None:
+    """The seconds until an ask times out, for the frame that carries it to another process; None means no limit."""
+    left = slot.deadline - now
+    return None if left == math.inf else left if left > 0 else 0.0
+
+
+def fail_unsent(runtime: BaseRuntime, fail: Callable[[AskError], None], error: Exception) -> None:
+    """Fail an ask whose reply could not be sent because of ``error``: call ``fail`` with a `ReplyNotSentError`.
+
+    The call happens only after the current task has yielded, so the actor may still send another reply.
+    """
+    failed = ReplyNotSentError(f"the reply was not sent: {error}")
+    failed.__cause__ = error
+    runtime.watch_deadline(ScheduledCall(runtime.clock(), partial(fail, failed)))
+
+
+class AskSlot(ReplySlot):
+    """The reply ref of an ask that a task of this process has made. A reply or an error wakes that task.
+
+    Attributes:
+        copy_reply: copies the reply as if it came from another node; None without ``check_serialization=True``.
+        asker: the task of the actor that waits for the reply; None if no actor waits.
+        counts: the numbers of asks by outcome, to which this one is added.
+    """
+
+    __slots__ = (
+        "__weakref__",
+        "_caller_deadline",
+        "_local_id",
+        "_number",
+        "_parking",
+        "_runtime",
+        "_timeout",
+        "_value",
+        "asker",
+        "copy_reply",
+        "counts",
+        "error",
+        "message",
+        "target",
+    )
+    message: object
+    """The message while the caller waits; else None, or unset."""
+    held_by: object
+    _local_id: AskId
+
+    def __init__(self, runtime: BaseRuntime, target: object, timeout: float, now: float, watched: bool = False) -> None:
+        self.carrier: Carrier | None = None
+        self.closed: bool = False
+        self.deadline: float = now + timeout
+        self.watched: bool = watched
+        self.target: object = target
+        self.error: AskError | None = None
+        self._runtime = runtime
+        self.counts: dict[str, int] = runtime.meters.asks
+        self._timeout = timeout
+        self._parking: Parking | None = None
+        self.asker: ActorTask | None = None
+        self._caller_deadline = math.inf
+        self._number = 0
+        self.copy_reply: Callable[[Any], object] | None = None
+        self.may_call: bool = True
+        self.repeated: int = 0
+        self.given_id: AskId | None = None
+        self.key: AskKey | None = None
+        self.callee: Callee | None = None
+
+    @property
+    def number(self) -> int:
+        """The random number that identifies this ask in the address of its reply ref. It is drawn on first use."""
+        if not self._number:
+            self._number = self._runtime.number_ask(self)
+        return self._number
+
+    @property
+    def address(self) -> ActorAddress:
+        return self._runtime.address_of(f"/$asks/{self.number}", self.number)
+
+    @property
+    def lasting_id(self) -> AskId:
+        if not hasattr(self, "_local_id"):  # it is kept, because the node may join again with another uid
+            self._local_id = super().lasting_id
+        return self.given_id or self._local_id
+
+    def allow_repetition(self) -> None:
+        target: Any = self.target
+        if self._parking is not None and getattr(self, "sent", None) is None and isinstance(target, AskableRef):
+            self.sent = target.as_sent_ask(self.message, self)  # pyright: ignore[reportUnknownMemberType] # any message
+            if self.sent is not None:
+                self.given_id = self.lasting_id
+
+    def _tell_later(self, message: object) -> HeldCall:
+        self._runtime.check_thread()
+        return super()._tell_later(message)
+
+    def _tell_now(self, message: object) -> None:
+        if running_thread() != self._runtime.thread:
+            self._runtime.check_thread()
+        if self.closed:
+            self._runtime.dead_letter(message, self, late_reply_reason(self), late=True)
+            return
+        if self.copy_reply is not None:
+            try:
+                message = self.copy_reply(message)
+            except Exception as error:
+                self.fail_unsent(error)
+                raise
+        self._value = message
+        self._close()
+
+    async def send(self, message: object) -> None:
+        await checkpoint()
+        self._tell_now(message)
+
+    def fail(self, error: AskError) -> None:
+        if not self.closed:
+            self.error = after_repetition(error) if self.repeated else error
+            self._close(self.asked)
+
+    def fail_unsent(self, error: Exception) -> None:
+        fail_unsent(self._runtime, self.fail, error)
+
+    def abandon(self) -> None:
+        """Close an ask that was not sent. A reply becomes a dead letter."""
+        if not self.closed:
+            self._close()
+
+    def expire(self) -> None:
+        if not self.closed:
+            text = f"no reply from {describe_recipient(self.target, self.message)} within {self._timeout:g} s"
+            self.fail(timeout_error(text, self._runtime.explain_delay(self)))
+
+    @property
+    def asked(self) -> str:
+        target = self.target
+        return target if isinstance(target, str) else getattr(target, "path", "")
+
+    @property
+    def waits_until(self) -> float:
+        if self.callee is None or self._parking is not None:
+            return min(self.deadline, self._caller_deadline)
+        return min(self.deadline, self._runtime.loop.effective_deadline())  # the handler runs in the task of the asker
+
+    @property
+    def is_nested(self) -> bool:
+        asker = running_task() if self._parking is None else self.asker  # the asker sends its message before it waits
+        return asker is not None
+
+    def park(self, message: object, *, is_handled: bool) -> Awaitable[object]:
+        """Suspend the asking task until the reply or an error arrives. Await it immediately; call `give_up` if it raises.
+
+        ``message`` is kept for retries and for the timeout error. ``is_handled`` is whether its handler has already
+        finished.
+        """
+        self.message = message
+        is_sent_away = self.carrier is not None and self.callee is None
+        if not is_handled and not is_sent_away:
+            # Only if a local handler may still read it: on Trio, this takes a fifth of the time of an ask over the network.
+            self._caller_deadline = self._runtime.loop.effective_deadline()
+        self.asker = running_task()
+        if self.asker is not None:
+            self.asker.asks[id(self)] = self
+        self._parking = self._runtime.loop.new_parking()
+        return self._parking.park(self._abort)
+
+    def give_up(self) -> None:
+        """Count the ask as cancelled by its caller, and let the connection or actor that tracks it forget it.
+
+        The asking task calls this after `park` has raised.
+        """
+        # Not done in `_abort`: Trio aborts the waits of a scope in no fixed order, and this order must be reproducible.
+        if not self.closed:  # Ctrl-C, just before the wait
+            self._abort()
+        self.counts["cancelled"] += 1
+        if self.carrier is not None:
+            self.carrier.ask_ended(self)
+
+    def result(self) -> Any:
+        """Return the reply of the ask, which has ended.
+
+        Raises:
+            AskError: the ask has got no reply; the subclass says why.
+        """
+        error = self.error
+        if error is None:
+            value: object = self._value
+            self._value = None
+            self.counts[self._runtime.meters.reply_outcomes.get(type(value), "ok")] += 1
+            return value
+        self.counts[outcome_of(error)] += 1
+        try:
+            raise error
+        finally:
+            self.error = error = None  # the traceback refers to this frame: leave no cycle
+
+    @delay_ctrl_c
+    def _close(self, asked: str | None = None) -> None:
+        if self._parking is not None:
+            self._parking.unpark()  # first, because it raises near the recursion limit
+            self._end_wait()
+        self.closed = True
+        # The heap of deadlines may keep a closed ask for a while: it must not keep actors and messages alive.
+        self.target = asked
+        self.held_by = self.callee = None
+        self.sent: SentAsk | None = None
+        if self.carrier is not None:  # nothing else reports a time-out, for example, to the carrier
+            self.carrier.ask_ended(self)
+
+    def _abort(self) -> None:
+        self.closed = True
+        self.deadline = self._runtime.clock()  # handlers see that no caller waits
+        self.target = self.asked
+        self.held_by = self.callee = self.sent = None
+        self._end_wait()
+
+    def _end_wait(self) -> None:
+        if self.asker is not None:
+            del self.asker.asks[id(self)]
+        self._parking = self.asker = self.message = None
+
+
+class AskTurn:
+    """A time slice of one millisecond in which asks may complete without yielding to the event loop.
+
+    An ask of an idle actor runs the handler directly, so a loop of such asks would starve other tasks. All askers of a
+    system share one slice.
+
+    Attributes:
+        ends: the end of the current turn, in scheduler time. An ask that starts later has to await `start_next`.
+        asks_left: the number of asks that may still end in this turn. The asker counts it down.
+    """
+
+    __slots__ = ("_loop", "asks_left", "ends")
+
+    def __init__(self, loop: EventLoop) -> None:
+        self._loop = loop
+        self.ends: float = 0.0
+        self.asks_left: int = 0
+
+    async def start_next(self) -> None:
+        """Let other tasks run, and then start a new time slice for asks without a task switch."""
+        ends = self.ends
+        self.asks_left = 0
+        await self._loop.checkpoint()
+        if not self.asks_left and ends == self.ends:  # no other asker has started the next turn
+            self.ends = self._loop.clock() + TURN
+            self.asks_left = ASKS_PER_TURN

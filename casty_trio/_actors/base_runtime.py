@@ -1,0 +1,276 @@
+"""The part of a system's runtime on which the cells are built. It does not import the cell.
+
+`ActorRuntime` extends it with the tree of actors. The abstract methods are the only calls from a cell up to that class.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Iterable
+from types import FrameType
+from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
+
+from casty_trio._actors.behaviors.behavior import Durable
+from casty_trio._actors.deadline_task import Deadlines
+from casty_trio._actors.diagnostics.recent_problems import RecentProblems
+from casty_trio._actors.diagnostics.slow_handlers import SlowActors
+from casty_trio._actors.fairness_gate import FairnessGate
+from casty_trio._actors.mailbox.dead_letters import DeadLetterRef, DeadLetterReporter
+from casty_trio._actors.metrics.meters import Meters
+from casty_trio._actors.refs import ReplySlot
+from casty_trio._base.deadlines import Expiring, ScheduledCall
+from casty_trio._base.env import Env, default_env, running_thread
+from casty_trio._base.event_loop import EventLoop, current_time
+from casty_trio._base.interfaces.context import Behavior, System
+from casty_trio._base.interfaces.events import Event
+from casty_trio._base.interfaces.services import ServiceKey
+from casty_trio._base.logs import LossLog, PrefixedLog, RepeatLog, ThrottledLogger, library_logger
+from casty_trio._base.refs.address import ActorAddress, check_name
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._base.settings import ASK_TIMEOUT, ActorSettings, Settings, SettingsSection, merge_settings
+from casty_trio._base.validation import check_instance
+from casty_trio._wire.transport.timeout_reason import Delay
+from casty_trio.errors import SystemClosedError, UsageError
+
+if TYPE_CHECKING:
+    from casty_trio._actors.tracing.spans import Tracer
+
+
+class BaseRuntime(ABC):
+    """The settings, clock, logs and counters that the actors, refs and asks of one system share.
+
+    Parameters:
+        name: the system's name.
+        settings: all settings, or the settings of the actors only.
+        env: the clock, randomness and sockets.
+        node_id: the name of the node, if the system is a node of a cluster.
+
+    Attributes:
+        system: the object that actors get as ``ctx.system``. The owner of the runtime sets it.
+        uid: the number of this start of the system. It changes when a node joins its cluster again as a new member.
+        clustered: whether the system is a node of a cluster.
+        node_id: the name of the node; without a cluster, the name of the system.
+        host: where other nodes reach this one; None without a cluster.
+        port: the port for other nodes; None without a cluster.
+        deadlines: the entries with a deadline, such as timers, except the asks of this system.
+        loop: the event loop; unset before the block is entered.
+        clock: returns the scheduler's time.
+        thread: the thread that has entered the block, and no other, may use the system; 0 before that.
+        running: whether the system is inside its block.
+        gate: keeps busy actors from delaying heartbeats; None without a cluster, and in simulations.
+        tracer: creates spans while the system runs; None if it makes no traces.
+        meters: the counters for the report.
+        started_at: the scheduler's time when the block was entered.
+        stopped_at: the scheduler's time when the block ended.
+    """
+
+    loop: EventLoop
+    system: System
+
+    def __init__(
+        self,
+        name: str,
+        settings: Settings | SettingsSection | None = None,
+        env: Env | None = None,
+        node_id: str | None = None,
+    ) -> None:
+        self.host: str | None = None
+        self.port: int | None = None
+        self.name: str = check_name(name, "system")
+        self.clustered: bool = node_id is not None
+        self.node_id: str = name if node_id is None else node_id
+        check_instance("env", env, Env)
+        self.all_settings: Settings = merge_settings(settings)
+        self.settings: ActorSettings = self.all_settings.actors
+        # A ref checks the length of its mailbox after messages whose number has none of these bits.
+        self.high_water_mask: int = min(1 << (self.settings.high_water.bit_length() - 1), 1024) - 1
+        self.env: Env = env if env is not None else default_env.get()()
+        self.uid: int = self.env.uid()
+        # Local systems have no heartbeats, and code takes no time in simulations, so neither needs a gate.
+        self.gate: FairnessGate | None = FairnessGate() if self.clustered and not self.env.has_virtual_time else None
+        self.log: PrefixedLog = PrefixedLog(library_logger("actors"), "node", self.node_id)
+        self.repeat_log: RepeatLog = RepeatLog(self.log, current_time, self.call_later)
+        # The watchdog's thread calls this while the loop is blocked, with its frame and the seconds since the last check.
+        self.on_blocked: Callable[[FrameType | None, float], None] = lambda frame, interval: None
+        self.slow_actors: SlowActors = SlowActors(self.settings.slow_after, self.watch_deadline, self.log, self.repeat_log)
+        self.meters: Meters = Meters(is_on=self.settings.metrics)
+        self.recent_problems: RecentProblems = RecentProblems(self.env.wall_time)
+        self._dead_letters = DeadLetterReporter(
+            self.log,
+            LossLog(self.log, self.env.now, self.settings.logged_dead_letters),
+            self.publish,
+            self.meters,
+            self.recent_problems,
+        )
+        self._numbered_asks: WeakValueDictionary[int, ReplySlot] = WeakValueDictionary()
+        self.deadlines: Deadlines[Expiring] = Deadlines()
+        self.clock: Callable[[], float] = current_time
+        self.running: bool = False
+        self._closed = False
+        self.thread: int = 0
+        self.tracer: Tracer | None = None
+        self._incarnation = self._retired_sent = self._retired_handled = 0
+        self.started_at: float = 0.0
+        self.stopped_at: float = 0.0
+        self._throttled_log = ThrottledLogger(self.log, self.env.now)
+        self.dead_letters: ActorRef[Any] = DeadLetterRef(self.address_of, self.check_thread, self.dead_letter)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the block of the system has ended."""
+        return self._closed
+
+    @property
+    def dead_letter_count(self) -> int:
+        return self._dead_letters.count
+
+    def rename(self, node_id: str) -> None:
+        """Change the id of the node before its start. The default id contains the port, which may not be known earlier."""
+        self.node_id = node_id
+        self.log.set_prefix(node_id)
+
+    def check_running(self) -> None:
+        """Check that the system is inside its ``async with`` block.
+
+        Raises:
+            SystemClosedError: the system is not running.
+        """
+        if self._closed:
+            raise SystemClosedError(f"{self.name} is used outside its block, which has ended")
+        if not self.running:
+            kind = type(self.system).__name__
+            raise SystemClosedError(f"{self.name} is used outside its block: write 'async with {kind}(...)'")
+
+    def check_thread(self) -> None:
+        """Refuse a call from another thread. Each function that may wake a task calls this first.
+
+        If another thread wakes a task, the task may never run again.
+
+        Raises:
+            SystemClosedError: the system has not started.
+            UsageError: the caller is in another thread than the system, or in a forked process.
+        """
+        if running_thread() == self.thread:
+            return
+        if not self.thread:
+            self.check_running()
+        raise UsageError(
+            "a system or client and its refs belong to the thread in which the block runs: in a web app, "
+            "define the endpoint with async def, or use a SyncClient; in another thread, write "
+            "anyio.from_thread.run_sync(ref.tell, message), with token=anyio.lowlevel.current_token(), taken in the "
+            "block, if anyio did not start the thread; a forked process has only copies of them, which do nothing: "
+            "return the result to the parent process, and send the message there"
+        )
+
+    def check_loop(self) -> None:
+        """Raise a `UsageError` if the caller is in another thread or event loop than the system, where it must not wait."""
+        self.check_thread()
+        if not self.loop.is_running():
+            raise UsageError(
+                f"the block of {self.name} was entered in another event loop: enter a system or client in this one, or run "
+                "both in one loop (pytest-asyncio: the same loop_scope for the fixture and the tests)"
+            )
+
+    # --- Asks and deadlines -------------------------------------------------------------------------------------------
+
+    def number_ask(self, slot: ReplySlot) -> int:
+        """Give an ask a number under which its reply ref is found while it waits.
+
+        The number is random, so that no other program can guess it and reply instead of the asked actor.
+        """
+        number = int.from_bytes(self.env.token(8), "big") >> 1 | 1  # 63 bits, like an incarnation
+        self._numbered_asks[number] = slot
+        return number
+
+    def find_ask(self, number: int) -> ReplySlot | None:
+        """Return the ask whose reply ref has this number in its address; None if it is unknown or over."""
+        slot = self._numbered_asks.get(number)
+        return None if slot is None or slot.closed else slot
+
+    def watch_deadline(self, entry: Expiring) -> None:
+        """Schedule a call of ``entry.expire()`` for the time ``entry.deadline``."""
+        if entry.deadline < math.inf:
+            self.deadlines.add(entry)
+
+    def call_later(self, delay: float, call: Callable[[], object]) -> ScheduledCall:
+        """Call a function after ``delay`` seconds; never if that is infinity. ``close()`` on the result cancels the call."""
+        timer = ScheduledCall(self.clock() + delay, call)
+        self.watch_deadline(timer)
+        return timer
+
+    # --- Addresses, events and counts ---------------------------------------------------------------------------------
+
+    def address_of(self, path: str, incarnation: int) -> ActorAddress:
+        """The address of an actor, or of another recipient, in this system."""
+        return ActorAddress(self.name, path, self.host, self.port, self.uid, incarnation)
+
+    def next_incarnation(self) -> int:
+        """A new number, unique since the start of the system."""
+        self._incarnation += 1
+        return self._incarnation
+
+    def retire(self, sent: int, handled: int) -> None:
+        """Add the message counts of an ending actor to the totals of `ActorRuntime.count_messages`."""
+        self._retired_sent += sent
+        self._retired_handled += handled
+
+    def dead_letter(
+        self, message: object, recipient: ActorRef[Any], reason: str, *, sent: bool = False, late: bool = False
+    ) -> None:
+        """Count, log and publish a message that no actor will handle.
+
+        With ``sent``, `MessageCounts` counts the message as sent and as dead: it was for a local actor, and reached no
+        handler. ``late`` marks a late or second reply, which is logged only at debug level.
+        """
+        self._dead_letters.add(message, recipient, reason, sent=sent, late=late)
+
+    def report_cancelled_work(self, path: str, work: str, setting: str) -> None:
+        """Log and count that the entity or singleton at ``path`` stops with unfinished work.
+
+        ``work`` describes it, as in ``"background tasks: 2"``. ``setting`` names the setting that would give it more time.
+        """
+        self.meters.cancelled_work += 1
+        text = "%s had to stop, and its work was cancelled (%s); to give it more time in a planned stop, raise %s"
+        self._throttled_log.warning(path, text, path, work, setting)
+
+    # --- Operations that need the cells -------------------------------------------------------------------------------
+
+    @abstractmethod
+    async def ask(
+        self,
+        ref: ActorRef[Any],
+        msg_factory: Callable[[ActorRef[Any]], Any],
+        timeout: float = ASK_TIMEOUT,
+        watch: bool = False,
+        idempotency_key: str | None = None,
+    ) -> Any:
+        """Send a message with a reply ref, and wait for the reply; see `ActorSystem.ask`."""
+
+    @abstractmethod
+    def explain_delay(self, slot: ReplySlot) -> Delay | None:
+        """The reason why an open ask has no reply; None if it is unknown."""
+
+    @abstractmethod
+    def publish(self, event_type: Callable[..., Event], *fields: object) -> None:
+        """Publish ``event_type(*fields)`` on the event stream. The event is created only if it has subscribers."""
+
+    @abstractmethod
+    def check_services(self, ref: ActorRef[Any], behavior: Behavior[Any], keys: Iterable[ServiceKey[Any]]) -> None:
+        """Raise if the local actor ``ref``, which runs ``behavior``, cannot be registered under the service ``keys``."""
+
+    @abstractmethod
+    def offer_services(self, ref: ActorRef[Any], keys: Iterable[ServiceKey[Any]]) -> None:
+        """Register a local actor with the receptionist, under each of these service keys."""
+
+    @abstractmethod
+    def start_durable(self, ref: ActorRef[Any], behavior: Durable[Any]) -> Awaitable[Behavior[Any]]:
+        """Load the state of a durable actor. The result is the behaviour that handles its messages."""
+
+    @abstractmethod
+    def read_stored_messages(self, ref: ActorRef[Any]) -> Awaitable[None] | None:
+        """Return an awaitable that fetches the messages that wait for an actor in the store.
+
+        The actor awaits it before its next message. Returns None if there is nothing to read, for example without a store.
+        """

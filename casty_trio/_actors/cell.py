@@ -1,0 +1,713 @@
+"""The cell: the task of one actor, and the parts that it works with. See also ``docs/develop/design.md``.
+
+| Part | Module | Job |
+| --- | --- | --- |
+| `life` | `life_cycle` | the state, and the allowed transitions |
+| `mailbox` | `mailbox_channel` | queues the messages, and wakes the task |
+| `dispatcher` | `dispatch` | turns the next item of the mailbox into the `current` message |
+| `behavior` | `current_behavior` | keeps the handler, and applies its results |
+| `supervision` | `supervision` | queues signals, cancels a handler, decides about failures |
+| `children` | `children` | the nursery for children and background tasks |
+| `extras` | `optional_parts` | stash, timers and watches |
+| `meter` | `actor_meter` | counts and times the calls |
+| `policy` | `policy` | everything in which entities, singletons and their parents differ from ordinary actors |
+
+The parts do not import the cell. Its ref (`local_refs`), its context (`context`), `OpenWork` and `TaskRun` are built on it.
+
+A step of the actor is a plain call that returns a `Pending`: the loop awaits only what has to wait. So an actor with plain
+handlers needs no coroutine per message and no cancel scope, and an asker can run its handler; see
+`ActorCell.handle_directly`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Coroutine
+from types import CoroutineType
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, final
+
+import anyio
+
+from casty_trio._actors.actor_task import ActorTask
+from casty_trio._actors.behaviors.behavior import (
+    NO_WRAPPERS,
+    SAME,
+    STOPPED,
+    UNHANDLED,
+    Blueprint,
+    Instruction,
+    Receive,
+    TaskBehavior,
+)
+from casty_trio._actors.current_behavior import CurrentBehavior
+from casty_trio._actors.current_message import CurrentMessage
+from casty_trio._actors.diagnostics.watchdog import waiting_place
+from casty_trio._actors.dispatch import ENVELOPES, Dispatcher, DispatchPause, NoMessage, Pending, WatchNotice
+from casty_trio._actors.metrics.actor_meter import ActorMeter
+from casty_trio._actors.optional_parts import OptionalParts
+from casty_trio._actors.refs import AskedMessage, MailboxRef, ReplySlot
+from casty_trio._actors.supervision.children import Children
+from casty_trio._actors.supervision.life_cycle import ENDED, RESTARTING, RUNNING, STARTING, LifeCycle
+from casty_trio._actors.supervision.supervisor import Supervision
+from casty_trio._actors.tracing.switch import leave_trace
+from casty_trio._base.env import real_time
+from casty_trio._base.event_loop import EventLoop, allow_clean_up, allow_ctrl_c, current_time, delay_ctrl_c, forbid_clean_up
+from casty_trio._base.failure_guards import as_failure, split_failure
+from casty_trio._base.interfaces import events
+from casty_trio.errors import ActorFailedError, HandlerTimeoutError, SystemClosedError
+
+if TYPE_CHECKING:
+    from casty_trio._actors.base_runtime import BaseRuntime
+    from casty_trio._actors.mailbox.channel import MailboxChannel
+    from casty_trio._actors.policy import ActorPolicy
+    from casty_trio._actors.supervision.signals import RestartOrder, Signal
+    from casty_trio._base.interfaces.context import ActorContext, Behavior
+
+R = TypeVar("R", bound=MailboxRef[Any])
+
+FIRST_BATCH: Final = 8
+"""The number of messages that a new actor may handle in a row before it lets other tasks run; see `Batch.adapt_limit`."""
+
+LONG_BATCH: Final = 0.005
+"""Seconds for which an actor should handle messages in a row at most. After a longer batch, its batches get smaller."""
+
+
+class Batch:
+    """Limits the number of messages that an actor handles before other tasks run.
+
+    A batch saves a task switch per message. The checkpoint after it lets other actors run, and allows cancellation.
+
+    Attributes:
+        left: the number of messages that the current batch may still handle.
+    """
+
+    __slots__ = ("_limit", "_started_at", "left")
+
+    def __init__(self, max_size: int) -> None:
+        self.left: int = 0
+        self._limit = min(FIRST_BATCH, max_size)
+        self._started_at: float | None = None
+
+    def start(self, now: float) -> None:
+        self.left, self._started_at = self._limit, now
+
+    def end(self) -> None:
+        self.left, self._started_at = 0, None
+
+    def adapt_limit(self, now: float, max_size: int) -> None:
+        """Set the number of messages in the next batch, from the duration of the batch that ends at ``now``.
+
+        If that has taken more than `LONG_BATCH` seconds, the limit drops to a quarter. Otherwise it doubles, up to
+        ``max_size``.
+        """
+        # With a fixed size, 64 messages of 4 ms each would delay the timers of all other actors by a quarter of a second, or
+        # more, because a timer needs several task switches.
+        if self._started_at is not None:
+            self._limit = max(1, self._limit // 4) if now - self._started_at > LONG_BATCH else min(2 * self._limit, max_size)
+
+
+@final
+class ActorCell(Generic[R]):
+    """Runs one actor. `context.new_cell` creates it, and `Children.add` starts its task. ``R`` is the class of its ref.
+
+    Parameters:
+        runtime: the runtime of the system.
+        parent: the `Children` of the parent, or of the system. They contain this actor and its siblings.
+        name: the name among the siblings.
+        behavior: the behaviour as it was spawned.
+        mailbox: an empty mailbox.
+        policy: the rules for this kind of actor.
+        new_ref: creates the ref.
+        new_context: creates the ``ctx`` of the handlers and hooks.
+        run_task: runs the function of ``Behaviors.task``.
+        known: the ``Behaviors.spy`` observers that the actor inherits from its parent.
+
+    Attributes:
+        children: the actor's own children and background tasks; None before the first.
+        task: the task for the handlers, while it runs.
+        busy_since: since when the actor has been busy without a pause, if it has awaited something; else None.
+        last_failure: an `ActorFailedError` with the type of the failure that ended the actor, for watches that start after
+            its end. The original exception would keep all frames of its traceback alive.
+        _handed: the result or the exception of a handler that has run in the task of an asker, until the loop takes it.
+    """
+
+    __slots__ = (
+        "_batch",
+        "_handed",
+        "_run_task",
+        "behavior",
+        "busy_since",
+        "children",
+        "context",
+        "current",
+        "dispatcher",
+        "extras",
+        "last_failure",
+        "life",
+        "mailbox",
+        "meter",
+        "name",
+        "parent",
+        "policy",
+        "ref",
+        "runtime",
+        "supervision",
+        "task",
+    )
+
+    def __init__(
+        self,
+        runtime: BaseRuntime,
+        parent: Children[ActorCell[Any]],
+        name: str,
+        behavior: Behavior[Any],
+        mailbox: MailboxChannel[Any],
+        policy: ActorPolicy,
+        new_ref: Callable[[ActorCell[Any]], R],
+        new_context: Callable[[ActorCell[Any]], ActorContext[Any]],
+        run_task: Callable[[ActorCell[Any], TaskBehavior[Any]], Awaitable[Instruction | None]],
+        known: Blueprint = NO_WRAPPERS,
+    ) -> None:
+        self.runtime: BaseRuntime = runtime
+        self.parent: Children[ActorCell[Any]] = parent
+        self.name: str = name
+        self.mailbox: MailboxChannel[Any] = mailbox
+        self.policy: ActorPolicy = policy
+        self.ref: R = new_ref(self)
+        self.context: ActorContext[Any] = new_context(self)
+        self.life: LifeCycle = LifeCycle()
+        self.current: CurrentMessage = CurrentMessage(self.ref, policy)
+        self.extras: OptionalParts = OptionalParts(self)
+        self.behavior: CurrentBehavior = CurrentBehavior(runtime, self.ref, policy, self.context, behavior, known)
+        type_meter = parent.meter or runtime.meters.type_for(name, policy.type_kind)
+        self.meter: ActorMeter = ActorMeter(type_meter, runtime.clock, mailbox, self.behavior)
+        mailbox.meter = self.meter if runtime.meters.is_on else None
+        self.dispatcher: Dispatcher = Dispatcher(runtime, self.ref, policy, mailbox, self.current, self.extras, self.meter)
+        self.supervision: Supervision = Supervision(
+            runtime, self.ref, parent, self.life, self.behavior, self.current, self.meter, policy.stops_escalation
+        )
+        self.children: Children[ActorCell[Any]] | None = None
+        self.task: ActorTask | None = None
+        self.busy_since: float | None = None
+        self.last_failure: Exception | None = None
+        self._run_task = run_task
+        self._batch = Batch(runtime.settings.batch)
+        self._handed: Pending | BaseException = None
+
+    @property
+    def path(self) -> str:
+        """The path in the tree of actors, such as ``/team/worker-0``."""
+        return f"{self.parent.path}/{self.name}"
+
+    @property
+    def loop(self) -> EventLoop:
+        return self.runtime.loop
+
+    @property
+    def ended(self) -> bool:
+        return self.life.state is ENDED
+
+    @property
+    def stopping(self) -> bool:
+        """Whether the actor stops, has ended, or waits for the end of its children before a restart."""
+        return self.life.is_stopping or (self.children is not None and self.children.closing)
+
+    @property
+    def has_to_stop(self) -> bool:
+        """Whether the end of the actor is certain, so that no strategy resumes or restarts it."""
+        return self.life.has_to_stop
+
+    @property
+    def has_handler(self) -> bool:
+        """Whether the actor has finished its setup since its last start or restart, so that it can handle messages."""
+        return self.behavior.handler is not None
+
+    @property
+    def is_durable(self) -> bool:
+        return self.extras.durable is not None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the actor waits for nothing but its next message, and has none in its mailbox."""
+        return self.busy_since is None and not self.mailbox.items
+
+    @property
+    def handled(self) -> int:
+        """The number of messages that the actor has passed to a handler."""
+        return self.dispatcher.handled
+
+    @property
+    def busy_for(self) -> float | None:
+        """The seconds for which the actor has awaited the current handler, or its start; None if it awaits neither."""
+        started_at = self.busy_since if self.life.state is STARTING else self.runtime.slow_actors.handler_started_at(self)
+        return None if started_at is None else self.runtime.clock() - started_at
+
+    @property
+    def queued(self) -> int:
+        """The number of waiting messages, stashed ones included."""
+        return 0 if self.ended else self.mailbox.sent - self.dispatcher.handled
+
+    @property
+    def handles_message(self) -> bool:
+        """Whether the actor is inside an async handler. A start, or the delay before a restart, does not count."""
+        return self.busy_since is not None and self.behavior.handler is not None
+
+    @property
+    def expected_duration(self) -> float:
+        """The seconds for which a handler of this actor is expected to run, so that it is not logged as slow.
+
+        For an entity whose methods have a time limit, it is half of that limit. For all other actors, it is 0.
+        """
+        runner = None if self.extras.durable is None else self.extras.durable.runner
+        return 0.0 if runner is None or runner.time_limit == math.inf else runner.time_limit / 2
+
+    def waiting_place(self) -> str:
+        """The source lines at which the actor awaits, such as ``at cart.py:12``; empty between two messages."""
+        return "" if self.task is None or self.busy_since is None else waiting_place(self.task)
+
+    def describe_wait(self) -> str:
+        """The current method of an entity, and the source lines at which the actor awaits, for a log line."""
+        place, message = self.waiting_place(), self.current.message
+        return f"{self.ref.method_of(message)} {place}".lstrip() if place and message is not None else place
+
+    # --- The loop -----------------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Run the actor from its first behaviour to its end."""
+        task = self.task = ActorTask(self, self.parent)
+        leave_trace()  # the actor must not inherit the span of the code that has spawned it
+        try:
+            while True:
+                try:
+                    await self._serve(self._start())
+                    break
+                except BaseException as error:
+                    self.runtime.loop.uncancel()  # ``Task.cancel`` of asyncio is a failure of this actor alone
+                    if as_failure(error) is None:  # the system is cancelled, or the process ends
+                        raise
+                    if not self.supervision.recovers_from(error):
+                        break
+        except BaseExceptionGroup as group:  # the handler was cancelled while a nursery in it failed
+            failure, cancellations = split_failure(group)
+            if failure is None or cancellations is None:
+                raise
+            self.supervision.end_with(failure)
+            del failure  # its traceback refers to this frame: leave no cycle
+            raise cancellations from None
+        finally:
+            try:
+                task.start_step()
+                await self._close()
+            finally:
+                self._end()
+                task.end()
+
+    async def _serve(self, pending: Pending) -> None:
+        """Handle messages until the actor has to stop. Failures and orders to restart are raised.
+
+        ``pending`` is the rest of the actor's start, which is awaited first; None if the start is complete.
+        """
+        while pending is None:  # a plain function cannot be cancelled, so no scope is needed yet
+            pending = await self._wait() or self._handle_batch()
+        if pending is STOPPED:
+            return
+        # Both blocks stay open: a scope for each handler would cost more than the handler. Entering the scope only when a
+        # handler suspends is not possible: it corrupts Trio's stack of scopes if the handler has opened scopes itself.
+        with self.supervision.open_scope(), allow_clean_up() as clean_up:
+            while type(pending) is not Instruction:
+                pending = await (self._wait() if pending is None else self._finish(pending))
+                if clean_up.is_running:
+                    clean_up.end()
+                pending = pending or self._handle_batch()
+            return
+        self.supervision.raise_cancelling_signal(self.dispatcher)
+
+    @delay_ctrl_c
+    async def _wait(self) -> Pending:
+        """Wait for a message or a signal, and start a batch. If either is queued already, only let other tasks run.
+
+        Usually returns None. But during the wait, an asker may run this actor's handler by `handle_directly`. If that
+        handler has raised, this raises its exception. If it has left work, such as a coroutine to await, this returns that
+        work.
+        """
+        if self.mailbox.items or self.supervision.signals:
+            await self.runtime.loop.checkpoint()
+        else:
+            try:
+                await self.mailbox.wait()
+            except anyio.get_cancelled_exc_class():
+                if self._handed is None:  # otherwise, the result comes first; the next wait raises again
+                    raise
+        self._batch.start(self.runtime.clock())
+        try:
+            if isinstance(self._handed, BaseException):
+                raise self._handed
+            return self._handed
+        finally:
+            self._handed = None
+
+    def _handle_batch(self) -> Pending:
+        """Handle queued messages in a row, without yielding to other tasks. Signals come before messages.
+
+        Returns None when the mailbox is empty or the batch has reached its limit. Returns earlier with `STOPPED`, or with
+        something to await, such as the coroutine of an async handler.
+        """
+        mailbox, dispatcher, batch, gate = self.mailbox, self.dispatcher, self._batch, self.runtime.gate
+        has_bookkeeping = self.policy.is_hosted or mailbox.load is not None
+        is_first, last_class = True, None
+        method: Any = None  # the meter for `last_class`
+        while batch.left:
+            if self.supervision.signals:
+                dispatcher.end_message()
+                return dispatcher.pause_if_suspended() or self.supervision.take_signal()
+            if not mailbox.items or (gate is not None and real_time() >= gate.closes_at):
+                break
+            batch.left -= 1
+            item = mailbox.take()
+            cls: Any = type(item)  # pyright: ignore[reportUnknownVariableType] # a message may be anything
+            if cls is not last_class and (is_first or has_bookkeeping or cls in ENVELOPES):
+                pending, is_first = self._handle(item), False
+            else:  # `_handle` inlined for a plain message: the calls would take a third of its time
+                dispatcher.handled += 1
+                self.current.slot, self.current.message = None, item
+                result = self.behavior.handler(self.context, item)
+                if result is None or result is SAME:
+                    if cls is not last_class:
+                        last_class, method = cls, self.meter.type.by_class[cls]
+                    method.ok += 1
+                    continue
+                pending = self._apply_untimed(item, result)
+            if pending is not None:
+                return pending
+        self._end_batch(has_untimed=not (has_bookkeeping or is_first))
+        return None
+
+    def _end_batch(self, *, has_untimed: bool) -> None:
+        self.dispatcher.end_message()
+        if has_untimed and self.mailbox.meter is not None:
+            self.meter.end_untimed()
+        if self.mailbox.items:
+            self._batch.adapt_limit(self.runtime.clock(), self.runtime.settings.batch)
+        self._batch.end()
+        self.busy_since = None
+
+    @allow_ctrl_c
+    def _handle(self, item: object, ask: ReplySlot | None = None) -> Pending:
+        """Unwrap one mailbox item and call the handler. Returns something to await, `STOPPED`, or None if it is done.
+
+        With ``ask``, ``item`` is the message of an ask that has skipped the mailbox because the actor was idle.
+        """
+        message: Any = self.dispatcher.open(item) if ask is None else self.dispatcher.open_ask(item, ask)
+        kind: object = type(message)  # pyright: ignore[reportUnknownVariableType] # a message may be anything
+        if kind is NoMessage:
+            return message.pending  # type: ignore[no-any-return] # it is a `NoMessage`
+        slot, behavior, is_metered = self.current.slot, self.behavior, self.mailbox.meter is not None
+        if is_metered:
+            self.meter.start(self.current.message, has_waited=ask is None)
+        if kind is WatchNotice:
+            result = behavior.handle_signal(message.signal)
+        elif self.current.cause is None or self.runtime.tracer is None:
+            result = behavior.handler(self.context, message)
+        else:
+            result = self.runtime.tracer.start_handler(self, self.current.cause).run(behavior.handler, self.context, message)
+        pending = None if result is None or result is SAME else self._apply(result)
+        if slot is not None and slot.closed and self.extras.used_stash is not None:
+            self.extras.used_stash.detach(slot)  # the handler may have stashed the message before it replied
+        if pending is None and is_metered:
+            self.meter.end()
+        return pending
+
+    def _apply_untimed(self, message: object, result: Any) -> Pending:
+        """Switch to the behaviour ``result`` that a handler has returned, and count ``message`` in the metrics.
+
+        It is for handlers that were called without reading the clock. If ``result`` is a coroutine, its timing starts now.
+        Returns something to await, `STOPPED`, or None if the actor is ready for its next message.
+        """
+        if self.mailbox.meter is None:
+            return self._apply(result)
+        if type(result) is Receive:
+            self.meter.type.by_class[type(message)].ok += 1
+            return self._apply(result)
+        self.meter.on_taken()
+        self.meter.start(message, has_waited=True)
+        pending = self._apply(result)
+        if pending is None:
+            self.meter.end()
+        return pending
+
+    def _apply(self, result: Any) -> Pending:
+        """Apply the result of a handler. Returns what the loop has to await, `STOPPED`, or None for the next message."""
+        if type(result) is CoroutineType:
+            return result  # pyright: ignore[reportUnknownVariableType] # a handler may return anything
+        pending = self.behavior.apply(result)
+        if pending is UNHANDLED:
+            self.dispatcher.report_unhandled()
+            return None
+        if pending is STOPPED:
+            self.meter.end()
+            self.current.slot = self.current.message = None  # the handler may have passed the reply ref on
+        return pending
+
+    async def _finish(self, pending: Coroutine[Any, Any, Any] | DispatchPause | TaskBehavior[Any]) -> Pending:
+        """Await the actor's unfinished work: an async handler or setup, a wait between messages, or ``Behaviors.task``.
+
+        Returns the next thing to await, `STOPPED`, or None if the actor is ready for its next message.
+        """
+        task, slow_actors = self.task, self.runtime.slow_actors
+        assert task is not None  # it runs
+        if self.busy_since is None:
+            self.busy_since = self.runtime.clock()
+        if type(pending) is DispatchPause:
+            await pending.waiting
+            self._batch.left += 1  # so an actor that is suspended again and again still makes progress
+            return None
+        if type(pending) is TaskBehavior:
+            self.mailbox.stamps_each = True
+            return await self._run_task(self, pending)
+        is_starting = self.behavior.handler is None
+        if not is_starting:
+            self.mailbox.stamps_each = True
+            slow_actors.start_handler(self, self.runtime.clock(), self.policy.handler_timeout)
+        task.start_step()
+        try:
+            result = await pending
+        finally:
+            task.end_step()
+            slow_actors.end_handler(self)
+        if is_starting:
+            return self._finish_start(result)
+        if self.extras.used_stash is not None:
+            self.dispatcher.detach_replied_ask()
+        return None if result is None else self._apply(result)
+
+    # --- Asks of an idle actor ----------------------------------------------------------------------------------------
+
+    @delay_ctrl_c
+    def handle_directly(self, slot: ReplySlot) -> bool:
+        """Run the handler for the ask ``slot`` in the asker's task, while the actor is idle. This saves two task switches.
+
+        If the handler raises or returns a coroutine, the actor's task is woken to deal with that. If the handler must not
+        run now, the message is put at the front of the mailbox.
+
+        Returns True if the message is completely handled. Returns False in the cases above, and if it was stashed.
+        """
+        task, gate = self.task, self.runtime.gate
+        assert task is not None  # it waits
+        message, slot.called_with = slot.called_with, None  # leave no cycle
+        if (
+            (gate is not None and gate.time_left <= 0)
+            or (self.policy.is_hosted and self.policy.is_suspended())
+            or self.behavior.task is not None  # its function takes the message itself
+            or task.is_in_call  # the handler has started an eager task of asyncio, which asks this actor
+        ):
+            slot.held_by = self.ref
+            self.mailbox.put_front([AskedMessage(message, slot)])
+            return False
+        started_at = 0.0 if gate is None else real_time()
+        try:
+            self._handed = task.call(self._handle, message, slot)
+        except BaseException as error:  # noqa: BLE001 - it is raised again in the actor's task, where supervision decides
+            self._handed = error
+        if gate is not None:
+            gate.charge(started_at)
+        if self._handed is not None:
+            self.mailbox.wake()
+            return False
+        self.dispatcher.end_message()
+        return slot.held_by is not self.ref  # else the message is in the stash
+
+    # --- Start and restart --------------------------------------------------------------------------------------------
+
+    def _start(self) -> Pending:
+        """Start, restart or resume the behaviour: after the spawn, and after each failure from which the actor recovers.
+
+        Returns the rest of the start for the loop to await, `STOPPED`, or None if the actor is ready for messages.
+        """
+        state, behavior, restart = self.life.state, self.behavior, self.supervision.restart
+        self.busy_since = None
+        self._batch.end()
+        if self.life.is_stopping:
+            return STOPPED
+        if state is RUNNING:  # the actor resumes
+            return behavior.task
+        if restart is not None:
+            if behavior.handler is None:  # the last start has failed
+                self.extras.watches.end_adapters(restart.failure, since=self.extras.watches.first_adapter)
+            behavior.forget_handler()
+        elif not behavior.blueprint.hooks and not self.policy.is_suspended():
+            return self._finish_start(behavior.initial)
+        return self._prepare_start(restart)
+
+    async def _prepare_start(self, restart: RestartOrder | None) -> Behavior[Any]:
+        """Run the start hooks. For a restart, first stop the children and timers, and wait for the back-off.
+
+        ``restart`` is None at the first start. Returns the initial behaviour, or `STOPPED` if a stop was requested
+        meanwhile. If `pre_start` or `post_restart` raises, the actor fails as if a handler had raised.
+        """
+        await self.policy.wait_resumed()
+        if restart is not None and self.life.state is RESTARTING:
+            await self.supervision.run_pre_restart(restart.failure)
+            await self._end_instance()
+            await self.supervision.back_off(restart.delay)
+        if self.life.is_stopping:
+            return STOPPED
+        if restart is not None:
+            self.life.enter(STARTING)
+            self.extras.watches.first_adapter = self.runtime.next_incarnation()
+        await self.behavior.run_start_hooks()
+        await self.policy.wait_resumed()
+        return STOPPED if self.policy.is_hosted and self.life.is_stopping else self.behavior.initial
+
+    async def _end_instance(self) -> None:
+        """Stop the timers, children and background tasks before a restart, and put stashed messages back in the mailbox."""
+        await self._wait_stored()
+        self.extras.cancel_timers()
+        self.extras.unstash_all()
+        if self.children is not None:
+            self.extras.watches.unwatch_all(self.children)  # also if a child's `Terminated` is in the mailbox
+            self.dispatcher.fail_asks_of(self.children.contain)
+            await self.children.close(current_time() + self.runtime.settings.grace)
+            self.children = None
+
+    def _finish_start(self, result: object) -> Pending:
+        """Install ``result``, which is the initial behaviour or the behaviour that an async setup has returned.
+
+        Returns None if the actor now has a handler and has started. Otherwise returns `STOPPED`, or more to await.
+        """
+        pending = self.behavior.apply(result)
+        if pending is None:
+            self.complete_start()
+        return pending
+
+    def complete_start(self) -> None:
+        """Enter `RUNNING` after a start or restart, and publish `ActorStarted` or `ActorRestarted`."""
+        if self.life.state is STARTING:  # else a stop was requested meanwhile
+            self.life.enter(RUNNING)
+        restart, self.supervision.restart = self.supervision.restart, None
+        if restart is None:
+            self.runtime.publish(events.ActorStarted, self.ref)
+        else:
+            self.extras.watches.end_adapters(restart.failure, before=self.extras.watches.first_adapter)
+            self.runtime.publish(events.ActorRestarted, self.ref, restart.failure)
+
+    # --- The end ------------------------------------------------------------------------------------------------------
+
+    async def _close(self) -> None:
+        """Stop the children and background tasks, then run the `post_stop` hooks. Both happen also in a cancelled task."""
+        self.mailbox.suspend_wait()  # Ctrl-C may have come just before the wait for a message
+        try:
+            try:
+                await self.policy.before_close(self.supervision.failure)
+                # First, because the commit starts the handler's tasks and timers, which have to end here.
+                await self._wait_stored()
+            finally:
+                await self._stop_children()
+        finally:
+            if self.behavior.blueprint.hooks:
+                await self.supervision.run_post_stop()
+        await self.policy.after_close()
+
+    async def _wait_stored(self) -> None:
+        """Wait until the changes of a durable actor are stored or lost, for at most the grace period."""
+        if self.extras.durable is not None:
+            with anyio.move_on_after(self.runtime.settings.grace):
+                await self.extras.durable.wait_stored()
+
+    async def _stop_children(self) -> None:
+        supervision = self.supervision
+        self.policy.before_children_stop(supervision.failure)
+        self.extras.cancel_timers()
+        if not self.life.is_stopping:  # the actor stops by itself: its children get the usual grace
+            self.life.enter_stopping()
+            supervision.escalate_waiting()
+            supervision.stop_at = current_time() + self.runtime.settings.grace
+        if not self.policy.is_hosted:  # now, because a child may wait for a reply
+            self.dispatcher.leave_all(supervision.failure, has_started=self.behavior.handler is not None)
+        if self.children is not None:
+            self.dispatcher.fail_asks_of(self.children.contain)
+            await self.children.close(supervision.stop_at)
+
+    def _end(self) -> None:
+        """Dispose of the unhandled messages, free the name, and notify the watchers. No cancellation can interrupt this."""
+        failure = self.supervision.failure
+        self.life.enter_stopping()  # Ctrl-C may have interrupted `_close`
+        self.supervision.drop_signals()
+        self.dispatcher.leave_all(failure, has_started=self.behavior.handler is not None)
+        self.runtime.retire(self.mailbox.sent, self.dispatcher.handled)
+        self.life.enter(ENDED)
+        self.mailbox.close()
+        watches = self.extras.used_watches
+        if watches is not None:
+            watches.unwatch_all()
+        for part in (self.behavior, self.supervision, self.extras):
+            part.clear()
+        self.task = None
+        if failure is not None:
+            self.last_failure = ActorFailedError(f"{self.path} failed: {type(failure).__name__}")
+        self.parent.forget(self)  # before the watchers are notified, so that they can use the name again
+        if watches is not None:
+            watches.notify_all(self.ref, failure)
+        self.runtime.publish(events.ActorStopped, self.ref, failure)
+        self.policy.on_ended()
+
+    # --- Operations for other parts of the system ---------------------------------------------------------------------
+
+    def stop(self, grace: float) -> None:
+        """Request a stop after the current message. Its handler is cancelled after ``grace`` seconds."""
+        stop_at = current_time() + grace
+        below = self.stop_by(stop_at)
+        if below is not None:
+            below.tell_stop(stop_at)
+
+    def stop_by(self, stop_at: float) -> Children[ActorCell[Any]] | None:
+        """Request a stop; the current handler is cancelled at ``stop_at``, in scheduler time.
+
+        Usually returns None. If the actor's children are stopping already, and ``stop_at`` shortens the actor's deadline, it
+        returns these children. The caller then has to pass ``stop_at`` on to them.
+        """
+        if self.ended:
+            return None
+        is_sooner = stop_at < self.supervision.stop_at
+        self.life.enter_stopping()
+        self.policy.on_stop_requested()
+        self.extras.cancel_timers()
+        self.supervision.limit_stop(stop_at)
+        self.signal(STOPPED)
+        return self.children if is_sooner and self.children is not None and self.children.closing else None
+
+    def forbid_clean_up(self) -> None:
+        """Take away the time that cancelled code gets on asyncio to clean up, so each further ``await`` is cancelled.
+
+        This applies to the actor, its descendants and their background tasks.
+        """
+        for cell in [self, *(() if self.children is None else self.children.descendants())]:
+            for task in [cell.task, *(() if cell.children is None else cell.children.background_tasks())]:
+                if task is not None:
+                    forbid_clean_up(task.native)
+
+    def time_out(self, timeout: float) -> None:
+        """Cancel the handler, because it has run for ``timeout`` seconds. The actor then fails."""
+        if self.task is not None and not self.is_durable:  # a durable actor waits only for its store
+            text = f"the handler of {self.path} took more than handler_timeout={timeout:g} s ({waiting_place(self.task)})"
+            self.supervision.time_out(HandlerTimeoutError(text))
+
+    def signal(self, signal: Signal) -> None:
+        """Deliver a signal before the next message."""
+        if not self.ended:
+            self.supervision.add_signal(signal)
+            self.mailbox.wake()
+
+    @delay_ctrl_c
+    def ensure_children(self) -> Children[ActorCell[Any]]:
+        """The children and background tasks of the actor; created by the first call.
+
+        Raises:
+            SystemClosedError: the actor is stopping.
+        """
+        if self.stopping:
+            raise SystemClosedError(f"{self.path} is stopping: it cannot spawn")
+        self.runtime.check_thread()
+        if self.children is None:
+            self.children = Children(self.path, self, self.supervision.report, self.meter.type)
+            self.children.start_beside(self.parent)
+        return self.children

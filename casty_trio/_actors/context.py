@@ -1,0 +1,229 @@
+"""`ctx`, the context that handlers receive, and `new_cell`, which gives a cell its ref and its context."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import math
+from collections.abc import Awaitable, Callable
+from contextvars import copy_context
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
+
+from anyio.lowlevel import checkpoint
+
+from casty_trio._actors.actor_task import running_task
+from casty_trio._actors.asks.idempotency_keys import keyed_ask_id
+from casty_trio._actors.behaviors.behavior import NO_WRAPPERS, Blueprint
+from casty_trio._actors.cell import ActorCell
+from casty_trio._actors.local_refs import AdapterRef, LocalRef
+from casty_trio._actors.mailbox.channel import mailbox_for
+from casty_trio._actors.mailbox.items import PipedResult
+from casty_trio._actors.policy import ORDINARY, ActorPolicy
+from casty_trio._actors.refs import AskableRef, LastingRef, WatchableRef, format_ask_id, instance_of
+from casty_trio._actors.task_behavior import run_task_behavior
+from casty_trio._base.event_loop import allow_clean_up
+from casty_trio._base.failure_guards import as_failure
+from casty_trio._base.held_calls import hold
+from casty_trio._base.interfaces.context import ActorContext, Mailbox, System
+from casty_trio._base.logs import PrefixedLog, library_logger
+from casty_trio._base.settings import ASK_TIMEOUT
+from casty_trio._base.validation import check_awaitable, check_callable, check_instance
+from casty_trio.errors import NotWatchableError, UsageError
+
+if TYPE_CHECKING:
+    from casty_trio._actors.base_runtime import BaseRuntime
+    from casty_trio._actors.mailbox.stash import ActorStash
+    from casty_trio._actors.mailbox.timers import ActorTimers
+    from casty_trio._actors.supervision.children import Children
+    from casty_trio._base.interfaces.context import Behavior
+    from casty_trio._base.refs.entity import EntityInfo
+    from casty_trio._base.refs.ref import ActorRef
+
+M = TypeVar("M")
+N = TypeVar("N")
+R = TypeVar("R")
+Ts = TypeVarTuple("Ts")
+
+_log: logging.Logger = library_logger("actor")
+
+
+class Context(ActorContext[M]):
+    """The context of one actor."""
+
+    __slots__ = ("_cell",)
+
+    def __init__(self, cell: ActorCell[Any]) -> None:
+        self._cell = cell
+
+    def __repr__(self) -> str:
+        return f"<Context of {self._cell.path}>"
+
+    @property
+    def self(self) -> ActorRef[M]:
+        ref: LocalRef[M] = self._cell.ref
+        return ref
+
+    @property
+    def system(self) -> System:
+        return self._cell.runtime.system
+
+    @property
+    def log(self) -> logging.LoggerAdapter[logging.Logger]:
+        return PrefixedLog(_log, "actor", self._cell.path)
+
+    def spawn(self, behavior: Behavior[N], name: str | None = None, *, mailbox: Mailbox | None = None) -> ActorRef[N]:
+        children = self._cell.ensure_children()
+        observers = self._cell.behavior.blueprint.spied_children
+        known = Blueprint(observers=observers, spied_children=observers) if observers else NO_WRAPPERS
+        child = new_cell(self._cell.runtime, children, children.name_for(name), behavior, mailbox, known=known)
+        children.add(child)
+        ref: LocalRef[N] = child.ref
+        return ref
+
+    def stop(self, ref: ActorRef[Any]) -> None:
+        if not (isinstance(ref, LocalRef) and ref.cell.parent is self._cell.children):
+            raise UsageError(
+                f"{ref!r} is no child of {self._cell.path}. To stop itself, an actor returns Behaviors.stopped()"
+            )
+        self._cell.runtime.check_thread()
+        grace = self._cell.runtime.settings.grace
+        if not hold(ref.cell.stop, grace):
+            ref.cell.stop(grace)
+
+    def watch(self, ref: ActorRef[Any]) -> None:
+        self._cell.runtime.check_thread()
+        instance = self._watchable(ref)
+        if not self._cell.ended:
+            self._cell.extras.watches.watch(ref, instance)
+
+    def unwatch(self, ref: ActorRef[Any]) -> None:
+        self._cell.runtime.check_thread()
+        self._cell.extras.watches.unwatch(ref if isinstance(ref, LastingRef) else self._watchable(ref))
+
+    @property
+    def timers(self) -> ActorTimers[M]:
+        timers: ActorTimers[M] = self._cell.extras.timers
+        return timers
+
+    @property
+    def stash(self) -> ActorStash[M]:
+        stash: ActorStash[M] = self._cell.extras.stash
+        return stash
+
+    @property
+    def entity(self) -> EntityInfo:
+        raise UsageError(f"{self._cell.path} is no entity of a sharded type: only those have ctx.entity")
+
+    def passivate(self) -> None:
+        raise UsageError(f"{self._cell.path} is no entity of a sharded type: return Behaviors.stopped() to stop it")
+
+    @property
+    def deadline(self) -> float:
+        slot = self._cell.current.slot
+        return math.inf if slot is None else slot.waits_until
+
+    @property
+    def ask_id(self) -> str:
+        slot = self._cell.current.slot
+        if slot is None:
+            return ""
+        durable = self._cell.extras.durable
+        return format_ask_id(slot.lasting_id if slot.key is None or durable is None else keyed_ask_id(durable.key, slot.key))
+
+    def adapter(self, adapt: Callable[[N], M]) -> ActorRef[N]:
+        check_callable("the function of an adapter", adapt)
+        return AdapterRef(self._cell.ref, adapt, self._cell.runtime.next_incarnation())
+
+    def start_soon(self, run: Callable[[*Ts], Awaitable[object]], *args: *Ts) -> None:
+        check_callable("what is to run in the background", run)
+        is_in_setup = self._cell.behavior.handler is None  # such a task lasts as long as the actor: no stop waits for it
+        patience = 0.0 if is_in_setup else self._cell.runtime.all_settings.entities.stop_timeout
+        self._start_task(partial(_run_in_background, run, *args), run, patience)
+
+    def pipe_to_self(
+        self,
+        awaitable: Awaitable[R],
+        mapper: Callable[[R], M] | None = None,
+        on_failure: Callable[[Exception], M] | None = None,
+    ) -> None:
+        check_awaitable("what is piped", awaitable)
+
+        ref: LocalRef[Any] = self._cell.ref
+
+        async def pipe() -> None:
+            try:
+                with allow_clean_up():
+                    result = await awaitable
+                message: Any = result if mapper is None else mapper(result)
+            except BaseException as error:  # `on_failure` handles a failure; without that, the actor fails
+                failure = None if on_failure is None else as_failure(error)
+                if on_failure is None or failure is None:
+                    raise
+                message = on_failure(failure)
+                del failure  # its traceback refers to this frame: leave no cycle
+            await checkpoint()  # the actor must not get the result of a cancelled task
+            tracer = ref.cell.runtime.tracer
+            ref.put(PipedResult(message if tracer is None else tracer.carry(message)))
+
+        try:
+            self._start_task(pipe, awaitable, math.inf)
+        except UsageError:  # the actor is stopping, or the caller is in another thread
+            if inspect.iscoroutine(awaitable):
+                awaitable.close()  # else Python warns that it was never awaited
+            raise
+
+    def _start_task(self, run: Callable[[], Awaitable[object]], named_after: object, patience: float) -> None:
+        if hold(copy_context().run, self._start_task, run, named_after, patience):
+            return
+        name = getattr(named_after, "__qualname__", None) or type(named_after).__name__
+        self._cell.ensure_children().start_task(run, name, patience)
+
+    def ask(
+        self,
+        ref: ActorRef[Any],
+        msg_factory: Callable[[ActorRef[Any]], Any],
+        *,
+        timeout: float = ASK_TIMEOUT,
+        watch: bool = False,
+        idempotency_key: str | None = None,
+    ) -> Any:
+        return self._cell.runtime.ask(ref, msg_factory, timeout, watch, idempotency_key)
+
+    def _watchable(self, ref: ActorRef[Any]) -> WatchableRef[Any]:
+        instance = instance_of(ref)
+        is_own = isinstance(instance, AdapterRef | LocalRef) and instance.cell is self._cell
+        if isinstance(instance, WatchableRef) and instance.belongs_to(self._cell.runtime) and not is_own:
+            return instance
+        if isinstance(instance, AskableRef) and instance.unsupported:
+            raise NotWatchableError(f"{self._cell.path} cannot watch {ref!r}, which {instance.unsupported}")
+        raise NotWatchableError(
+            f"{self._cell.path} cannot watch {ref!r}: it is not another actor of this system, or of a connected node"
+        )
+
+
+async def _run_in_background(run: Callable[[*Ts], Awaitable[object]], *args: *Ts) -> None:
+    result, task = run(*args), running_task()
+    assert task is not None  # `Children` has started it
+    check_awaitable(f"the result of {task.name}", result)  # else the traceback would name no function
+    with allow_clean_up():
+        await result
+
+
+def new_cell(
+    runtime: BaseRuntime,
+    parent: Children[ActorCell[Any]],
+    name: str,
+    behavior: Behavior[Any],
+    mailbox: Mailbox | None = None,
+    *,
+    policy: ActorPolicy = ORDINARY,
+    new_ref: Callable[[ActorCell[Any]], LocalRef[Any]] = LocalRef,
+    new_context: Callable[[ActorCell[Any]], Context[Any]] = Context,
+    known: Blueprint = NO_WRAPPERS,
+) -> ActorCell[Any]:
+    """Create an actor, by default an ordinary one. `Children.add` starts it. For the parameters, see `ActorCell`."""
+    check_instance("mailbox", mailbox, Mailbox)
+    return ActorCell(
+        runtime, parent, name, behavior, mailbox_for(mailbox), policy, new_ref, new_context, run_task_behavior, known
+    )

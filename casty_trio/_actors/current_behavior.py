@@ -1,0 +1,267 @@
+"""The behaviour of one actor: its current handler, its wrappers, and the effect of each result of a handler."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from contextlib import AbstractContextManager, suppress
+from functools import partial
+from types import CoroutineType
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, cast
+
+from casty_trio._actors.behaviors.behavior import (
+    DELETED,
+    ERASED,
+    NO_WRAPPERS,
+    SAME,
+    STOPPED,
+    UNHANDLED,
+    Blueprint,
+    Durable,
+    Instruction,
+    Persisted,
+    Receive,
+    Setup,
+    TaskBehavior,
+    check_initial_behavior,
+    collect_later_wrappers,
+    collect_wrappers,
+    is_wrapped,
+    restarted_blueprint,
+)
+from casty_trio._actors.refs import WatchableRef
+from casty_trio._base.interfaces.events import SpyEvent, Terminated
+from casty_trio.errors import CastyError, DeathPactError, UsageError
+
+if TYPE_CHECKING:
+    from casty_trio._actors.policy import ActorPolicy
+    from casty_trio._base.interfaces.context import ActorContext, Behavior
+    from casty_trio._base.interfaces.services import ServiceKey
+    from casty_trio._base.refs.ref import ActorRef
+
+Handler: TypeAlias = Callable[[Any, Any], Any]
+Hook: TypeAlias = Callable[..., Awaitable[None] | None]
+Guard: TypeAlias = Callable[[], AbstractContextManager[object]]
+"""Creates a context manager that handles a failure in its block, such as `catch_failures`."""
+
+
+class BehaviorHost(Protocol):
+    """The members of `BaseRuntime` that a behaviour needs."""
+
+    clock: Callable[[], float]
+
+    def start_durable(self, ref: ActorRef[Any], behavior: Durable[Any]) -> Awaitable[Behavior[Any]]: ...
+    def check_services(self, ref: ActorRef[Any], behavior: Behavior[Any], keys: Iterable[ServiceKey[Any]]) -> None: ...
+    def offer_services(self, ref: ActorRef[Any], keys: Iterable[ServiceKey[Any]]) -> None: ...
+
+
+class CurrentBehavior:
+    """Keeps the current handler of an actor, and replaces it as the results of handlers and setups demand.
+
+    Parameters:
+        runtime: the runtime of the system.
+        ref: the ref of the actor.
+        policy: the rules for this kind of actor, such as an entity.
+        context: the ``ctx`` of the handlers and hooks.
+        behavior: the behaviour as it was spawned.
+        known: the wrappers that the actor inherits from its parent.
+
+    Attributes:
+        initial: the behaviour of a start or restart, without its outer wrappers.
+        blueprint: the wrappers: strategies, hooks, services and observers.
+        hooks_started: the number of wrappers whose `pre_start` has returned.
+        handler: the function for the next message. None until a start or restart has produced the first one.
+        receive: the behaviour to which the handler belongs.
+        task: the current behaviour, if it comes from ``Behaviors.task``. Its function then stands for the handler, from its
+            first ``receive`` on.
+    """
+
+    __slots__ = (
+        "_policy",
+        "_ref",
+        "_runtime",
+        "blueprint",
+        "context",
+        "handler",
+        "hooks_started",
+        "initial",
+        "receive",
+        "task",
+    )
+
+    def __init__(
+        self,
+        runtime: BehaviorHost,
+        ref: ActorRef[Any],
+        policy: ActorPolicy,
+        context: ActorContext[Any],
+        behavior: Behavior[Any],
+        known: Blueprint,
+    ) -> None:
+        self.initial: Behavior[Any]
+        self.blueprint: Blueprint
+        self.initial, self.blueprint = collect_wrappers(behavior, known)
+        check_initial_behavior(self.initial)
+        self.context: ActorContext[Any] = context
+        self.hooks_started: int = 0
+        self.handler: Any = None
+        self.receive: Receive[Any] | None = None
+        self.task: TaskBehavior[Any] | None = None
+        self._runtime = runtime
+        self._ref = ref
+        self._policy = policy
+
+    def apply(self, result: Any) -> Coroutine[Any, Any, Any] | TaskBehavior[Any] | Instruction | None:
+        """Apply the result of a handler or a setup.
+
+        Returns:
+            None if the actor is ready for its next message; `STOPPED`, `UNHANDLED` or a `TaskBehavior`, on which the caller
+            acts; or a coroutine. The caller awaits the coroutine, and applies its result in turn.
+
+        Raises:
+            UsageError: the result is no behaviour.
+        """
+        while True:
+            kind: object = type(result)  # pyright: ignore[reportUnknownVariableType] # a handler may return anything
+            if kind is Receive:
+                if self.handler is None and (check := self._policy.check_start()) is not None:
+                    return self._become_after(check, result)
+                self._become(result)
+                return None
+            if kind is CoroutineType or result is STOPPED or kind is TaskBehavior:
+                return result  # type: ignore[no-any-return] # the condition has checked it
+            if self.handler is not None and (result is None or result is SAME or result is UNHANDLED):
+                return UNHANDLED if result is UNHANDLED else None
+            result = self._expand(result)
+
+    def _become(self, receive: Receive[Any]) -> None:
+        self.handler = partial(self._observe_and_handle, receive.handler) if self.blueprint.observers else receive.handler
+        self.receive = receive
+
+    async def _become_after(self, check: Awaitable[None], receive: Receive[Any]) -> None:
+        await check
+        self._become(receive)
+
+    def _expand(self, result: Any) -> object:
+        """Resolve one layer of a behaviour that is no message handler yet. Returns the inner behaviour, or an awaitable.
+
+        It calls a setup function, removes wrappers such as ``supervise``, or loads a durable state.
+        """
+        if isinstance(result, Setup):
+            return cast("Any", result).factory(self.context)
+        if is_wrapped(result):
+            return self._adopt_wrappers(cast("Behavior[Any]", result))
+        if isinstance(result, Durable):
+            return self._policy.load(partial(self._runtime.start_durable, self._ref, cast("Any", result)))
+        if inspect.isawaitable(result):
+            return _result_of(result)
+        raise _not_a_behavior(self._ref.path, result)
+
+    def _adopt_wrappers(self, behavior: Behavior[Any]) -> Behavior[Any] | Awaitable[Behavior[Any]]:
+        """Record the strategies, hooks, observers and services that wrap a behaviour, and return the inner behaviour.
+
+        If a starting actor gets new hooks, the result is an awaitable that first runs their `pre_start`.
+        """
+        known, is_starting = self.blueprint, self.handler is None
+        behavior, self.blueprint = collect_later_wrappers(behavior, known, is_starting)
+        services = self.blueprint.services
+        if services and services != known.services:
+            self._runtime.check_services(self._ref, behavior, services)
+            self._runtime.offer_services(self._ref, services)
+        if is_starting and len(known.hooks) < len(self.blueprint.hooks):
+            return self._after_new_hooks(behavior, len(known.hooks))
+        self.hooks_started = max(self.hooks_started, len(self.blueprint.hooks))
+        return behavior
+
+    async def _after_new_hooks(self, behavior: Behavior[Any], known: int) -> Behavior[Any]:
+        await self._run_new_hooks(known)
+        return behavior
+
+    def handle_signal(self, signal: Terminated) -> object:
+        """Pass the end of a watched actor to ``on_signal``, and return its result.
+
+        Raises:
+            DeathPactError: the behaviour has no ``on_signal``.
+        """
+        on_signal = None if self.receive is None else self.receive.on_signal
+        if on_signal is None:
+            raise DeathPactError(
+                f"{self._ref.path} watched {signal.ref.path}, which has ended, and has no on_signal for that"
+            )
+        return self._observe_and_handle(on_signal, self.context, signal)
+
+    def _observe_and_handle(self, handler: Handler, context: ActorContext[Any], message: object) -> object:
+        self.notify_observers(message)
+        return handler(context, message)
+
+    def notify_observers(self, message: object) -> None:
+        """Send a message or signal of the actor to the observers of ``Behaviors.spy``."""
+        if not self.blueprint.observers:
+            return
+        event = SpyEvent(self._ref.path, message, self._runtime.clock())
+        for observer in self.blueprint.observers:
+            has_ended = isinstance(observer, WatchableRef) and observer.has_ended
+            if not has_ended and observer != self._ref:  # an actor that observes itself would never stop
+                with suppress(CastyError):  # such as `MailboxFullError`: the message is already a dead letter
+                    observer.tell(event)
+
+    async def run_start_hooks(self) -> None:
+        """Run the start hook of each ``with_lifecycle`` wrapper with which the actor was spawned.
+
+        That is ``post_restart`` if the wrapper's ``pre_start`` has succeeded before, and otherwise ``pre_start``.
+        """
+        self.blueprint = restarted_blueprint(self.blueprint)
+        await self._run_new_hooks(0)
+
+    async def _run_new_hooks(self, known: int) -> None:
+        """Run `pre_start` or `post_restart` of each lifecycle wrapper, except for the first ``known`` wrappers."""
+        for number, each in enumerate(self.blueprint.hooks[known:], known):
+            if number < self.hooks_started:
+                await _run_hook(each.post_restart, self.context)
+            else:
+                await _run_hook(each.pre_start, self.context)
+                self.hooks_started += 1
+
+    async def run_pre_restart(self, guard: Guard, failure: Exception) -> None:
+        """Run the `pre_restart` hook of each ``with_lifecycle`` wrapper whose `pre_start` has succeeded.
+
+        Each hook runs inside ``guard()``, which catches its failure, so that all hooks run.
+        """
+        for each in reversed(self.blueprint.hooks[: self.hooks_started]):
+            with guard():
+                await _run_hook(each.pre_restart, self.context, failure)
+
+    async def run_post_stop(self, guard: Guard) -> None:
+        """Run the `post_stop` hooks, the innermost first. ``guard`` catches each failure, so that all hooks run."""
+        for each in reversed(self.blueprint.hooks):
+            with guard():
+                await _run_hook(each.post_stop, self.context)
+
+    def forget_handler(self) -> None:
+        """Drop the handlers of the current instance, before a restart."""
+        self.handler = self.receive = self.task = None
+
+    def clear(self) -> None:
+        """Drop the handlers and wrappers of an ended actor, so that a long-lived ref does not keep them in memory."""
+        self.forget_handler()
+        self.initial, self.blueprint = SAME, NO_WRAPPERS
+
+
+async def _result_of(awaitable: Awaitable[object]) -> object:
+    return await awaitable
+
+
+async def _run_hook(hook: Hook | None, *arguments: object) -> None:
+    result = None if hook is None else hook(*arguments)
+    if inspect.isawaitable(result):
+        await result
+
+
+def _not_a_behavior(path: str, result: object) -> UsageError:
+    """The error for a setup or handler that returned no behaviour."""
+    if result is None or result is SAME:
+        return UsageError(f"{path} started with {result!r}: start with Behaviors.receive(...) or setup(...)")
+    if result is DELETED or result is ERASED or type(result) is Persisted:
+        what = "Behaviors.deleted()" if result is DELETED or result is ERASED else "Behaviors.persisted(...)"
+        return UsageError(f"a handler of {path} returned {what}: only handlers of durable actors can")
+    return UsageError(f"a handler of {path} returned {result!r}: return a Behavior, or None to keep the current one")

@@ -1,0 +1,71 @@
+"""The message that an actor handles now."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from casty_trio._actors.refs import repeat_or_fail
+from casty_trio._base.failures import describe_error
+from casty_trio.errors import ActorFailedError, OutcomeUnknownError
+
+if TYPE_CHECKING:
+    from casty_trio._actors.policy import ActorPolicy
+    from casty_trio._actors.refs import MailboxRef, ReplySlot
+    from casty_trio._base.refs.traced_message import TraceContext
+
+
+class CurrentMessage:
+    """The message that an actor handles now, and its ask. A failure or a cancellation of the handler affects only these.
+
+    Attributes:
+        ref: the ref of the actor.
+        message: the message as it was sent; None between two messages, or if the handler has put it into the stash.
+        slot: the ask that has brought the message; None for other messages.
+        has_earlier: whether the program may still work on earlier messages, as the function of a task behaviour does.
+        cause: the context of the trace that has come with the message; None without one.
+        loaded: the start and the end of the loading of the state, in seconds since 1970, until a span has recorded them.
+    """
+
+    __slots__ = ("_policy", "cause", "has_earlier", "loaded", "message", "ref", "slot")
+
+    def __init__(self, ref: MailboxRef[Any], policy: ActorPolicy) -> None:
+        self._policy = policy
+        self.ref: MailboxRef[Any] = ref
+        self.message: object = None
+        self.slot: ReplySlot | None = None
+        self.has_earlier: bool = False
+        self.cause: TraceContext | None = None
+        self.loaded: tuple[float, float] | None = None
+
+    def ask_of(self, message: object) -> ReplySlot | None:
+        """Return the ask to keep with ``message``, which the actor is about to stash; None if there is none.
+
+        This is the ask that is being handled, even if ``message`` is a changed copy of its message. But a `Behaviors.task`
+        may stash a message from a previous ``receive``. So it gets the ask only for the very object that it has received
+        last.
+        """
+        return None if self.has_earlier and message is not self.message else self.slot
+
+    def on_stashed(self, message: object) -> None:
+        """Forget the current message if it was just stashed, so that a cancelled handler does not make it a dead letter."""
+        if message is self.message:
+            self.message = None
+
+    def fail_ask(self, error: Exception, what: str) -> None:
+        """Fail the ask of the current message, if there is one, with the message ``"<path> <what>: <error>"``.
+
+        If ``error`` only means that the entity moves to another node, the ask is retried instead. If such an ask cannot be
+        retried, it fails with `OutcomeUnknownError`.
+        """
+        if self.slot is None:
+            return
+        is_bug = not self._policy.blames_owner_change(error)
+        failed = (ActorFailedError if is_bug else OutcomeUnknownError)(f"{self.ref.path} {what}: {describe_error(error)}")
+        failed.__cause__ = error
+        if is_bug:
+            self.slot.fail(failed)
+        else:
+            if self.slot.key is not None:  # without a key or an id, the next attempt would not know of this one (E2)
+                self.slot.allow_repetition()
+            repeat_or_fail(self.slot, failed)
+        self.slot = None

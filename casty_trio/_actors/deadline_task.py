@@ -1,0 +1,48 @@
+"""The task that sleeps until the earliest of many deadlines. Asks and timers therefore need no cancel scope each."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextvars import Context
+from typing import Generic, TypeVar
+
+import anyio
+
+from casty_trio._base.deadlines import DeadlineHeap, Expiring
+from casty_trio._base.event_loop import current_time
+
+X = TypeVar("X", bound=Expiring)
+
+
+class Deadlines(Generic[X]):
+    """Calls `Expiring.expire` when the deadline of an entry has passed. One task serves all entries."""
+
+    def __init__(self) -> None:
+        self._heap: DeadlineHeap[X] = DeadlineHeap()
+        self._scope: anyio.CancelScope | None = None
+
+    def __len__(self) -> int:
+        return self._heap.open
+
+    def __iter__(self) -> Iterator[X]:
+        return iter(self._heap)
+
+    def add(self, entry: X, early: float = 0.0) -> None:
+        """Schedule ``entry.expire()`` for ``early`` seconds before the entry's deadline."""
+        deadline = entry.deadline - early
+        if self._heap.add(deadline, entry) and self._scope is not None:
+            # A timer of asyncio keeps the context in which it is set, and so it would keep the calling actor alive.
+            Context().run(setattr, self._scope, "deadline", deadline)
+
+    async def run(self) -> None:
+        """Wait for deadlines until cancelled."""
+        while True:
+            with anyio.CancelScope(deadline=self._heap.earliest) as self._scope:
+                await anyio.sleep_forever()
+            for entry in self._heap.due(current_time()):
+                entry.expire()
+
+    def close(self) -> list[X]:
+        """Remove and return the entries that are still open, because the system ends."""
+        return self._heap.due(math.inf)

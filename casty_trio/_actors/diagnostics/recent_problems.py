@@ -1,0 +1,91 @@
+"""The latest failures and dead letters of a system, for operators. They are strings, so they keep no message alive."""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Callable
+from pathlib import PurePath
+from traceback import walk_tb
+from typing import Final
+
+import msgspec
+
+from casty_trio._base.event_loop.interface import module_of
+from casty_trio._base.failures import describe_error, shortened
+
+LIBRARIES: Final = frozenset({"trio", "casty_trio", "anyio", "asyncio", "uvloop", "outcome", "contextlib"})
+"""The packages whose lines do not count as lines of the program."""
+
+MAX_FAILING: Final = 1_000
+"""The number of actors whose failures are remembered."""
+
+FAILURE_MEMORY: Final = 300.0
+"""Seconds without a failure after which the failures of an actor no longer count."""
+
+MAX_LETTERS: Final = 100
+
+MAX_PATH_LENGTH: Final = 4_000
+"""The number of characters at which a path is cut. This is enough for each quoted id that can be stored."""
+
+
+class RecentFailure(msgspec.Struct, frozen=True):
+    """The number of recent failures of one actor, and the time, the error message and the source line of the last one."""
+
+    count: int
+    at: float
+    error: str
+    place: str
+
+
+class RecentLetter(msgspec.Struct):
+    """Dead letters in a row with the same recipient, reason and class. ``at`` is the time of the last one."""
+
+    about: tuple[str, str, str]
+    at: float
+    count: int = 1
+
+
+class RecentProblems:
+    """Remembers failures and dead letters.
+
+    Parameters:
+        wall_time: returns the seconds since 1970.
+
+    Attributes:
+        letters: the dead letters, the oldest one first.
+        method_of: returns the method that a message calls; empty for other messages. A node replaces it.
+    """
+
+    def __init__(self, wall_time: Callable[[], float]) -> None:
+        self._wall_time = wall_time
+        self._failures: OrderedDict[str, RecentFailure] = OrderedDict()
+        self.letters: deque[RecentLetter] = deque(maxlen=MAX_LETTERS)
+        self.method_of: Callable[[object], str] = lambda message: ""
+
+    def add_failure(self, path: str, failure: Exception) -> None:
+        path, now = path[:MAX_PATH_LENGTH], self._wall_time()
+        last = self._failures.pop(path, None)
+        before = last.count if last is not None and now - last.at < FAILURE_MEMORY else 0
+        self._failures[path] = RecentFailure(before + 1, now, shortened(describe_error(failure)), self._place_of(failure))
+        if len(self._failures) > MAX_FAILING:
+            self._failures.popitem(last=False)
+
+    def _place_of(self, failure: Exception) -> str:
+        """The file, line and function of the user's code that is innermost in the traceback; empty if there is none."""
+        for frame, line in reversed(list(walk_tb(failure.__traceback__))):
+            if module_of(frame).partition(".")[0] not in LIBRARIES:
+                return shortened(f"{PurePath(frame.f_code.co_filename).name}:{line} in {frame.f_code.co_qualname}")
+        return ""
+
+    def failures(self) -> dict[str, RecentFailure]:
+        """The recent failures, by the path of their actor."""
+        since = self._wall_time() - FAILURE_MEMORY
+        return {path: failure for path, failure in self._failures.items() if failure.at > since}
+
+    def add_letter(self, recipient: str, reason: str, kind: str) -> None:
+        about = shortened(recipient), shortened(reason), shortened(kind)
+        if self.letters and self.letters[-1].about == about:
+            self.letters[-1].at = self._wall_time()
+            self.letters[-1].count += 1
+        else:
+            self.letters.append(RecentLetter(about, self._wall_time()))

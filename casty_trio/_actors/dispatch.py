@@ -1,0 +1,346 @@
+"""Dispatch: the way of an item from the mailbox to the handler, or to the dead letters.
+
+A mailbox contains plain messages and envelopes. `Dispatcher.open` does the bookkeeping for one item, and returns what the
+program gets. It calls no handler: `ActorCell` does that.
+
+| Item | Result of `Dispatcher.open` |
+| --- | --- |
+| a plain message | the message |
+| `AskedMessage` | its message; `SKIPPED` if the asker has given up |
+| `KeyedMessage` in an `AskedMessage` | its message; `SKIPPED` unless the actor is durable |
+| `TracedMessage`, also inside any other envelope | its message. The context is left in `CurrentMessage.cause` |
+| `AdaptedMessage` | the result of the adapter's function |
+| `Timer`, `PipedResult`, `StoredItem` | its message; `SKIPPED` for a cancelled timer or an outdated stored message |
+| `WatchedActorEnded` | a `WatchNotice`; `SKIPPED` if the watch has ended |
+| `MessagesWaiting` | a `NoMessage` with the `DispatchPause` in which the actor reads its messages from the store |
+| `StopAfterQueue` | the stop message, or a `NoMessage` with `STOPPED`; `SKIPPED` while the stop waits for open work |
+
+Each message is counted once as sent, by `MailboxChannel.sent`, and once as handled or as a dead letter.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, final
+
+import msgspec
+
+from casty_trio._actors.behaviors.behavior import STOPPED, Instruction, TaskBehavior
+from casty_trio._actors.mailbox.channel import ENDED_ASK, MailboxChannel
+from casty_trio._actors.mailbox.items import (
+    UNCOUNTED,
+    MessagesWaiting,
+    PipedResult,
+    StopAfterQueue,
+    StoredItem,
+    WakeUp,
+    WatchedActorEnded,
+)
+from casty_trio._actors.mailbox.timers import Timer
+from casty_trio._actors.refs import AdaptedMessage, AskedMessage, MailboxRef, ReplySlot, repeat_or_fail
+from casty_trio._base.failures import describe_error, unhandled_error
+from casty_trio._base.interfaces import events
+from casty_trio._base.refs.keyed_message import KeyedMessage
+from casty_trio._base.refs.traced_message import TraceContext, TracedMessage
+from casty_trio._wire.serialization.encoded_message import EncodedMessage
+from casty_trio.errors import (
+    ActorFailedError,
+    ActorStoppedError,
+    AskError,
+    OutcomeUnknownError,
+    RequestRefusedError,
+    StaleOwnerError,
+)
+
+if TYPE_CHECKING:
+    from casty_trio._actors.actor_task import ActorTask
+    from casty_trio._actors.base_runtime import BaseRuntime
+    from casty_trio._actors.current_message import CurrentMessage
+    from casty_trio._actors.metrics.actor_meter import ActorMeter
+    from casty_trio._actors.optional_parts import OptionalParts
+    from casty_trio._actors.policy import ActorPolicy
+
+
+@final
+class DispatchPause(msgspec.Struct):
+    """A wait of an actor between two messages: for a read of the store, or until its node's membership is confirmed.
+
+    Unlike a handler, it has no time limit, and does not count as a message of the batch.
+    """
+
+    waiting: Awaitable[None]
+
+
+Pending: TypeAlias = Coroutine[Any, Any, Any] | DispatchPause | TaskBehavior[Any] | Instruction | None
+"""The next step of an actor: await a result or a pause, run a task, end (`STOPPED`), or take the next message (None)."""
+
+
+class NoMessage(msgspec.Struct):
+    """The result of `Dispatcher.open` for a mailbox item that needs no handler, such as a cancelled timer.
+
+    ``pending`` is the actor's next action: a wait, `STOPPED`, or None to take the next item.
+    """
+
+    pending: Pending
+
+
+class WatchNotice(msgspec.Struct):
+    """The result of `Dispatcher.open` for the end of a watched actor. It goes to ``on_signal``, not to the handler."""
+
+    signal: events.Terminated
+
+
+SKIPPED: Final = NoMessage(None)
+
+ENVELOPES: frozenset[type[object]] = UNCOUNTED | {
+    AskedMessage,
+    AdaptedMessage,
+    EncodedMessage,
+    KeyedMessage,
+    MessagesWaiting,
+    TracedMessage,
+}
+"""The types of all items that are no plain messages."""
+
+LEFT: Final = "left in the mailbox when the actor stopped"
+
+NOT_DURABLE: Final = (
+    "it is not durable, so it cannot remember an idempotency key: ask without one, or use Behaviors.durable_state"
+)
+
+ENDS_CHILDREN: Final = "the actor waits for the end of its children, so it cannot reply to them"
+"""The reason why an ask of a child fails while its parent stops or restarts."""
+
+
+@dataclass(eq=False, repr=False, slots=True)
+class Dispatcher:
+    """Turns the items of one mailbox into messages for the handler, and disposes of those that no handler will get.
+
+    Attributes:
+        handled: the number of messages that the actor has handled.
+        own_messages: the number of messages in ``mailbox.sent`` that came from timers or from the store, not from a sender.
+    """
+
+    _runtime: BaseRuntime
+    _ref: MailboxRef[Any]
+    _policy: ActorPolicy
+    _mailbox: MailboxChannel[Any]
+    _current: CurrentMessage
+    _extras: OptionalParts
+    _meter: ActorMeter
+    handled: int = 0
+    own_messages: int = 0
+
+    # --- To the handler -----------------------------------------------------------------------------------------------
+
+    def open(self, item: Any) -> object:
+        """Unwrap a mailbox item, record its message as the one being handled, and return that message.
+
+        Returns a `WatchNotice` for the end of a watched actor, and a `NoMessage` if no handler has to run.
+        """
+        self.end_message()
+        if self._mailbox.meter is not None:
+            self._meter.on_taken()
+        if self._policy.is_hosted:
+            if (pause := self.pause_if_suspended()) is not None:
+                self._mailbox.put_back([item])
+                return NoMessage(pause)
+            if self._policy.defers(item):
+                return SKIPPED
+        if self._mailbox.load is not None:
+            self._mailbox.release(item)
+        if type(item) is AskedMessage:
+            if not item.slot.closed:
+                return self.open_ask(item.message, item.slot)
+            self._ref.discard(item, ENDED_ASK)
+            return SKIPPED
+        if type(item) in ENVELOPES:
+            return self._open_envelope(self._policy.screen(item))
+        self.handled += 1
+        self._current.message = item
+        return item
+
+    def open_ask(self, message: Any, slot: ReplySlot) -> object:
+        """Unwrap the message of an ask, and make it the current message. Returns it, or `SKIPPED` if the ask is refused.
+
+        An actor that is not durable refuses retries and asks with an idempotency key, because it cannot detect duplicates.
+        """
+        current = self._current
+        current.slot, slot.held_by = slot, current
+        if slot.watched:
+            self._extras.watches.add_ask(slot)
+        if type(message) is KeyedMessage:
+            slot.key, message = message.key, message.message
+        if slot.key is not None and self._extras.durable is None:
+            slot.fail(RequestRefusedError(f"{self._ref.path}: {NOT_DURABLE}"))
+            self._ref.discard(message, NOT_DURABLE)
+            return SKIPPED
+        if slot.repeated and self._extras.durable is None:
+            reason = "it may have handled the message before the connection was lost"
+            slot.fail(OutcomeUnknownError(f"{self._ref.path}: {reason}"))
+            self._ref.discard(message, reason)  # without its slot, because the ask must not be repeated
+            return SKIPPED
+        if type(message) is AdaptedMessage:
+            return self._open_envelope(message)
+        if type(message) is TracedMessage:
+            current.cause, message = message.context, message.message
+        self.handled += 1
+        current.message = message
+        return message
+
+    def _open_envelope(self, item: Any) -> object:
+        match item:
+            case None | WakeUp() | Timer(closed=True):
+                return SKIPPED
+            case StoredItem() if not item.start(item):
+                return SKIPPED
+            case KeyedMessage():  # its ask has ended on the way, and without the key it might take effect twice
+                self._ref.discard(item, ENDED_ASK)
+                return SKIPPED
+            case StopAfterQueue(message=None):
+                return NoMessage(STOPPED)
+            case WatchedActorEnded():
+                return self._open_notice(item)
+            case MessagesWaiting():
+                self.handled += 1
+                return self._read_stored_messages()
+            case AdaptedMessage():
+                self.handled += 1  # also if `adapt` raises
+                return item.adapt(self._make_current(item.message))  # a dead letter shows the message before `adapt`
+            case TracedMessage():
+                self.handled += 1
+                return self._make_current(item)
+            case _:
+                return self._open_own_message(item)
+
+    def _open_own_message(self, item: Timer | PipedResult | StoredItem | StopAfterQueue) -> object:
+        """Unwrap the message of a timer, a task, the store or a planned stop, and count it as sent and as handled."""
+        self._mailbox.sent += 1
+        self.handled += 1
+        if type(item) is Timer:
+            self._extras.timers.fired(item)
+        if type(item) is not PipedResult:  # an entity that gets results is not idle
+            self.own_messages += 1
+        return self._make_current(item.message, item.cause if type(item) is StoredItem else None)
+
+    def _make_current(self, message: object, cause: TraceContext | None = None) -> object:
+        if type(message) is TracedMessage:
+            cause, message = message.context, message.message
+        self._current.cause, self._current.message = cause, message
+        return message
+
+    def _open_notice(self, item: WatchedActorEnded) -> WatchNotice | NoMessage:
+        ref = self._extras.watches.end_watch(item.ref)
+        if ref is None:
+            return SKIPPED
+        signal = self._current.message = events.Terminated(ref, item.failure)
+        return WatchNotice(signal)
+
+    def _read_stored_messages(self) -> NoMessage:
+        reading = self._runtime.read_stored_messages(self._ref)
+        return SKIPPED if reading is None else NoMessage(DispatchPause(reading))
+
+    def drop_requests(self) -> None:
+        """Remove all `MessagesWaiting` notices from the mailbox, because the next read of the store serves them all."""
+        self.handled += len(self._mailbox.remove(lambda item: type(item) is MessagesWaiting))
+
+    def pause_if_suspended(self) -> DispatchPause | None:
+        """Return a wait for the actor to await if it must not run now; otherwise None.
+
+        Entities and singletons must not run while their node may have been removed from the cluster.
+        """
+        return DispatchPause(self._policy.wait_resumed()) if self._policy.is_suspended() else None
+
+    # --- After the handler --------------------------------------------------------------------------------------------
+
+    def detach_replied_ask(self) -> None:
+        """If the handler has both stashed the current message and replied to it, keep the message as a plain tell."""
+        slot, stash = self._current.slot, self._extras.used_stash
+        if slot is not None and stash is not None and slot.closed and slot.deadline > self._runtime.clock():
+            stash.detach(slot)
+
+    def end_message(self) -> None:
+        """Forget the current message after its handler, so that a later failure of the actor does not fail its ask."""
+        current, slot = self._current, self._current.slot
+        current.slot = current.message = current.cause = None
+        if self._meter.method is not None:
+            self._meter.end()
+        if slot is not None and not slot.closed and slot.held_by is current:  # else its message is in the stash
+            self._policy.on_reply_pending(slot)
+
+    def report_unhandled(self) -> None:
+        """Publish the current message as an `UnhandledMessage`, and fail its ask unless the message is in the stash."""
+        current, slot = self._current, self._current.slot
+        self._meter.outcome = "refused"
+        if not isinstance(current.message, events.Event):  # otherwise, each `UnhandledMessage` could cause the next
+            self._runtime.publish(events.UnhandledMessage, current.message, self._ref)
+        if slot is not None and slot.held_by is current and self._extras.durable is None:  # a durable one fails it later
+            slot.fail(unhandled_error(self._ref.path))
+
+    def report_cancelled(self, why: str) -> None:
+        """Report the message whose handler was cancelled as a dead letter, with ``why`` in the reason.
+
+        Only a tell becomes a dead letter. An ask has to be failed by the code that calls this method. Signals are not
+        reported. Neither are the messages of a durable actor, which reads its stored messages again.
+        """
+        message, self._current.message = self._current.message, None
+        if self._meter.method is not None:
+            self._meter.end_with("failed", message)
+        is_lost = self._current.slot is None and self._extras.durable is None  # a durable actor reads stored messages again
+        if is_lost and message is not None and not isinstance(message, events.Terminated):
+            self._runtime.dead_letter(message, self._ref, f"its handler was cancelled: {why}")
+
+    # --- Messages that no handler will get ----------------------------------------------------------------------------
+
+    def fail_asks_of(self, is_child: Callable[[ActorTask | None], bool]) -> None:
+        """Fail the queued asks that this actor's children have sent, because it is about to wait for their end.
+
+        Otherwise, both would wait for each other. ``is_child`` returns whether an asking task belongs to a child.
+        """
+        for item in self._mailbox.items:
+            if type(item) is AskedMessage and is_child(getattr(item.slot, "asker", None)):
+                item.slot.fail(ActorStoppedError(f"{self._ref.path}: {ENDS_CHILDREN}"))
+
+    def leave_all(self, failure: Exception | None, *, has_started: bool) -> None:
+        """Dispose of all messages of a stopping actor: the one whose handler was cancelled, and queued and stashed ones.
+
+        The messages of senders that wait for room in the mailbox are disposed of, too. See `leave` for where messages go.
+
+        Parameters:
+            failure: the failure that ends the actor, if there is one.
+            has_started: whether the actor has had a handler since its last start or restart.
+        """
+        self.report_cancelled("the actor had to stop")
+        if self._current.slot is not None:
+            repeat_or_fail(self._current.slot, ActorStoppedError(f"{self._ref.path} stopped while it handled the message"))
+            self._current.slot = None
+        for item in self.take_all():
+            if type(item) is PipedResult:
+                self._runtime.dead_letter(item.message, self._ref, LEFT)
+            elif type(item) not in UNCOUNTED:
+                self.leave(item, failure, has_started=has_started)
+
+    def take_all(self) -> Iterator[Any]:
+        """Take all stashed, deferred and queued items, in the order in which the actor would have handled them."""
+        self._policy.return_deferred()
+        self._extras.unstash_all()
+        while self._mailbox.items:
+            yield self._mailbox.take()
+
+    def leave(self, item: object, failure: Exception | None = None, *, has_started: bool = True) -> None:
+        """Pass an unhandled message to the next instance of an entity or a singleton, or turn it into a dead letter.
+
+        ``failure`` is the exception that ends the actor, if any. ``has_started`` is False if its setup has not finished.
+        Both decide which error an ask gets.
+        """
+        if self._policy.takes_over(item, failure):
+            return
+        self._mailbox.release(item)
+        error: type[AskError] = ActorStoppedError
+        reason = LEFT if failure is None else f"{LEFT} by {describe_error(failure)}"
+        if failure is not None and not has_started and not isinstance(failure, StaleOwnerError):  # that is no bug
+            reason, error = f"failed before it could handle anything: {describe_error(failure)}", ActorFailedError
+            if type(item) is AskedMessage and item.slot.repeated:
+                error = OutcomeUnknownError  # a previous instance may have handled it, so the next one is asked again
+        self._ref.discard(item, reason, error, failure)

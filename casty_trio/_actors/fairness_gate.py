@@ -1,0 +1,148 @@
+"""Gives heartbeats and connections their turn, however many actors of a node are ready to run.
+
+An event loop runs all tasks that are ready before it looks at sockets and timers again. If a thousand handlers are ready,
+the node would reply to no heartbeat until the last one has run. So the tasks of actors pass a `FairnessGate` whenever they
+continue.
+
+The gate adds up the time that actors take. After `TURN` seconds it closes, and their tasks wait in a queue. It stays closed
+for some rounds of the scheduler, in which only other tasks run. Then the waiting tasks continue, the oldest first.
+
+Closing is expensive, because each ask then needs the mailbox and two task switches. So the gate counts the rounds of the
+scheduler in the second half of a turn. If there are enough, the other tasks have had their turn, and the first half does not
+count any more.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+from anyio.lowlevel import checkpoint
+
+from casty_trio._base.env import real_time
+from casty_trio._base.event_loop import ParkingLot, WrappedCoroutine, delay_ctrl_c, running_loop
+
+TURN: Final = 0.05
+"""Seconds for which actors may run before they are paused for the node's other tasks. It also limits that pause."""
+
+FREE_ROUNDS: Final = 10
+"""The maximum number of scheduler rounds for which actors are paused. Replying to a heartbeat takes several rounds."""
+
+HALF_TURN: Final = TURN / 2
+
+
+class FairnessGate:
+    """Limits the time that the actors of a node take before its other tasks run.
+
+    Attributes:
+        time_left: seconds that actors may still take in this turn. The gate is closed if there are none.
+        closes_at: the `real_time` at which the running task will have used them up.
+    """
+
+    def __init__(self) -> None:
+        self.time_left: float = math.inf  # the gate is always open while its own task does not run
+        self.closes_at: float = math.inf
+        self._until_half_turn = ParkingLot()
+        self._waiting: deque[Callable[[], object]] = deque()  # functions that continue the tasks
+
+    @delay_ctrl_c
+    def charge(self, started_at: float) -> None:
+        """Subtract the time since ``started_at``, a value of `real_time`, from the time that actors may still run."""
+        self.time_left -= real_time() - started_at
+        if self.time_left <= HALF_TURN:
+            self._until_half_turn.unpark()
+
+    def guard(self, run: Callable[..., Coroutine[Any, Any, None]], *args: object) -> Coroutine[Any, Any, None]:
+        """Create the coroutine ``run(*args)``, wrapped so that it pauses whenever actors have used up their time slice."""
+        return GuardedCoroutine(run(*args), self)
+
+    def enqueue(self) -> object:
+        """Queue the current task until actors may run again. Returns the value that it has to yield to the scheduler.
+
+        The wait cannot be cancelled.
+        """
+        # A cancellation could lose a result, such as a lock, that the task has got but not seen yet.
+        yielded, resume = running_loop().suspend()
+        self._waiting.append(resume)
+        return yielded
+
+    async def run(self) -> None:
+        """Renew the time slice of the actors each time the node's other tasks have been able to run, until cancelled."""
+        try:
+            self.time_left = TURN
+            while True:
+                if self.time_left > HALF_TURN:
+                    await self._until_half_turn.park()
+                await self._wait_rounds_while_open()
+                if self.time_left > 0:
+                    self.time_left += HALF_TURN
+                else:
+                    await self._let_others_run()
+                    self.time_left = TURN
+                    await self._serve_queue()
+        finally:
+            self.time_left = math.inf
+            self._release(len(self._waiting))
+
+    async def _serve_queue(self) -> None:
+        """Resume the paused actor tasks, oldest first, until none is left or the new time slice is used up.
+
+        It resumes 1, 2, 4, ... tasks, with a checkpoint after each group.
+        """
+        count = 1  # if all were resumed together, most of them would only have to queue again
+        while self._waiting and self.time_left > 0:
+            self._release(count)
+            count *= 2
+            await checkpoint()
+
+    async def _wait_rounds_while_open(self) -> None:
+        for _ in range(FREE_ROUNDS):
+            if self.time_left > 0:
+                await checkpoint()
+
+    async def _let_others_run(self) -> None:
+        ends = real_time() + TURN
+        for _ in range(FREE_ROUNDS):
+            await checkpoint()
+            if real_time() >= ends:  # connections that are always busy must not keep out the actors
+                break
+
+    def _release(self, count: int) -> None:
+        for _ in range(min(count, len(self._waiting))):
+            self._waiting.popleft()()
+
+
+class GuardedCoroutine(WrappedCoroutine):
+    """Wraps the coroutine of an actor's task: measures its running time, and pauses it while actors have no time left."""
+
+    __slots__ = ("_gate", "_held")
+
+    def __init__(self, coroutine: Coroutine[Any, Any, None], gate: FairnessGate) -> None:
+        super().__init__(coroutine)
+        self._gate = gate
+        self._held: tuple[Callable[[Any], object], object] | None = None  # the next step, while the task is in the queue
+
+    def send(self, value: object, /) -> object:
+        step, self._held = self._held or (self._coroutine.send, value), None
+        gate = self._gate
+        if gate.time_left <= 0:
+            self._held = step
+            return gate.enqueue()
+        started_at = real_time()
+        gate.closes_at = started_at + gate.time_left
+        try:
+            return step[0](step[1])
+        finally:
+            gate.charge(started_at)
+            del step, value  # they may contain an exception whose traceback refers to this frame: leave no cycle
+
+    def throw(self, error: object, /, *_: object) -> object:
+        """Raise an exception in the coroutine as soon as actors may run, as asyncio does for a cancellation.
+
+        If the task was paused with a value that it has not received yet, that value is dropped.
+        """
+        self._held = self._coroutine.throw, error
+        del error  # as in `send`
+        return self.send(None)

@@ -1,0 +1,265 @@
+"""Messages that an entity does not handle because its shard is about to move.
+
+`_cluster.sharding.entities.move_preparation` describes when.
+
+The actor takes each item out of its mailbox as usual, and asks `DeferredMessages.defers`. Deferred items still count as
+queued. They go to the new owner of the shard, or back into the mailbox if the move is called off.
+
+The actor is *closed* while it has open work, and afterwards for as long as that work has taken: its next message would
+probably start the same work again. If its node leaves and is short of time, an actor that has done long work stays closed.
+An actor that is not closed handles everything, except during a pause.
+
+| Item | Closed | `Mode.PAUSED` | `Mode.READY` | `Mode.STOPPING` |
+| --- | --- | --- | --- | --- |
+| result of its own task or child | handled | handled | handled | handled |
+| message through an adapter, `Terminated` | handled | like a tell | deferred | handled |
+| timer | handled; if short of time, only while an ask is open | like a tell | deferred | like a tell |
+| tell, stored message | handled if a reply or an urgent sender may need it | the same | deferred | the same |
+| ask | handled if it is urgent or about to time out | handled if urgent | deferred | deferred |
+| ask of another actor | also handled if the open work is in the background | the same | deferred | deferred |
+
+The messages of one sender keep their order: before the actor handles a tell or an ask, it handles all deferred items
+except asks. An ask may be overtaken, because its sender waits for the reply and sends nothing meanwhile.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from enum import Enum
+from typing import Any, Final
+
+import msgspec
+
+from casty_trio._actors.hosting.open_work import OpenWork
+from casty_trio._actors.mailbox.channel import MailboxChannel
+from casty_trio._actors.mailbox.items import MessagesWaiting, PipedResult, StopAfterQueue, WakeUp, WatchedActorEnded
+from casty_trio._actors.mailbox.timers import Timer
+from casty_trio._actors.refs import AdaptedMessage, AskedMessage, ReplySlot
+from casty_trio._base.event_loop import current_time
+
+ASK_RESERVE: Final = 2.5
+"""A deferred ask is handled after all when only this many seconds are left until its timeout."""
+
+LONG_WORK: Final = 1.0
+"""Seconds from which an entity's open work counts as long.
+
+After long work, the entity keeps deferring messages if its node has used half of its time for leaving.
+"""
+
+
+class Mode(Enum):
+    """The progress of a shard towards its move.
+
+    Attributes:
+        SERVING: the shard waits for long work, and its other entities handle their messages.
+        PAUSED: no entity starts new work, so that all of them come to rest at the same time.
+        READY: all entities are at rest, or their time is over.
+        STOPPING: the entities stop.
+    """
+
+    SERVING = "serving"
+    PAUSED = "paused"
+    READY = "ready"
+    STOPPING = "stopping"
+
+
+class ShardRules(msgspec.Struct):
+    """The state of a shard's move, from which its entities decide whether to defer a message.
+
+    Attributes:
+        mode: the progress of the shard.
+        is_short_of_time: whether the node leaves, and has used half of its time. From then on, it is more important that
+            work ends than that messages are handled soon.
+    """
+
+    mode: Mode = Mode.PAUSED
+    is_short_of_time: bool = False
+
+
+class DeferredMessages:
+    """Holds back the messages of an entity whose shard is about to move, so that it starts no new work.
+
+    The items keep their order. They go to the new owner, or back into the mailbox if the move is called off.
+
+    Parameters:
+        mailbox: the mailbox of the entity.
+        work: its open work.
+        blocks_sender: returns whether the move waits for a sender that waits for room in the mailbox.
+        rules: the rules of its shard, which change over time.
+        on_deferred: called for each deferred item. From then on, the caller has to call `review` regularly.
+    """
+
+    def __init__(
+        self,
+        mailbox: MailboxChannel[Any],
+        work: OpenWork,
+        blocks_sender: Callable[[], bool],
+        rules: ShardRules,
+        on_deferred: Callable[[], object],
+    ) -> None:
+        self._mailbox = mailbox
+        self._work = work
+        self._blocks_sender = blocks_sender
+        self._rules = rules
+        self._on_deferred = on_deferred
+        self._items: list[object] = []
+        self._asks: list[ReplySlot] = []  # of the items
+        self._last_admitted: WakeUp | None = None  # the actor handles all items up to this one
+        self._work_started_at = math.inf
+        self._closed_until = -math.inf
+        self._has_worked_long = False
+        self._works_in_background = False  # or did so last; a handler would delay the asks of other actors in any case
+
+    def __len__(self) -> int:
+        return len(self._items)
+
+    @property
+    def needs_review(self) -> bool:
+        """Whether `review` still has to be called regularly: items are deferred, or the last `observe` has found work."""
+        return bool(self._items) or self._work_started_at < math.inf
+
+    @property
+    def has_admitted(self) -> bool:
+        """Whether the mailbox contains items that the entity has to handle before it moves.
+
+        These are the results of its background tasks, and items that were exempted from deferral.
+        """
+        return self._last_admitted is not None or any(type(item) is PipedResult for item in self._mailbox.items)
+
+    @property
+    def allows_new_work(self) -> bool:
+        """Whether the entity may start background work although its shard is about to move.
+
+        It may only in `Mode.SERVING`, in which the shard still handles messages. It may not once any work of this entity has
+        lasted `LONG_WORK` seconds.
+        """
+        return self._rules.mode is Mode.SERVING and not (self._has_worked_long or self._has_long_work)
+
+    @property
+    def _has_long_work(self) -> bool:
+        return current_time() - self._work_started_at >= LONG_WORK
+
+    def admit_queued(self) -> None:
+        """Exempt the items that are in the mailbox now from deferral, so that the entity handles them before it moves."""
+        if self._mailbox.items:
+            self._last_admitted = WakeUp()
+            self._mailbox.put(self._last_admitted)
+
+    def end_admission(self) -> None:
+        """Revoke `admit_queued`: the items that are still in the mailbox may be deferred again."""
+        self._last_admitted = None
+
+    def observe(self, busy_since: float = math.inf) -> None:
+        """Check whether the entity is working now, and record the start or the end of that work.
+
+        Messages are deferred during the work, and afterwards for as long as the work has taken. ``busy_since`` is the start
+        time of the running handler; infinity if none runs.
+        """
+        started_at = min(busy_since, self._work.started_at)
+        if started_at < math.inf:
+            self._works_in_background = self._work.started_at < math.inf
+            self._work_started_at, self._closed_until = min(self._work_started_at, started_at), math.inf
+        elif self._work_started_at < math.inf:
+            duration = current_time() - self._work_started_at
+            self._work_started_at, self._closed_until = math.inf, current_time() + duration
+            self._has_worked_long = self._has_worked_long or duration >= LONG_WORK
+
+    def defers(self, item: object) -> bool:
+        """Decide whether an item that the actor has taken from its mailbox has to wait, and if so, keep it for later.
+
+        Returns False if the actor has to handle it now.
+        """
+        if self._last_admitted is not None:
+            if item is self._last_admitted:
+                self._last_admitted = None
+            return False
+        self.observe()
+        if self._may_overtake(item):
+            return False
+        passes = self._takes_ask(item.slot) if type(item) is AskedMessage else self._takes_tells
+        if passes and not self._has_tells:
+            return False
+        if passes:
+            self._admit_tells_and(item)
+            return True
+        self._items.append(item)
+        if type(item) is AskedMessage:
+            self._asks.append(item.slot)
+        self._on_deferred()
+        return True
+
+    def review(self) -> None:
+        """Put the deferred items back into the mailbox if the actor may handle one of them now."""
+        if (self._has_tells and self._takes_tells) or any(map(self._takes_ask, self._asks)):
+            self.put_back()
+
+    def put_back(self, *, force: bool = False) -> None:
+        """Put the deferred items at the front of the mailbox.
+
+        Without ``force``, do nothing while the mailbox contains items that are exempt from deferral; see `admit_queued`.
+        """
+        if self._items and (force or self._last_admitted is None):
+            self._mailbox.put_back(self._items)
+            self._items, self._asks = [], []
+
+    def take_oldest(self, may_drop: Callable[[object], bool]) -> list[object]:
+        """Remove the oldest deferred item that ``may_drop`` accepts, to make room in a full mailbox.
+
+        Returns a list with that item, or an empty list.
+        """
+        for index, item in enumerate(self._items):
+            if may_drop(item):
+                if type(item) is AskedMessage:
+                    del self._asks[0]  # any ask may be dropped, so this is the oldest one
+                return [self._items.pop(index)]
+        return []
+
+    def _admit_tells_and(self, last: object) -> None:
+        """Put all deferred items except asks, and then ``last``, at the front of the mailbox, exempt from deferral.
+
+        ``last`` is a message that has to be handled now. It must not overtake earlier tells of its sender.
+        """
+        tells = [item for item in self._items if type(item) is not AskedMessage]
+        self._items = [item for item in self._items if type(item) is AskedMessage]
+        self._last_admitted = WakeUp()
+        self._mailbox.put_back([*tells, last, self._last_admitted])
+
+    # --- The rules ----------------------------------------------------------------------------------------------------
+
+    @property
+    def _has_tells(self) -> bool:
+        """Whether other items than asks are deferred."""
+        return len(self._items) > len(self._asks)
+
+    @property
+    def _is_open(self) -> bool:
+        stays_closed = self._rules.is_short_of_time and self._has_worked_long
+        return self._rules.mode is Mode.SERVING and current_time() >= self._closed_until and not stays_closed
+
+    @property
+    def _takes_tells(self) -> bool:
+        if self._is_open:
+            return True
+        return self._rules.mode is not Mode.READY and (self._work.needs_messages or self._blocks_sender())
+
+    def _takes_ask(self, slot: ReplySlot) -> bool:
+        if self._rules.mode is not Mode.SERVING:
+            return self._rules.mode is Mode.PAUSED and slot.is_urgent
+        is_late = not self._rules.is_short_of_time and slot.deadline - current_time() <= ASK_RESERVE
+        is_nested = self._works_in_background and slot.is_nested
+        return self._is_open or (not slot.closed and (is_late or is_nested or slot.is_urgent))
+
+    def _may_overtake(self, item: object) -> bool:
+        """Whether an item is an internal one, such as a timer or a task's result, that may pass the deferred messages."""
+        match item:
+            case PipedResult() | StopAfterQueue() | WakeUp() | Timer(closed=True):
+                return True
+            case AdaptedMessage() | WatchedActorEnded():
+                return self._rules.mode in (Mode.SERVING, Mode.STOPPING)
+            case Timer() if self._rules.is_short_of_time and not self._work.has_asks:
+                return False  # it could start new work again and again
+            case Timer():
+                return self._rules.mode is Mode.SERVING and type(item.message) is not MessagesWaiting
+            case _:
+                return False

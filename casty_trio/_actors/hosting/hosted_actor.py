@@ -1,0 +1,258 @@
+"""The policy of actors that run on one node of the cluster only: entities and singletons.
+
+**While it is unconfirmed whether their node is a member**, they wait: if it was removed, other nodes have started them.
+
+**Before a planned stop**, because they are passivated or move, they handle their mailbox and finish their `OpenWork`. A
+`StopAfterQueue` behind the messages in the mailbox starts the stop. If there is open work when its turn comes, the actor
+continues and handles the results of that work. Nothing reports the end of open work, so the actor checks again after another
+eighth of the time that it has waited, and at least once a second.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
+
+import anyio
+
+from casty_trio._actors.hosting.deferred_messages import DeferredMessages
+from casty_trio._actors.hosting.open_work import OpenWork
+from casty_trio._actors.mailbox.items import UNCOUNTED, StopAfterQueue
+from casty_trio._actors.policy import ActorPolicy
+from casty_trio._actors.refs import AdaptedMessage, AskedMessage, ReplySlot
+from casty_trio._actors.supervision.life_cycle import FINISHING, RUNNING
+from casty_trio._base.deadlines import ScheduledCall
+from casty_trio._base.event_loop import current_time
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from casty_trio._actors.cell import ActorCell
+
+MIN_CHECK_INTERVAL: Final = 0.02
+"""The minimum time between two checks of the open work, in seconds."""
+
+DOWNED_GRACE: Final = 1.0
+"""Seconds for the current message of an actor whose node was declared down, or has lost the lease of the singleton. Other
+members wait longer than that before they start the actor."""
+
+
+class MembershipStatusView(Protocol):
+    """Tells a `HostedActor` whether it may run."""
+
+    def is_unconfirmed(self) -> bool:
+        """Whether the node may have been removed from the cluster, so that the actor must not run."""
+        ...
+
+    async def wait_confirmed(self) -> None:
+        """Wait until the node's membership is confirmed, or the actor has to stop."""
+        ...
+
+
+class HostedActor(ActorPolicy):
+    """Adds the rules of entities and singletons to an actor: when it may run, and how it stops for a passivation or move.
+
+    The actor neither starts nor handles a message while the membership of its host is unconfirmed. Its messages stay queued.
+    The cell checks this before each message, because the last handler may have blocked the node.
+
+    Parameters:
+        cell: a cell with this policy, which has not started yet.
+        host: tells whether the actor may run.
+
+    Attributes:
+        cell: the cell of the actor.
+        work: its open work.
+        told_to_stop: whether its system has decided that it stops. Then the asks that are still open fail at its end. An
+            actor that stops by itself may have passed their reply refs on.
+        planned_stop: the item in its mailbox that starts a planned stop, if there is one.
+        deferred: the messages that it does not handle while its shard is about to move; None at other times.
+    """
+
+    __slots__ = ("_host", "cell", "deferred", "planned_stop", "told_to_stop", "work")
+    stops_escalation: ClassVar[bool] = True
+    is_hosted: ClassVar[bool] = True
+
+    def __init__(self, cell: ActorCell[Any], host: MembershipStatusView) -> None:
+        self._host = host
+        self.told_to_stop: bool = False
+        self.planned_stop: StopAfterQueue | None = None
+        self.deferred: DeferredMessages | None = None
+        self.cell: ActorCell[Any] = cell
+        self.work: OpenWork = OpenWork(self.cell)
+
+    def blocks_sender(self) -> bool:
+        """Whether the move of a shard waits for a sender that is blocked by this actor's full mailbox."""
+        return False
+
+    # --- The planned stop ---------------------------------------------------------------------------------------------
+
+    @property
+    def waits_for_work(self) -> bool:
+        """Whether a passivation or move is under way, and waits only for the actor's open work."""
+        return self.planned_stop is not None and self.planned_stop.next_check is not None
+
+    def stop_after_queue(self, message: object, timeout: float) -> None:
+        """Request a *planned stop*, for a passivation or move: it waits for the queued messages and the open work.
+
+        Parameters:
+            message: the last message for the actor, which then has to stop itself. With None, the system stops the actor.
+            timeout: the seconds that the actor has to stop after its stop message.
+        """
+        self.planned_stop = StopAfterQueue(message, timeout)
+        self.cell.mailbox.put(self.planned_stop)
+
+    def cancel_stop(self) -> bool:
+        """Withdraw the stop that `stop_after_queue` has requested, so that the actor keeps running.
+
+        Returns False if there is none, or if it is too late: the actor has got its stop message, or is stopping.
+        """
+        if self.planned_stop is None or self.cell.has_to_stop:
+            return False
+        self.planned_stop = None
+        return True
+
+    def hurry_stop(self) -> None:
+        """Let a pending passivation or move stop the actor after its current message, despite open work.
+
+        The queued messages go to its next instance.
+        """
+        request = self.planned_stop
+        if request is not None and not self.cell.has_to_stop:
+            self.leave_queued_messages()
+            request.forced = True
+            self.review_stop()
+
+    def review_stop(self) -> None:
+        """Make the actor check again whether its open work has ended, if a passivation or move waits for that."""
+        request = self.planned_stop
+        if request is not None and request.next_check is not None:
+            request.next_check.closed = True
+            request.next_check = None
+            self.cell.mailbox.put(request)
+
+    def stop_before_successor(self) -> None:
+        """Stop the actor within `DOWNED_GRACE` seconds, because this node was declared down or has lost the lease.
+
+        Another node starts the actor without waiting for this one, so even clean-up code is cancelled after that time.
+        """
+        self.cell.stop(min(DOWNED_GRACE, self.cell.runtime.settings.grace))
+        self.cell.runtime.call_later(DOWNED_GRACE, self.cell.forbid_clean_up)
+
+    def stop_without_store(self, abandon: Callable[[HostedActor], None]) -> None:
+        """Stop the actor immediately, because this node has lost the store.
+
+        ``abandon`` is called with this actor, and gives up the changes that are not stored yet.
+        """
+        self.cell.stop(0.0)
+        abandon(self)
+
+    def leave_queued_messages(self) -> None:
+        """Pass the queued messages on to the actor's next instance.
+
+        Internal items, such as timers, stay in the mailbox. So do messages that were sent to a ``ctx.adapter`` ref.
+        """
+        own: list[object] = []
+        for item in self.cell.dispatcher.take_all():
+            message = item.message if type(item) is AskedMessage else item
+            if type(message) in UNCOUNTED or type(message) is AdaptedMessage:
+                own.append(item)
+            else:
+                self.cell.dispatcher.leave(item)
+        self.cell.mailbox.put_back(own)
+
+    def waits_longer(self, request: StopAfterQueue, waited: float) -> bool:
+        """Return whether the stop ``request`` must keep waiting for open work, and if so, schedule the next check.
+
+        ``waited`` is the number of seconds for which it has waited so far.
+        """
+        if not self.has_open_work(waited):
+            return False
+        request.next_check = ScheduledCall(current_time() + max(MIN_CHECK_INTERVAL, min(waited / 8, 1.0)), self.review_stop)
+        self.cell.runtime.watch_deadline(request.next_check)
+        return True
+
+    def has_open_work(self, waited: float) -> bool:
+        """Whether open work still delays a passivation or move that has waited for ``waited`` seconds."""
+        return self.work.exists(waited)
+
+    def on_ignored_stop(self) -> None:
+        """Stop the actor, which has not stopped by itself after its stop message."""
+        self.cell.stop(self.cell.runtime.settings.grace)
+
+    @property
+    def stop_setting(self) -> str:
+        """The name of the setting that limits how long a planned stop waits for open work, for the log."""
+        return "SingletonSettings.stop_timeout"
+
+    def _may_stop(self, request: StopAfterQueue) -> bool:
+        """Decide whether the actor stops now that it has taken a stop request from its mailbox.
+
+        Returns False if ``request`` was withdrawn. Also returns False while queued messages or open work remain: in that
+        case, ``request`` comes back into the mailbox later. With ``request.forced``, messages and open work do not count.
+        """
+        if request is not self.planned_stop:
+            return False
+        if request.forced:
+            return True
+        if self.cell.mailbox.items:  # the result of a task, for example
+            self.cell.mailbox.put(request)
+            return False
+        if request.waits_since is None:
+            request.waits_since = current_time()
+        return not self.waits_longer(request, current_time() - request.waits_since)
+
+    # --- The policy ---------------------------------------------------------------------------------------------------
+
+    @property
+    def is_moving(self) -> bool:
+        return self.deferred is not None
+
+    @property
+    def may_start_work(self) -> bool:
+        """Whether new background work would not delay a stop or a move."""
+        is_stopping = self.cell.stopping or self.planned_stop is not None
+        return not is_stopping and (self.deferred is None or self.deferred.allows_new_work)
+
+    def is_suspended(self) -> bool:
+        return self._host.is_unconfirmed() and not self.cell.life.is_stopping
+
+    async def wait_resumed(self) -> None:
+        if self.is_suspended():
+            await self._host.wait_confirmed()
+
+    def defers(self, item: object) -> bool:
+        return self.deferred is not None and self.deferred.defers(item)
+
+    def return_deferred(self) -> None:
+        if self.deferred is not None:
+            self.deferred.put_back(force=True)
+
+    def screen(self, item: object) -> object | None:
+        if type(item) is not StopAfterQueue:
+            return item
+        if not self._may_stop(item):
+            return None
+        self.told_to_stop = True
+        if item.message is not None and self.cell.life.state is RUNNING:
+            self.cell.life.enter(FINISHING)
+            item.end_limit = ScheduledCall(current_time() + item.timeout, self.on_ignored_stop)
+            self.cell.runtime.watch_deadline(item.end_limit)
+        return item
+
+    def on_reply_pending(self, slot: ReplySlot) -> None:
+        self.work.add_ask(slot)
+
+    def on_stop_requested(self) -> None:
+        self.told_to_stop = True
+
+    def before_children_stop(self, failure: Exception | None) -> None:
+        """Log and count the work that ends unfinished, because the actor has to stop."""
+        is_cancelled = anyio.current_effective_deadline() == -math.inf  # with the system, so no setting gives it more time
+        if self.told_to_stop and failure is None and not is_cancelled and (work := self.work.describe()):
+            self.cell.runtime.report_cancelled_work(self.cell.path, work, self.stop_setting)
+
+    def on_ended(self) -> None:
+        self.work.end(fail_asks=self.told_to_stop)
+        self.deferred = None
+        if self.planned_stop is not None and self.planned_stop.end_limit is not None:
+            self.planned_stop.end_limit.close()

@@ -1,0 +1,355 @@
+"""The refs to the actors of this system.
+
+`LocalRef.tell` is called more often than anything else: it offers the message to the actor's mailbox.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
+
+from anyio.lowlevel import checkpoint
+
+from casty_trio._actors.actor_task import running_task
+from casty_trio._actors.asks.deadlock_detection import refuse_circular_ask, waits_in_receive
+from casty_trio._actors.dispatch import ENDS_CHILDREN
+from casty_trio._actors.mailbox.items import UNCOUNTED
+from casty_trio._actors.refs import (
+    ADAPTER,
+    AdaptedMessage,
+    AskedMessage,
+    MailboxRef,
+    ReplySlot,
+    WatchableRef,
+    Watcher,
+    repeat_or_fail,
+)
+from casty_trio._actors.supervision.life_cycle import STOPPING
+from casty_trio._base.env import running_thread
+from casty_trio._base.event_loop import delay_ctrl_c
+from casty_trio._base.held_calls import HeldCall
+from casty_trio._base.interfaces.events import MailboxHighWater
+from casty_trio._base.refs.address import ActorAddress
+from casty_trio._base.refs.keyed_message import KeyedMessage
+from casty_trio._base.refs.ref import ActorRef, Destination
+from casty_trio.errors import ActorStoppedError, AskError, MailboxFullError, SelfAskError
+
+if TYPE_CHECKING:
+    from casty_trio._actors.cell import ActorCell
+    from casty_trio._actors.mailbox.channel import MailboxChannel
+
+M = TypeVar("M", contravariant=True)
+
+MAX_ADAPTERS: Final = 1_000
+"""How many adapters of one actor other processes can reach. The oldest are forgotten first."""
+
+
+class LocalRef(MailboxRef[M]):
+    """A ref to an actor of this system. It puts messages directly into the actor's mailbox."""
+
+    __slots__ = ("__weakref__", "_mailbox", "_next_high_water", "cell", "incarnation", "mask", "thread")
+
+    forwards_messages: ClassVar[bool] = False
+    """Whether the ref passes messages on to other actors. True for refs of sharded types and singletons."""
+
+    def __init__(self, cell: ActorCell[Any]) -> None:
+        self.cell: ActorCell[Any] = cell
+        self.thread: int = cell.runtime.thread
+        self._mailbox: MailboxChannel[Any] = cell.mailbox
+        self._mailbox.owner = self
+        self.incarnation: int = cell.runtime.next_incarnation()
+        self.mask: int = cell.runtime.high_water_mask
+        self._next_high_water = 0  # the number of queued messages that causes the next `MailboxHighWater`
+
+    @property
+    def max_bytes(self) -> float:
+        """The limit for the memory of the queued messages, in bytes; infinity if there is none."""
+        return math.inf if self._mailbox.load is None else self._mailbox.load.max_bytes
+
+    @property
+    def address(self) -> ActorAddress:
+        cell = self.cell
+        return cell.runtime.address_of(cell.path, self.incarnation)
+
+    @property
+    def _tracer(self) -> object:
+        return self.cell.runtime.tracer
+
+    @property
+    def _destination(self) -> Destination:
+        cell = self.cell
+        if self.forwards_messages:
+            return Destination(cell.name)
+        if cell.policy.is_hosted:
+            return Destination(cell.parent.path[1:], getattr(cell.policy, "entity_id", ""))
+        return Destination(path=cell.path)
+
+    def _tell_later(self, message: M) -> HeldCall:
+        self.cell.runtime.check_thread()
+        return super()._tell_later(message)
+
+    def _tell_now(self, message: M) -> None:
+        if running_thread() != self.thread:
+            self.cell.runtime.check_thread()
+        mailbox = self._mailbox
+        mailbox.offer(message)
+        if not mailbox.sent & self.mask:
+            self.check_queue()
+
+    @delay_ctrl_c
+    async def send(self, message: M) -> None:
+        self.cell.runtime.check_loop()
+        await checkpoint()
+        message = self._traced(message)
+        if self._mailbox.make_room():
+            self._tell_now(message)
+        elif self.cell.task is not None and running_task() is self.cell.task and not waits_in_receive(self.cell):
+            raise SelfAskError(f"{self.path} waits for room in its own mailbox: tell() itself, or bound it less tightly")
+        else:
+            await self._mailbox.wait_for_room(message, self)
+
+    def hurry(self, slot: ReplySlot) -> None:
+        """Move a queued ask ahead of other asks, because the move of a shard waits for its reply.
+
+        Only the refs of entities implement this. Here it does nothing.
+        """
+
+    def takes_messages(self) -> bool:
+        """Whether the mailbox takes a new message, instead of dropping it."""
+        return self._mailbox.make_room() or self._mailbox.overflow == "drop_oldest"
+
+    def belongs_to(self, runtime: object) -> bool:
+        return self.cell.runtime is runtime
+
+    def add_watcher(self, watcher: Watcher) -> None:
+        cell = self.cell
+        if cell.ended:
+            watcher.on_actor_ended(self, cell.last_failure)
+        else:
+            cell.extras.watches.watchers[watcher] = None
+
+    def remove_watcher(self, watcher: Watcher) -> None:
+        if not self.cell.ended:
+            self.cell.extras.watches.watchers.pop(watcher, None)
+
+    @property
+    def has_ended(self) -> bool:
+        return self.cell.ended
+
+    def is_among(self, children: object) -> bool:
+        return self.cell.parent is children
+
+    def for_instance(self) -> WatchableRef[Any]:
+        return own_adapter(self)
+
+    async def wait_stopped(self) -> None:
+        """Wait until the actor has ended."""
+        await (checkpoint() if self.cell.ended else self.cell.extras.watches.wait_ended())
+
+    def expected_child(self, name: str) -> WatchableRef[Any] | None:
+        """Return a ref to watch a child that has messages waiting, but has not started yet; None if there is none.
+
+        Only the ref of a sharded type has such children: its entities.
+        """
+        return None
+
+    def put(self, item: object) -> None:
+        self._mailbox.put(item)
+
+    def accept(self, item: object) -> None:
+        """Queue a message even if the mailbox is full, for example one that has already waited in another buffer."""
+        self._mailbox.accept(item)
+        if not self._mailbox.sent & self.mask:
+            self.check_queue()
+
+    def put_next(self, items: Sequence[object]) -> None:
+        """Put items at the front of the mailbox, even if it is full. Durable actors do that with their stored messages."""
+        self._mailbox.sent += sum(type(item) not in UNCOUNTED for item in items)
+        self._mailbox.put_front(items)
+
+    def method_of(self, message: object) -> str:
+        durable = self.cell.extras.durable
+        return "" if durable is None else durable.runner.method_of(message)
+
+    def check_queue(self) -> None:
+        cell, runtime, queued = self.cell, self.cell.runtime, self.cell.queued
+        runtime.slow_actors.watch_queue(cell)
+        self._next_high_water = min(self._next_high_water, 2 * queued)
+        if queued >= runtime.settings.high_water and queued >= self._next_high_water:
+            self._next_high_water = 2 * queued
+            runtime.slow_actors.log_long_queue(cell)
+            runtime.publish(MailboxHighWater, self, queued)
+
+    def discard(
+        self, item: object, reason: str, error: type[AskError] = ActorStoppedError, cause: Exception | None = None
+    ) -> None:
+        message = item
+        if type(item) is AskedMessage:
+            message = item.message
+            failed = error(f"{self.cell.path}: {reason}")
+            failed.__cause__ = cause
+            repeat_or_fail(item.slot, failed)
+        if type(message) is AdaptedMessage:
+            message = message.message
+        if not self.cell.ended:
+            self._mailbox.sent -= 1  # from now on, the runtime counts it
+        self.cell.runtime.dead_letter(message, self, reason, sent=True)
+
+    def drop(self, item: object, reason: str, error: type[AskError]) -> None:
+        """Turn a message that the mailbox refuses or removes into a dead letter, and fail its ask with ``error``."""
+        self.discard(item, reason, error)
+        if error is MailboxFullError:
+            self.check_queue()  # `tell` checks only at some values of ``sent``, which dropped messages do not change
+
+    def is_abandoned(self, item: object) -> bool:
+        """Whether a queued or stashed item is an ask whose caller no longer waits, so that it can be dropped.
+
+        False for the ask that is being handled: its handler may have stashed the message and then replied.
+        """
+        return (
+            type(item) is AskedMessage and item.slot.closed and item.slot is not self.cell.current.slot
+        )  # see `ActorStash.detach`
+
+    def deliver(self, message: M, slot: ReplySlot | None) -> None:
+        if slot is None:
+            self._tell_now(message)
+            return
+        cell = self.cell
+        if running_thread() != self.thread:  # the ref belongs to a system of another thread
+            cell.runtime.check_thread()
+        if self._mailbox.is_awaited and slot.may_call:
+            self._mailbox.sent += 1
+            slot.callee = cell
+            slot.called_with = message
+            return
+        self.refuse_circular_ask()
+        slot.held_by = self
+        item: Any = AskedMessage(message, slot)
+        if reason := self._refusal:
+            self._mailbox.sent += 1
+            self.discard(item, reason)
+            return
+        try:  # noqa: SIM105 - faster than `suppress`
+            self._tell_now(item)
+        except MailboxFullError:
+            pass  # the ask has failed with the same error
+
+    @property
+    def _refusal(self) -> str:
+        """The reason why this stopping or restarting actor refuses an ask from the calling task; empty if it accepts it."""
+        cell, children = self.cell, self.cell.children
+        if cell.life.state is STOPPING and not cell.policy.is_hosted:
+            return "the actor is stopping"
+        return ENDS_CHILDREN if children is not None and children.closing and children.contain(running_task()) else ""
+
+    def refuse_circular_ask(self) -> None:
+        """Raise if this actor cannot reply because it waits for the caller.
+
+        Raises:
+            CircularAskError: it waits for the caller, or is the caller.
+        """
+        cell = self.cell
+        if cell.busy_since is not None or (cell.task is not None and cell.task is running_task()):
+            refuse_circular_ask(cell)
+
+
+class AdapterRef(WatchableRef[M]):
+    """The result of ``ctx.adapter``: a ref whose messages a function converts just before the actor handles them.
+
+    Watches and subscriptions of the ref end when the actor restarts, because it makes new adapters then.
+    """
+
+    __slots__ = ("_adapt", "_incarnation", "_ref")
+
+    def __init__(self, ref: LocalRef[Any], adapt: Callable[[M], object], incarnation: int) -> None:
+        self._ref = ref
+        self._adapt = adapt
+        self._incarnation = incarnation
+
+    @property
+    def cell(self) -> ActorCell[Any]:
+        """The actor behind the ref."""
+        return self._ref.cell
+
+    @property
+    def address(self) -> ActorAddress:
+        cell = self._ref.cell
+        return cell.runtime.address_of(f"{cell.path}{ADAPTER}", self._incarnation)
+
+    @property
+    def _tracer(self) -> object:
+        return self.cell.runtime.tracer
+
+    def deliver(self, message: M, slot: ReplySlot | None) -> None:
+        content: object = message
+        if slot is not None and isinstance(content, KeyedMessage):  # an adapted message stays on this node, with this slot
+            slot.key, content = content.key, content.message
+        self._ref.deliver(AdaptedMessage(self._adapt, content), slot)
+
+    async def send(self, message: M) -> None:
+        await self._ref.send(AdaptedMessage(self._adapt, self._traced(message)))
+
+    def belongs_to(self, runtime: object) -> bool:
+        return self._ref.belongs_to(runtime)
+
+    def add_watcher(self, watcher: Watcher) -> None:
+        cell = self.cell
+        if cell.ended or self._incarnation < cell.extras.watches.first_adapter:
+            watcher.on_actor_ended(self, cell.last_failure)
+        else:
+            cell.extras.watches.adapter_watchers[watcher, self] = None
+
+    def remove_watcher(self, watcher: Watcher) -> None:
+        if not self.cell.ended:
+            self.cell.extras.watches.adapter_watchers.pop((watcher, self), None)
+
+    @property
+    def has_ended(self) -> bool:
+        return self._ref.has_ended
+
+    def is_among(self, children: object) -> bool:
+        return self._ref.is_among(children)
+
+    @property
+    def watched(self) -> WatchableRef[Any]:
+        """The ref whose end a watcher of this adapter waits for.
+
+        Usually it is the adapter itself, which ends when its actor restarts or stops. An adapter that `own_adapter` has
+        created survives restarts. For such an adapter, it is the ref of the actor.
+        """
+        own: LocalRef[Any] = self.cell.ref
+        return own if self._incarnation == own.incarnation else self
+
+    def keep_reachable(self) -> None:
+        """Register this adapter with its actor, so that messages from other processes find it; see `find_adapter`."""
+        number, adapters = self._incarnation, self.cell.extras.watches.adapters
+        if number not in adapters and number != self._ref.incarnation:
+            adapters[number] = self
+            if len(adapters) > MAX_ADAPTERS:
+                del adapters[next(iter(adapters))]
+
+
+def find_adapter(lookup: Callable[[str], ActorRef[Any] | None], path: str, number: int) -> AdapterRef[Any] | None:
+    """Find the local adapter to which a message from another process is addressed; None if it no longer exists.
+
+    ``lookup`` finds an actor by its path. ``number`` is the incarnation in the adapter's address. With 0, the result
+    passes messages unchanged to the actor that runs at the path now.
+    """
+    actor = lookup(path.removesuffix(ADAPTER)) if path.endswith(ADAPTER) else None
+    if not isinstance(actor, LocalRef):
+        return None
+    return own_adapter(actor) if number in (0, actor.incarnation) else actor.cell.extras.watches.adapters.get(number)
+
+
+def own_adapter(instance: LocalRef[Any]) -> AdapterRef[Any]:
+    """Return a ref that passes messages unchanged to this instance of an actor, and never to an entity's next instance.
+
+    All such refs of one instance are equal.
+    """
+    return AdapterRef(instance, unchanged, instance.incarnation)
+
+
+def unchanged(message: object) -> object:
+    """Return the message as it is. An adapter with this function only ties its messages to one instance of the actor."""
+    return message

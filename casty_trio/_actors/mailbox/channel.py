@@ -1,0 +1,354 @@
+"""The mailbox: an in-memory channel that owns the queue, the bound, the overflow rule and the waking.
+
+The ref of an actor puts messages into a `MailboxChannel`, and the actor takes them out. Programs use the same class through
+its two sides, which have the interface of Trio's memory channels; see `_actors.mailbox.sides`.
+
+A message has a *place* in a bounded mailbox from `MailboxChannel.put` until `MailboxChannel.release`. It keeps the place
+when it is taken out of the queue. So the bound also covers the messages that an entity defers, or keeps for its next actor.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict, deque
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
+
+from casty_trio._actors.mailbox.items import UNCOUNTED, MessagesWaiting
+from casty_trio._actors.mailbox.message_size import MessageLoad
+from casty_trio._actors.refs import AskedMessage, ReplySlot
+from casty_trio._base.event_loop import Parking, current_time, delay_ctrl_c, postpone_cancel_if, running_loop
+from casty_trio._base.refs.keyed_message import without_key
+from casty_trio.errors import ActorStoppedError, AskError, MailboxFullError
+
+if TYPE_CHECKING:
+    from casty_trio._base.interfaces.context import Mailbox
+    from casty_trio._base.settings import Overflow
+
+M = TypeVar("M")
+
+CLEAN_INTERVAL: Final = 0.1
+"""The minimum seconds between two searches of a mailbox for asks whose callers have given up."""
+
+ENDED_ASK: Final = "nobody waits for its reply any more"
+
+
+class ArrivalMeter(Protocol):
+    """Records when the items of a mailbox arrive; implemented by `ActorMeter`."""
+
+    def stamp(self) -> None: ...
+    def arrival(self) -> float: ...
+
+
+class MailboxOwner(Protocol):
+    """The actor's ref as its mailbox sees it: it turns dropped messages into dead letters. Implemented by `LocalRef`."""
+
+    @property
+    def path(self) -> str: ...
+
+    def drop(self, item: object, reason: str, error: type[AskError]) -> None:
+        """Turn a message into a dead letter, and fail its ask with ``error``."""
+
+    def is_abandoned(self, item: object) -> bool:
+        """Whether an item is an ask for whose reply nobody waits."""
+        ...
+
+
+class Waiter:
+    """A task that waits to send or to receive one message.
+
+    Attributes:
+        side: the side of the channel, or the ref, on which it waits.
+        message: the message that it sends, or has received.
+        is_served: whether its message was sent or received.
+        error: the exception that it has to raise, because a side was closed.
+    """
+
+    __slots__ = ("error", "is_served", "message", "parking", "side")
+
+    def __init__(self, side: object, message: object = None) -> None:
+        self.side: object = side
+        self.message: Any = message
+        self.is_served: bool = False
+        self.error: type[Exception] | None = None
+        self.parking: Parking = running_loop().new_parking()
+
+
+class WaitingLine(OrderedDict[Waiter, None]):
+    """The tasks that wait to send, or to receive, in the order of their arrival."""
+
+    @delay_ctrl_c
+    async def wait(self, waiter: Waiter) -> None:
+        """Wait until `serve` or `fail` reaches the waiter. A cancellation removes it from the line immediately."""
+        self[waiter] = None
+        await waiter.parking.park(partial(self.__delitem__, waiter))
+        if waiter.error is not None:
+            raise waiter.error
+
+    def serve(self) -> Waiter:
+        """Remove, wake and return the waiter that has waited longest.
+
+        The caller then reads `Waiter.message` of a sender, or sets that of a receiver.
+        """
+        waiter, _ = self.popitem(last=False)
+        waiter.is_served = True
+        waiter.parking.unpark()
+        return waiter
+
+    def fail(self, error: type[Exception], side: object = None) -> None:
+        """Wake the waiting tasks with ``error``. With ``side``, only those that wait on that send or receive handle."""
+        for waiter in [each for each in self if side is None or each.side is side]:
+            del self[waiter]
+            waiter.error = error
+            waiter.parking.unpark()
+
+
+class MailboxChannel(Generic[M]):
+    """The queue of one mailbox, with its bound and the tasks that wait for it.
+
+    Parameters:
+        load: the bound; None for a mailbox that does not count its messages.
+        overflow: the rule by which `offer` drops a message if there is no room.
+
+    Attributes:
+        items: the queue, for reading only. Besides messages, it contains the internal items of `_actors.mailbox.items`.
+        take: removes the first item from the queue, and returns it. It keeps its place until `release`.
+        owner: is set by the ref of the actor. A channel of `open_mailbox` drops no message, and has none.
+        senders: the tasks that wait for room; None before the first.
+        sent: the number of messages that were offered or accepted. The actor subtracts those that it does not handle.
+        is_awaited: whether the actor is in `wait`, and has not been woken. Then the queue is empty.
+        is_closed: whether nobody takes messages any more.
+        appended: the number of items that were added at the end of the queue.
+        meter: records when items arrive; None without an actor, or without metrics.
+        stamps_each: whether `offer` calls the meter also if the queue is not empty.
+    """
+
+    __slots__ = (
+        "_clean_at",
+        "_items",
+        "_parking",
+        "appended",
+        "is_awaited",
+        "is_closed",
+        "items",
+        "load",
+        "meter",
+        "overflow",
+        "owner",
+        "senders",
+        "sent",
+        "stamps_each",
+        "take",
+    )
+    owner: MailboxOwner
+
+    def __init__(self, load: MessageLoad | None = None, overflow: Overflow = "drop_new") -> None:
+        self._items: deque[M] = deque()
+        self.items: Collection[M] = self._items
+        self.take: Callable[[], M] = self._items.popleft  # a method would cost a tenth of the time of a message
+        self.load: MessageLoad | None = load
+        self.overflow: Overflow = overflow
+        self.senders: WaitingLine | None = None
+        self.sent: int = 0
+        self.is_awaited: bool = False
+        self.is_closed: bool = False
+        self.appended: int = 0
+        self.meter: ArrivalMeter | None = None
+        self.stamps_each: bool = False
+        self._parking: Parking | None = None
+        self._clean_at = -math.inf
+
+    # --- Sending ------------------------------------------------------------------------------------------------------
+
+    def offer(self, item: M) -> None:
+        """Queue a new message, and count it in `sent`.
+
+        If the mailbox is full, `overflow` decides whether ``item`` or the oldest message is dropped.
+
+        Raises:
+            MailboxFullError: the mailbox is full, and `overflow` is ``"reject"``.
+        """
+        if self.load is None and not self.is_closed:  # as in `accept`: this is the path of most messages
+            if (self.stamps_each or not self._items) and self.meter is not None:
+                self.meter.stamp()
+            self._items.append(item)  # before the counts, because it raises near the recursion limit
+            self.appended += 1
+            self.sent += 1
+            if self.is_awaited:
+                self.wake()
+        elif self._admits(item):
+            self.accept(item)
+        else:
+            self.sent += 1
+            self._overflow(item, self.put)
+
+    def accept(self, item: M) -> None:
+        """Queue a new message even if the mailbox is full, and count it in `sent`."""
+        self.sent += 1
+        self.put(item)
+
+    def put(self, item: M) -> None:
+        """Queue an item even if the mailbox is full, without counting it in `sent`. A closed mailbox drops it."""
+        if not self.is_closed:
+            self.reserve(item)
+            if self.meter is not None:
+                self.meter.stamp()
+            self._items.append(item)
+            self.appended += 1
+            if self.is_awaited:
+                self.wake()
+        elif type(item) not in UNCOUNTED:
+            self.owner.drop(item, "the actor has stopped", ActorStoppedError)
+
+    def make_room(self) -> bool:
+        """Return whether a new message can be added without waiting: there is room, and no other sender waits for it.
+
+        A full mailbox first drops the asks whose callers have given up.
+        """
+        if self.load is None or self.is_closed:
+            return True
+        if self.load.is_full and current_time() >= self._clean_at:
+            self._clean_at = current_time() + CLEAN_INTERVAL
+            self.drop_ended_asks()
+        return not self.load.is_full and not self.senders
+
+    async def wait_for_room(self, item: M, side: object) -> None:
+        """Wait behind the other senders until the full mailbox has room, and ``item`` is queued.
+
+        ``side`` is the ref or send handle that the caller uses. Closing that handle ends the wait with an error.
+        """
+        if self.senders is None:
+            self.senders = WaitingLine()
+        waiter = Waiter(side, item)
+        with postpone_cancel_if(lambda: waiter.is_served):
+            await self.senders.wait(waiter)
+
+    def admit_sender(self) -> None:
+        """Queue the message of the sender that has waited longest."""
+        assert self.senders  # the caller has checked it
+        self.accept(self.senders.serve().message)
+
+    def _admits(self, item: M) -> bool:
+        """Whether a new message may be queued. If not, the overflow rule applies."""
+        return self.make_room()
+
+    def _overflow(self, item: M, put: Callable[[M], None]) -> None:
+        """Apply the overflow rule of a full mailbox: drop the new message, or queue it by ``put`` and drop the oldest."""
+        load, owner = self.load, self.owner
+        assert load is not None  # the mailbox is full
+        if self.overflow == "reject":
+            owner.drop(item, "the mailbox is full: rejected", MailboxFullError)
+            raise MailboxFullError(f"the mailbox of {owner.path} is full ({load.count} messages wait)")
+        dropped = self._take_oldest() if self.overflow == "drop_oldest" else []
+        if not dropped:
+            owner.drop(item, "the mailbox is full", MailboxFullError)
+            return
+        while load.bytes >= load.max_bytes and (oldest := self._take_oldest()):
+            dropped += oldest
+        put(item)  # first, because the mailbox may get an event for each dead letter
+        for each in dropped:
+            owner.drop(each, "the mailbox is full: dropped as the oldest", MailboxFullError)
+
+    def _take_oldest(self) -> list[M]:
+        """Remove the oldest message, without admitting a waiting sender. Returns it in a list, which may be empty."""
+        assert self.load is not None  # the mailbox is full
+        for index, item in enumerate(self._items):
+            if self._may_drop(item):
+                del self._items[index]
+                self.load.remove(item)
+                return [item]
+        return []
+
+    def _may_drop(self, item: object) -> bool:
+        return type(item) not in UNCOUNTED and type(item) is not MessagesWaiting
+
+    # --- Receiving ----------------------------------------------------------------------------------------------------
+
+    def wait(self) -> Awaitable[object]:
+        """Wait until an item comes, or `wake` is called. The queue has to be empty. Await the result immediately."""
+        if self._parking is None:
+            self._parking = running_loop().new_parking()
+        self.is_awaited = True
+        return self._parking.park(self.suspend_wait)
+
+    def suspend_wait(self) -> None:
+        """Mark the actor as not waiting, because its wait is cancelled."""
+        self.is_awaited = False
+
+    @delay_ctrl_c
+    def wake(self) -> None:
+        """End the `wait` of the actor, if it waits."""
+        if self.is_awaited and self._parking is not None:
+            self._parking.unpark()  # first, because it raises near the recursion limit
+            self.is_awaited = False
+
+    def put_back(self, items: Sequence[M]) -> None:
+        """Return items that the actor has taken out to the front of the queue, in their order.
+
+        The items must still count against the capacity. If `release` has ended that, use `put_front` instead.
+        """
+        if items and self.meter is not None:
+            # For the metrics, they get the arrival time of the first queued item.
+            (self.meter.arrival if self._items else self.meter.stamp)()
+        self._items.extendleft(reversed(items))
+        if items:
+            self.wake()
+
+    def put_front(self, items: Sequence[M]) -> None:
+        """Insert items at the front of the queue, and count them against the capacity, even if the mailbox is full."""
+        for item in items:
+            self.reserve(item)
+        self.put_back(items)
+
+    def reserve(self, item: M) -> None:
+        """Count a message towards the bound, even if the mailbox is full. Internal items do not count."""
+        if self.load is not None and type(item) not in UNCOUNTED:
+            self.load.add(item)
+
+    @delay_ctrl_c
+    def release(self, item: M) -> None:
+        """Stop counting a message towards the bound, and admit waiting senders while there is room."""
+        if self.load is not None and type(item) not in UNCOUNTED:
+            self.load.remove(item)
+            while self.senders and not self.load.is_full:  # messages that were put in front may exceed the capacity
+                self.admit_sender()
+
+    def remove(self, condition: Callable[[M], bool]) -> list[M]:
+        """Remove the items that fulfil a condition, and free their places. Returns them."""
+        removed: list[M] = []
+        kept: list[M] = []
+        for item in self._items:
+            (removed if condition(item) else kept).append(item)
+        if removed:
+            self._items.clear()
+            self._items.extend(kept)
+        for item in removed:
+            self.release(item)
+        return removed
+
+    def detach(self, slot: ReplySlot) -> None:
+        """Turn the queued message of an ask into a plain tell, at the same position."""
+        for index, item in enumerate[object](self._items):
+            if type(item) is AskedMessage and item.slot is slot:
+                self._items[index] = without_key(item.message)
+                return
+
+    def drop_ended_asks(self) -> None:
+        """Drop the messages whose askers have given up."""
+        for item in self.remove(self.owner.is_abandoned):
+            self.owner.drop(item, ENDED_ASK, ActorStoppedError)
+
+    def close(self) -> None:
+        """Drop all later messages, and those of the senders that wait."""
+        self.is_closed = True
+        self.is_awaited = False
+        while self.senders:
+            self.admit_sender()
+
+
+def mailbox_for(settings: Mailbox | None) -> MailboxChannel[Any]:
+    """The mailbox that the argument ``mailbox`` of ``spawn`` describes."""
+    if settings is None or not settings.is_bounded:
+        return MailboxChannel()
+    return MailboxChannel(MessageLoad(settings.capacity, settings.max_bytes or math.inf), settings.overflow)

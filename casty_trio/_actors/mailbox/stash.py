@@ -1,0 +1,140 @@
+"""The stash of an actor: the messages that it has put aside, with their asks."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from casty_trio._actors.mailbox.channel import ENDED_ASK, MailboxChannel
+from casty_trio._actors.refs import AskedMessage, MailboxRef, ReplySlot
+from casty_trio._base.interfaces import context
+from casty_trio._base.refs.keyed_message import KeyedMessage, without_key
+from casty_trio._wire.serialization.size_estimate import estimate_size
+from casty_trio.errors import StashFullError
+
+if TYPE_CHECKING:
+    from casty_trio._actors.base_runtime import BaseRuntime
+    from casty_trio._actors.current_message import CurrentMessage
+    from casty_trio._actors.mailbox.items import StoredItem
+
+M = TypeVar("M")
+
+
+@dataclass(eq=False, repr=False, slots=True)
+class ActorStash(context.Stash[M]):
+    """The stash of one actor; ``ctx.stash``.
+
+    Examples:
+        >>> ctx.stash.add(message)  # while the actor is not ready for it
+        >>> ctx.stash.unstash_all()  # once it is ready
+    """
+
+    _runtime: BaseRuntime
+    _ref: MailboxRef[Any]
+    _mailbox: MailboxChannel[Any]
+    _current: CurrentMessage
+    _asked: int = 0  # `id` of the last ask whose message was added: a ref would keep its connection in memory
+    _bytes: int = 0  # at least the memory of the items, if it is limited
+    _items: list[object] = field(default_factory=lambda: [])
+    stored: StoredItem | None = None
+    """The stored message that a durable actor handles now, until `add` has put it into the stash."""
+    has_added: bool = False
+    """Whether `add` was called since a durable actor has reset this flag."""
+
+    def __len__(self) -> int:
+        return len(self._items)
+
+    @property
+    def items(self) -> Sequence[object]:
+        """The messages, as items of a mailbox."""
+        return self._items
+
+    @property
+    def capacity(self) -> int:
+        return self._runtime.settings.stash_capacity
+
+    def add(self, message: M) -> None:
+        self._runtime.check_thread()
+        if self._ref.has_ended:  # a task that kept the context calls this
+            self._mailbox.sent += 1
+            self._ref.discard(message, "put aside by an actor that has stopped")
+            return
+        self._take_room(message)
+        self.has_added = True
+        if self.stored is not None and self.stored.message is message:
+            self._items.append(self.stored)  # its message stays in the store, and is counted when it is handled
+            self.stored = None
+            self._current.on_stashed(message)
+            return
+        slot = self._current.ask_of(message)
+        has_reply = slot is not None and slot.closed and slot.deadline > self._runtime.clock()
+        item = message if self._runtime.tracer is None else self._runtime.tracer.carry(message)
+        if slot is None or has_reply:  # nobody waits, but the message still has to be handled
+            self._items.append(item)
+            self._current.on_stashed(message)
+        else:
+            self._asked, slot.returnable = id(slot), False
+            slot.held_by = self._ref  # as in the mailbox: only this actor can reply
+            if slot.watched:
+                self._ref.remove_watcher(slot)  # the next actor of an entity may handle the message
+                slot.carrier = None
+            # If the actor moves, the message gets another slot.
+            self._items.append(AskedMessage(item if slot.key is None else KeyedMessage(slot.key, item), slot))
+        self._mailbox.sent += 1  # the actor sends it to itself, because it will handle it again
+        self._ref.check_queue()  # `tell` checks only at some values of ``sent``, which this one may have skipped
+
+    def _take_room(self, message: object) -> None:
+        """Check that a new message fits into the stash, and add its memory to the total.
+
+        Raises:
+            StashFullError: there is no room.
+        """
+        load = self._mailbox.load
+        max_bytes = math.inf if load is None else load.max_bytes
+        if len(self._items) >= self.capacity or self._bytes >= max_bytes:
+            self.discard_ended_asks()  # makes room
+        if self._bytes >= max_bytes:
+            self._bytes = estimate_size(self._items, max_bytes)
+        if len(self._items) >= self.capacity or self._bytes >= max_bytes:
+            size = f", and take Mailbox.max_bytes={max_bytes}" if self._bytes >= max_bytes else ""
+            raise StashFullError(f"the stash of {self._ref.path} is full: {len(self._items)} messages wait in it{size}")
+        if max_bytes < math.inf:
+            self._bytes += estimate_size(message, max_bytes)
+
+    def discard_ended_asks(self) -> None:
+        """Discard the messages whose askers have given up."""
+        is_abandoned = self._mailbox.owner.is_abandoned
+        ended = [item for item in self._items if is_abandoned(item)]
+        self._items[:] = [item for item in self._items if not is_abandoned(item)]
+        for item in ended:
+            self._ref.discard(item, ENDED_ASK)
+
+    def unstash_all(self) -> None:
+        self._runtime.check_thread()
+        self._mailbox.put_front(self._items)
+        self._items.clear()
+        self._bytes = 0
+
+    def drop_repeated(self, slot: ReplySlot) -> None:
+        """Remove an earlier attempt of the ask ``slot`` from the stash, so that its message is not handled twice."""
+        for place, item in enumerate(self._items):
+            if type(item) is AskedMessage and item.slot.ask_id == slot.ask_id:
+                del self._items[place]
+                self._mailbox.sent -= 1
+                return
+
+    def detach(self, slot: ReplySlot) -> None:
+        """Turn the stashed message of an ask into a plain tell, because the handler has already replied.
+
+        Otherwise, the message would be skipped after unstashing, like that of an ask that has timed out.
+        """
+        if self._asked != id(slot):
+            return
+        self._asked = 0
+        for place, item in enumerate(self._items):
+            if type(item) is AskedMessage and item.slot is slot:
+                self._items[place] = without_key(item.message)
+                return
+        self._mailbox.detach(slot)  # the same handler may have called `unstash_all`

@@ -1,0 +1,110 @@
+"""The parts of a cell that most actors never use."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Protocol
+
+from casty_trio._actors.mailbox.stash import ActorStash
+from casty_trio._actors.mailbox.timers import ActorTimers
+from casty_trio._actors.watches import Watches
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
+
+    from casty_trio._actors.base_runtime import BaseRuntime
+    from casty_trio._actors.current_message import CurrentMessage
+    from casty_trio._actors.mailbox.channel import MailboxChannel
+    from casty_trio._actors.refs import MailboxRef, ReplySlot
+
+
+class RunnerView(Protocol):
+    """The members of a durable actor's `Runner` that the logs and reports about the actor need."""
+
+    time_limit: float
+
+    def method_of(self, message: object) -> str: ...
+
+
+class DurableActorView(Protocol):
+    """The part of `DurableActor` that its cell uses."""
+
+    key: tuple[str, str]
+
+    @property
+    def runner(self) -> RunnerView: ...
+    @property
+    def is_storing(self) -> bool: ...
+    def holds_reply(self, slot: ReplySlot) -> bool: ...
+    def has_timer(self, name: str) -> bool: ...
+    def wait_stored(self) -> Coroutine[Any, Any, None]: ...
+
+
+class PartsOwner(Protocol):
+    """The members of an `ActorCell` from which the optional parts are made."""
+
+    runtime: BaseRuntime
+    mailbox: MailboxChannel[Any]
+    current: CurrentMessage
+
+    @property
+    def ref(self) -> MailboxRef[Any]: ...
+    @property
+    def ended(self) -> bool: ...
+
+
+class OptionalParts:
+    """Creates the stash, the timers and the watches of an actor when they are first used, so that idle actors stay small.
+
+    Attributes:
+        durable: stores the changes of the actor; None if it is not durable.
+        used_stash: the stash; None before its first use.
+        used_timers: the timers; None before their first use.
+        used_watches: the watches; None before their first use.
+    """
+
+    __slots__ = ("_owner", "durable", "used_stash", "used_timers", "used_watches")
+
+    def __init__(self, owner: PartsOwner) -> None:
+        self._owner = owner
+        self.durable: DurableActorView | None = None
+        self.used_stash: ActorStash[Any] | None = None
+        self.used_timers: ActorTimers[Any] | None = None
+        self.used_watches: Watches | None = None
+
+    @property
+    def stash(self) -> ActorStash[Any]:
+        if self.used_stash is None:
+            self.used_stash = ActorStash(self._owner.runtime, self._owner.ref, self._owner.mailbox, self._owner.current)
+        return self.used_stash
+
+    @property
+    def timers(self) -> ActorTimers[Any]:
+        if self.used_timers is None:
+            self.used_timers = ActorTimers(self._owner, self._has_stored_timer)
+        return self.used_timers
+
+    @property
+    def watches(self) -> Watches:
+        if self.used_watches is None:
+            self.used_watches = Watches(self._owner.mailbox)
+        return self.used_watches
+
+    @property
+    def is_storing(self) -> bool:
+        """Whether the actor is durable, and has changes that are not stored yet."""
+        return self.durable is not None and self.durable.is_storing
+
+    def cancel_timers(self) -> None:
+        if self.used_timers is not None:
+            self.used_timers.cancel_all()
+
+    def unstash_all(self) -> None:
+        if self.used_stash is not None:
+            self.used_stash.unstash_all()
+
+    def clear(self) -> None:
+        """Drop all parts, because the actor has ended."""
+        self.durable = self.used_stash = self.used_timers = self.used_watches = None
+
+    def _has_stored_timer(self, name: str) -> bool:
+        return self.durable is not None and self.durable.has_timer(name)

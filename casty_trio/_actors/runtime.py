@@ -1,0 +1,395 @@
+"""The runtime behind `ActorSystem`: it creates the parts of a system and connects them.
+
+A system enters `ActorRuntime.open` first, then its services, and `ActorRuntime.run_actors` last. So the actors stop first,
+children before parents, then the services, and then the tasks that all of them use, such as the one for deadlines.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from anyio.lowlevel import checkpoint
+
+from casty_trio._actors.asks.ask import AskSlot, AskTurn
+from casty_trio._actors.asks.deadlock_detection import refuse_self_wait
+from casty_trio._actors.asks.idempotency_keys import with_key
+from casty_trio._actors.asks.timeout_explainer import TimeoutExplainer
+from casty_trio._actors.base_runtime import BaseRuntime
+from casty_trio._actors.behaviors.behavior import Durable
+from casty_trio._actors.cell import ActorCell
+from casty_trio._actors.context import new_cell
+from casty_trio._actors.deadline_task import Deadlines
+from casty_trio._actors.diagnostics.tree_view import draw
+from casty_trio._actors.diagnostics.watchdog import Watchdog
+from casty_trio._actors.hosting.hosted_actor import HostedActor
+from casty_trio._actors.hosting.persistence_interface import PersistenceView
+from casty_trio._actors.local_refs import LocalRef
+from casty_trio._actors.policy import ORDINARY, ActorPolicy
+from casty_trio._actors.refs import AskableRef, ReplySlot
+from casty_trio._actors.service_nursery import ServiceNursery
+from casty_trio._actors.shutdown.phases import Shutdown
+from casty_trio._actors.shutdown.slow_shutdown_log import log_busy_actors
+from casty_trio._actors.subscriptions.event_stream import SystemEventStream
+from casty_trio._actors.subscriptions.local_receptionist import LocalReceptionist
+from casty_trio._actors.supervision.children import Children
+from casty_trio._actors.tracing.switch import open_tracer
+from casty_trio._base.env import Env, default_signals_in_forks, entered, running_thread
+from casty_trio._base.event_loop import EventLoop, current_time, open_nursery, running_loop
+from casty_trio._base.held_calls import leaving_methods_immediately, method_calls
+from casty_trio._base.interfaces.context import Behavior, Mailbox
+from casty_trio._base.interfaces.events import Event
+from casty_trio._base.interfaces.services import ServiceKey
+from casty_trio._base.logs import enable_loggers
+from casty_trio._base.refs.ref import ActorRef, BroadcastRef
+from casty_trio._base.settings import ASK_TIMEOUT, Settings, SettingsSection
+from casty_trio._base.validation import check_seconds, message_factory_error
+from casty_trio._wire.transport.timeout_reason import Delay
+from casty_trio.errors import ActorStoppedError, SystemClosedError, UsageError
+
+if TYPE_CHECKING:
+    from casty_trio._actors.tracing.spans import Tracer
+
+
+class MessageCounts(NamedTuple):
+    """The messages to the local actors of a system. At any checkpoint, ``sent == handled + dead + queued`` (L4).
+
+    Attributes:
+        sent: the messages from any sender, including timers and stashes.
+        handled: the messages that were passed to a handler.
+        dead: the messages that became dead letters.
+        queued: the messages that wait in mailboxes.
+    """
+
+    sent: int
+    handled: int
+    dead: int
+    queued: int
+
+
+class ActorRuntime(BaseRuntime):
+    """The implementation behind an `ActorSystem`: spawns and stops top-level actors, makes asks, and runs the shutdown.
+
+    For the parameters, see `BaseRuntime`.
+
+    Attributes:
+        services: the actors of this system that offer services, and the subscriptions to them.
+        asks: the open asks of this system.
+        persistence: the durable actors; None without a store.
+    """
+
+    # `open` sets these attributes of the base class. Without the annotations, type checkers might infer other types.
+    uid: int
+    thread: int
+    running: bool
+    loop: EventLoop
+    clock: Callable[[], float]
+    started_at: float
+    stopped_at: float
+    tracer: Tracer | None
+
+    def __init__(
+        self,
+        name: str,
+        settings: Settings | SettingsSection | None = None,
+        env: Env | None = None,
+        node_id: str | None = None,
+    ) -> None:
+        super().__init__(name, settings, env, node_id)
+        self._process = os.getpid()
+        self._timeout_explainer = TimeoutExplainer(self)
+        self.event_stream: SystemEventStream = SystemEventStream(self)
+        self._root: Children[ActorCell[Any]] = Children("")
+        self.services: LocalReceptionist = LocalReceptionist(self)
+        self.asks: Deadlines[AskSlot] = Deadlines()
+        self.shutdown: Shutdown = Shutdown(self.name, self.all_settings.shutdown, self.log, self.publish)
+        self.shutdown.add_step("actors", self._stop_actors)
+        self._nursery = ServiceNursery(self.name)
+        self.persistence: PersistenceView | None = None
+        self.takes_signals: bool = False
+
+    @property
+    def loop_lateness(self) -> float:
+        """The longest delay of the event loop in the last minute, in seconds; 0 outside the block of the system."""
+        return self._watchdog.lateness if self.running else 0.0
+
+    @property
+    def top_level(self) -> Children[ActorCell[Any]]:
+        """The actors at the top of the tree."""
+        return self._root
+
+    def check_can_open(self) -> None:
+        """Check that the ``async with`` block of the system is entered for the first time.
+
+        Raises:
+            SystemClosedError: the block was entered before.
+        """
+        if self.running or self._closed:
+            raise SystemClosedError(f"{self.name} was entered before: make a new system for a new block")
+
+    def require_persistence(self) -> PersistenceView:
+        """Return `persistence`, or raise a `UsageError` if the system has no store."""
+        if self.persistence is None:
+            raise UsageError(f"{self.name} has no store: pass one, such as store=SqliteStore('state.db')")
+        return self.persistence
+
+    def refuse_threads(self) -> None:
+        """Make the system and its refs raise in every thread. This is called in a forked process, which has only a copy."""
+        self.thread = 0
+        for cell in self._root.descendants():
+            cell.ref.thread = 0
+
+    # --- The block ----------------------------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
+        """Run the tasks for asks and timers, which actors and services need."""
+        self.check_can_open()
+        if os.getpid() != self._process:  # other forks of the process may enter their copies, too
+            self.uid = self.env.uid()
+        self.thread, self.running = running_thread(), True
+        entered.add(self)
+        enable_loggers()
+        self.loop = running_loop()
+        self.clock = self.loop.clock
+        self.started_at = self.clock()
+        self._ask_turn = AskTurn(self.loop)
+        async with self._nursery.open():
+            self.start_service(self.asks.run, "asks")
+            self.start_service(self.deadlines.run, "timers")
+            if self.gate is not None:
+                self.start_service(self.gate.run, "gate")
+            self._watchdog = Watchdog(self, None if self.persistence is None else self.persistence.attempts)
+            try:
+                with (
+                    default_signals_in_forks(),
+                    open_tracer(self.all_settings.traces, self.env, lambda: self.node_id) as self.tracer,
+                ):
+                    yield
+            finally:
+                self._close()
+
+    def _close(self) -> None:
+        self.repeat_log.log_omitted()
+        if self.clustered:
+            self.log.info("stopped")
+        self.running, self._closed, self.stopped_at = False, True, self.clock()
+        self._watchdog.stop()
+        self.deadlines.close()
+        for slot in self.asks.close():
+            slot.fail(ActorStoppedError("the system has stopped: nobody is left to reply"))
+        self.event_stream.close()
+        self.services.close()
+
+    @asynccontextmanager
+    async def run_actors(self) -> AsyncGenerator[None]:
+        """Run the actors. The end of the block runs all phases of the shutdown, so enter it after all services."""
+        async with open_nursery() as nursery:
+            nursery.start_soon(self._root.supervise, nursery, name="/ (supervisor)")
+            try:
+                yield
+            except BaseException as error:
+                await self.shutdown.run(error)
+                raise
+            await self.shutdown.run()
+
+    def open_persistence(self) -> AbstractAsyncContextManager[None]:
+        """A context manager that runs the service for durable actors; it does nothing without a store."""
+        return nullcontext() if self.persistence is None else self.persistence.open()
+
+    def start_service(self, run: Callable[[], Awaitable[object]], name: str) -> None:
+        """Start a background task of the system. It runs until after the shutdown, even if the system is cancelled."""
+        self._nursery.start_soon(run, name)
+
+    def stop_actors(self, grace: float | None = None) -> None:
+        """Request all actors to stop, and do not wait for them. ``grace`` is `ActorSettings.grace` by default."""
+        self._root.tell_stop(current_time() + (self.settings.grace if grace is None else grace))
+
+    async def _stop_actors(self) -> None:
+        self.start_service(partial(log_busy_actors, self.log, self._root), "log of busy actors")
+        await self._root.close(current_time() + self.settings.grace)
+
+    # --- Actors -------------------------------------------------------------------------------------------------------
+
+    def spawn_cell(
+        self,
+        behavior: Behavior[Any],
+        name: str | None,
+        mailbox: Mailbox | None = None,
+        *,
+        policy: ActorPolicy = ORDINARY,
+        new_ref: Callable[[ActorCell[Any]], LocalRef[Any]] = LocalRef,
+    ) -> ActorCell[LocalRef[Any]]:
+        """Start an actor at the top of the tree; see `ActorSystem.spawn`."""
+        self.check_running()
+        self.check_thread()
+        cell = new_cell(self, self._root, self._root.name_for(name), behavior, mailbox, policy=policy, new_ref=new_ref)
+        self._root.add(cell)
+        return cell
+
+    def start_durable(self, ref: ActorRef[Any], behavior: Durable[Any]) -> Awaitable[Behavior[Any]]:
+        if self.persistence is None:
+            raise UsageError(
+                f"{ref.path} is durable: give its system a store, such as store=SqliteStore('state.db'); the actors of a "
+                "client have none"
+            )
+        return self.persistence.start_actor(_local(ref), behavior)
+
+    def read_stored_messages(self, ref: ActorRef[Any]) -> Awaitable[None] | None:
+        if self.persistence is None:
+            self.log.error("a message waits for %s in the store of the cluster: this node needs it, too", ref.path)
+            return None
+        return self.persistence.take_messages(_local(ref))
+
+    def abandon_changes(self, hosted: HostedActor) -> None:
+        """Give up the uncommitted changes of an entity or singleton that moves because this node has lost the store."""
+        if self.persistence is not None:
+            self.persistence.abandon(hosted)
+
+    def check_services(self, ref: ActorRef[Any], behavior: Behavior[Any], keys: Iterable[ServiceKey[Any]]) -> None:
+        self.services.remote.check(_local(ref), behavior, keys)
+
+    def offer_services(self, ref: ActorRef[Any], keys: Iterable[ServiceKey[Any]]) -> None:
+        self.services.offer(_local(ref), keys)
+
+    def lookup(self, path: str) -> ActorRef[Any] | None:
+        """The living actor at a path such as ``/team/worker-0``."""
+        children: Children[ActorCell[Any]] | None = self._root
+        cell: ActorCell[Any] | None = None
+        for name in path.strip("/").split("/"):
+            cell = children.cells.get(name) if children is not None else None
+            if cell is None:
+                return None
+            children = cell.children
+        return cell.ref if cell is not None else None
+
+    async def stop(self, ref: ActorRef[Any], grace: float | None = None) -> None:
+        """Stop an actor and wait until it has ended; see `ActorSystem.stop`."""
+        if grace is not None:
+            check_seconds("grace", grace)
+        cell = self._cell_of(ref)
+        if cell is not None:
+            refuse_self_wait(cell)
+            cell.stop(self.settings.grace if grace is None else grace)
+        await self.wait_stopped(ref)
+
+    async def wait_stopped(self, ref: ActorRef[Any]) -> None:
+        """Wait until an actor has ended; see `ActorSystem.wait_stopped`."""
+        cell = self._cell_of(ref)
+        if cell is None:
+            await checkpoint()
+            return
+        refuse_self_wait(cell)
+        await cell.ref.wait_stopped()
+
+    def _cell_of(self, ref: ActorRef[Any]) -> ActorCell[Any] | None:
+        """Return the cell of the local actor behind a ref. Raises a `UsageError` if it is no actor of this system.
+
+        For a `BroadcastRef`, it is the actor on this node, or None if there is none.
+        """
+        self.check_thread()
+        if isinstance(ref, BroadcastRef):
+            found = self.lookup(ref.path)
+            return found.cell if isinstance(found, LocalRef) else None
+        if isinstance(ref, LocalRef) and ref.cell.runtime is self:
+            return ref.cell
+        reason = ref.unsupported if isinstance(ref, AskableRef) else ""
+        raise UsageError(f"{ref!r} {reason or f'is not an actor of the system {self.name}'}")
+
+    # --- Asks ---------------------------------------------------------------------------------------------------------
+
+    async def ask(  # noqa: C901, PLR0915 - one function, because it runs once per ask
+        self,
+        ref: ActorRef[Any],
+        msg_factory: Callable[[ActorRef[Any]], Any],
+        timeout: float = ASK_TIMEOUT,
+        watch: bool = False,
+        idempotency_key: str | None = None,
+    ) -> Any:
+        if idempotency_key is not None and callable(msg_factory):
+            msg_factory = partial(with_key, msg_factory, idempotency_key)
+        deliver = getattr(ref, "deliver", None)  # faster than `isinstance(ref, AskableRef)`
+        if deliver is None:
+            if isinstance(ref, BroadcastRef):
+                return await ref.ask_each(msg_factory, timeout=timeout, watch=watch)
+            self._check_plain_ref(ref, watch, idempotency_key)
+        if self._closed or running_thread() != self.thread or not self.loop.is_running():
+            self.check_running()
+            self.check_loop()
+        if type(timeout) is not float or not timeout >= 0.0:  # a fast check of the usual values
+            check_seconds("timeout", timeout)
+        if self.tracer is not None and (traced := self.tracer.ask(ref, msg_factory)) is not None:
+            with traced:
+                return await self.ask(ref, traced, timeout, watch)
+        if method_calls.get() is not None:  # nothing that an ask causes may wait for the commit of the asking method
+            with leaving_methods_immediately():
+                return await self.ask(ref, msg_factory, timeout, watch)
+        await self.loop.checkpoint_if_cancelled()  # before the message is sent
+        now = self.clock()
+        slot = AskSlot(self, ref, timeout, now, watch)
+        try:
+            message = msg_factory(slot)
+            if deliver is None:
+                ref.tell(message)
+            else:
+                deliver(message, slot)
+        except BaseException:  # the caller gets the exception, and does not wait even if an actor has the reply ref
+            slot.abandon()
+            if not callable(msg_factory):
+                raise message_factory_error(msg_factory) from None
+            raise
+        slot.may_call = False
+        is_handled = slot.callee is not None and slot.callee.handle_directly(slot)
+        if not slot.closed:
+            # The heap gets only the timeout: a cancel scope of the caller ends the wait by itself.
+            self.asks.add(slot)  # also without a time-out, because the end of the system closes it
+            try:
+                await slot.park(message, is_handled=is_handled)
+            except BaseException:
+                slot.give_up()
+                raise
+        elif (turn := self._ask_turn).asks_left and now < turn.ends:
+            turn.asks_left -= 1
+        else:
+            await turn.start_next()
+        return slot.result()
+
+    def _check_plain_ref(self, ref: ActorRef[Any], watch: bool, idempotency_key: str | None) -> None:
+        """Refuse ``watch`` and ``idempotency_key`` in an ask of a ref without an actor, such as a reply ref."""
+        if not isinstance(ref, ActorRef):
+            raise UsageError(f"{ref!r:.200} is not an actor of the system {self.name}")
+        if watch:
+            raise UsageError(f"{ref!r} is the reply ref of an ask: no actor stands behind it that could be watched")
+        if idempotency_key is not None:
+            raise UsageError(f"{ref!r} is no durable actor, so it cannot remember an idempotency key")
+
+    def explain_delay(self, slot: ReplySlot) -> Delay | None:
+        return self._timeout_explainer.explain(slot)
+
+    # --- Events and counts --------------------------------------------------------------------------------------------
+
+    def publish(self, event_type: Callable[..., Event], *fields: object) -> None:
+        self.event_stream.publish(event_type, *fields)
+
+    def count_messages(self) -> MessageCounts:
+        """Count the messages to local actors. The call visits every running actor."""
+        cells = list(self._root.descendants())
+        return MessageCounts(
+            sent=self._retired_sent + self._dead_letters.sent + sum(cell.mailbox.sent for cell in cells),
+            handled=self._retired_handled + sum(cell.dispatcher.handled for cell in cells),
+            dead=self._dead_letters.sent,
+            queued=sum(cell.queued for cell in cells),
+        )
+
+    def tree(self) -> str:
+        """Draw the tree of running actors; see `ActorSystem.tree`."""
+        self.check_thread()
+        return "\n".join([self.name, *draw(self._root)])
+
+
+def _local(ref: ActorRef[Any]) -> LocalRef[Any]:
+    assert isinstance(ref, LocalRef)  # the cell passes its own ref
+    return ref

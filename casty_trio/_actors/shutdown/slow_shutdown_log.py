@@ -1,0 +1,42 @@
+"""Logs the actors that keep a system from stopping."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+import anyio
+
+from casty_trio._actors.actor_task import ActorTask
+from casty_trio._actors.cell import ActorCell
+from casty_trio._actors.diagnostics.watchdog import waiting_place
+from casty_trio._actors.supervision.children import Children
+from casty_trio._base.event_loop import current_time
+from casty_trio._base.logs import Log
+
+MAX_NAMED: Final = 10
+"""The maximum number of actors in one log line."""
+
+
+async def log_busy_actors(log: Log, top_level: Children[ActorCell[Any]]) -> None:
+    """Log which actors are still busy 1, 2, 4, ... seconds after all actors of a system were told to stop."""
+    started_at, next_log = current_time(), 1.0
+    while True:
+        await anyio.sleep_until(started_at + next_log)
+        passed = current_time() - started_at  # more than planned if a handler has blocked the loop
+        busy = list(busy_tasks(top_level))
+        if busy:
+            named = ", ".join(f"{task.name} {waiting_place(task)}" for task in busy[:MAX_NAMED])
+            more = f" and {len(busy) - MAX_NAMED} more" if len(busy) > MAX_NAMED else ""
+            log.warning("still busy %.0f s after the actors were told to stop: %s%s", passed, named, more)
+        next_log = 2 * passed
+
+
+def busy_tasks(top_level: Children[ActorCell[Any]]) -> Iterator[ActorTask]:
+    """Yield the tasks that delay a shutdown: those of stopping actors that still run a handler, hook or background task."""
+    for cell in top_level.descendants():
+        below = cell.children
+        if below is not None and below.closing and (below.cells or below.background_tasks()):
+            yield from below.background_tasks()
+        elif cell.task is not None and cell.stopping:
+            yield cell.task

@@ -1,0 +1,355 @@
+"""The children and background tasks of one actor, or the top-level actors of a system.
+
+A *supervisor task* holds the nursery of the children. It runs next to the actor, in the nursery of the actor and its
+siblings, and starts with the first spawn. So actors without children have no such task, and the tree of nurseries is the
+tree of actors. Spawning is synchronous: tasks that are started before the nursery is open wait for it. Children always end
+before their parent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, MutableMapping
+from contextvars import Context, copy_context
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
+from weakref import WeakKeyDictionary
+
+import anyio
+import msgspec
+
+from casty_trio._actors.actor_task import ActorTask
+from casty_trio._actors.supervision.life_cycle import ENDED
+from casty_trio._actors.supervision.signals import Signal, UndecidedFailure
+from casty_trio._base.event_loop import EventLoop, Nursery, StopScope, current_time, delay_ctrl_c, open_nursery
+from casty_trio._base.failure_guards import catch_task_failures
+from casty_trio._base.failures import flatten
+from casty_trio._base.refs.address import check_name
+from casty_trio._base.restart_strategies import RestartWindow, SupervisionStrategy
+from casty_trio.errors import NameInUseError, SystemClosedError
+
+if TYPE_CHECKING:
+    from casty_trio._actors.base_runtime import BaseRuntime
+    from casty_trio._actors.current_behavior import CurrentBehavior
+    from casty_trio._actors.metrics.actor_meter import ActorMeter
+    from casty_trio._actors.metrics.meters import TypeMeter
+    from casty_trio._actors.policy import ActorPolicy
+    from casty_trio._actors.supervision.life_cycle import LifeCycle
+    from casty_trio._base.refs.ref import ActorRef
+
+
+class Child(Protocol):
+    """The members of an `ActorCell` that its parent needs to start, supervise and stop it."""
+
+    name: str
+    runtime: BaseRuntime
+    life: LifeCycle
+    behavior: CurrentBehavior
+    policy: ActorPolicy
+    meter: ActorMeter
+    parent: Children[Any]
+    children: Children[Any] | None
+
+    @property
+    def path(self) -> str: ...
+    @property
+    def loop(self) -> EventLoop: ...
+    @property
+    def ref(self) -> ActorRef[Any]: ...
+    async def run(self) -> None: ...
+    def signal(self, signal: Signal) -> None: ...
+    def stop(self, grace: float) -> None: ...
+    def stop_by(self, stop_at: float) -> Children[Any] | None: ...
+
+
+C = TypeVar("C", bound=Child)
+
+
+def _guarded(cell: Child, run: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., Awaitable[None]]:
+    """Wrap an actor's task function so that it pauses whenever actors have used up their share of the event loop.
+
+    Returns ``run`` itself if the system has no such limit (`FairnessGate`).
+    """
+    gate = cell.runtime.gate
+    return run if gate is None else partial(gate.guard, run)
+
+
+class BackgroundTask(msgspec.Struct, eq=False):
+    """A task that an actor runs beside its handlers.
+
+    Attributes:
+        patience: for how many seconds a planned stop of the actor waits for this task; 0 if it does not.
+        started_at: when the task was started, in scheduler time.
+        scope: the cancel scope of the task.
+        task: the task, once it runs.
+    """
+
+    patience: float
+    started_at: float = msgspec.field(default_factory=current_time)
+    scope: StopScope = msgspec.field(default_factory=StopScope)
+    task: ActorTask | None = None
+
+
+@dataclass(eq=False, repr=False, slots=True)
+class Children(Generic[C]):
+    """The actors and background tasks of one parent. It names them, runs them in a nursery, and stops them.
+
+    Attributes:
+        path: the path of the parent; empty for the system.
+        _owner: the parent; None for the system, and for entities, whose failures never reach their parent.
+        _report_failure: reports the failure of a background task that was stopping already.
+        meter: the meter of the type to which the children belong; None for the system.
+        cells: the living children, by name.
+        context: the `contextvars` context in which all children run; None if each child copies the one of its spawner.
+        restart_windows: the restart counters of strategies that count the restarts of all their actors together.
+    """
+
+    path: str
+    _owner: C | None = None
+    _report_failure: Callable[[Exception], None] | None = None
+    meter: TypeMeter | None = None
+    cells: dict[str, C] = field(default_factory=lambda: {})
+    context: Context | None = None
+    restart_windows: MutableMapping[SupervisionStrategy, RestartWindow] = field(
+        init=False, default_factory=lambda: WeakKeyDictionary()
+    )
+    _tasks: dict[BackgroundTask, None] = field(default_factory=lambda: {})
+    _waiting: list[Callable[[Nursery], object]] = field(default_factory=lambda: [])
+    _unnamed: int = 0
+    _nursery: Nursery | None = None
+    _closing: anyio.Event = field(default_factory=anyio.Event)
+    _done: anyio.Event = field(default_factory=anyio.Event)
+
+    @property
+    def closing(self) -> bool:
+        """Whether the children have been requested to stop, or have ended. Then no child can be added."""
+        return self._closing.is_set()
+
+    def descendants(self) -> Iterator[C]:
+        """Yield all actors below the parent."""
+        # No recursion: trees may be deeper than Python's stack.
+        remaining: list[Children[C]] = [self]
+        while remaining:
+            for cell in list(remaining.pop().cells.values()):  # another thread may ask for the statistics
+                yield cell
+                if cell.children is not None:
+                    remaining.append(cell.children)
+
+    def background_tasks(self) -> list[ActorTask]:
+        """The running background tasks of the parent."""
+        return [each.task for each in self._tasks if each.task is not None]
+
+    def name_for(self, name: str | None) -> str:
+        """Check the name of a new child, or create one if it is None.
+
+        Raises:
+            NameInUseError: another child has the name, or it is reserved.
+            SystemClosedError: the parent is stopping.
+        """
+        if self._closing.is_set():
+            raise SystemClosedError(f"{self.path or 'the system'} is stopping: nothing can be spawned in it")
+        if name is None:
+            self._unnamed += 1
+            return f"${self._unnamed}"
+        if check_name(name).startswith("$"):
+            raise NameInUseError(f"{name!r}: names that start with $ are given by the system")
+        if name in self.cells:
+            is_stopping = self.cells[name].life.has_to_stop
+            remedy = "is still stopping: wait for its end" if is_stopping else "is alive: stop it first"
+            raise NameInUseError(f"{self.path}/{name} {remedy}, or use another name")
+        return name
+
+    @delay_ctrl_c
+    def add(self, cell: C) -> None:
+        """Start the task of a new child, and register its services."""
+        services = cell.behavior.blueprint.services
+        if services:
+            cell.runtime.check_services(cell.ref, cell.behavior.initial, services)
+        self._start(_guarded(cell, cell.run), name=cell.path)
+        self.cells[cell.name] = cell
+        cell.meter.count_running(1, is_hosted=cell.policy.is_hosted)
+        if services:
+            cell.runtime.offer_services(cell.ref, services)
+
+    def forget(self, cell: C) -> None:
+        """Remove a child that has ended; its name is free again."""
+        if self.cells.pop(cell.name, None) is not None:
+            cell.meter.count_running(-1, is_hosted=cell.policy.is_hosted)
+
+    def open_work(self, waited: float = 0.0) -> list[BackgroundTask]:
+        """Return the background tasks that still delay a passivation or move that has waited for ``waited`` seconds."""
+        return [task for task in self._tasks if task.patience > waited]
+
+    def contain(self, task: ActorTask | None) -> bool:
+        """Whether a task is a background task of the parent, or belongs to an actor below the parent."""
+        group: Children[C] | None = None if task is None else cast("Children[C]", task.group)
+        while group is not None and group is not self:
+            group = None if group._owner is None else group._owner.parent
+        return group is self
+
+    def does_open_work(self, task: ActorTask | None) -> bool:
+        """Whether a passivation or move of the parent would wait for ``task``.
+
+        It waits for the tasks of the parent's descendants, and for the parent's background tasks. It does not wait for a
+        task that the parent's setup has started with ``ctx.start_soon``.
+        """
+        own = None if task is None else next((each for each in self._tasks if each.task is task), None)
+        return self.contain(task) if own is None else own.patience > 0
+
+    @delay_ctrl_c
+    def start_task(self, run: Callable[[], Awaitable[object]], name: str, patience: float) -> BackgroundTask:
+        """Run a background task of the parent until the children stop. Its failure is handled as a failure of the parent.
+
+        ``patience`` is the number of seconds for which a passivation or move of the parent waits for the task.
+        """
+        if self._closing.is_set():
+            raise SystemClosedError(f"{self.path} is stopping: nothing can be started in it")
+        task = BackgroundTask(patience)
+        assert self._owner is not None  # only actors have background tasks
+        self._start(_guarded(self._owner, self._run_task), run, name, task, name=f"{self.path} ({name})")
+        self._tasks[task] = None
+        return task
+
+    def _start(self, run: Callable[..., Awaitable[object]], *args: object, name: str) -> None:
+        """Run a task in the nursery, or queue it until the nursery is open."""
+        context = copy_context() if self.context is None else self.context  # an empty one is false
+
+        def start(nursery: Nursery) -> None:
+            context.run(partial(nursery.start_soon, run, *args, name=name))
+
+        if self._nursery is None:  # `spawn` is synchronous, but the nursery opens only when its task has run
+            self._waiting.append(start)
+            return
+        try:
+            start(self._nursery)
+        except RuntimeError as error:  # the nursery was cancelled and has ended, but `supervise` has not continued yet
+            raise SystemClosedError(f"{self.path or 'the system'} is stopping: nothing can be started in it") from error
+
+    def escalate(self, failure: Exception) -> None:
+        """Pass the failure of a child to its nearest ancestor that has a supervision strategy.
+
+        The search also ends at an entity, a singleton or a broadcasted actor, even without a strategy. If it finds no such
+        ancestor, the ``async with`` block of the system raises ``failure``.
+        """
+        children = self
+        while (owner := children._owner) is not None and not owner.policy.stops_escalation:
+            if owner.behavior.blueprint.strategies and owner.life.state is not ENDED:
+                break
+            children = owner.parent
+        if children._owner is not None:
+            children._owner.signal(UndecidedFailure(failure))
+        elif children._nursery is not None:
+            children._nursery.start_soon(_raise, failure, name="an escalated failure")
+
+    def affected_siblings(self, failed: object, strategy: SupervisionStrategy) -> list[Child]:
+        """Return the siblings that a strategy, such as all-for-one, restarts or stops together with a failed child.
+
+        ``failed`` is the ref of that child.
+        """
+        if type(strategy).affected is SupervisionStrategy.affected:  # only the failed actor: do not look at all siblings
+            return []
+        group = [
+            each for each in self.cells.values() if each.ref is failed or strategy in each.behavior.blueprint.strategies
+        ]
+        place = next(index for index, each in enumerate(group) if each.ref is failed)
+        affected = strategy.affected(place, len(group))
+        return [each for index, each in enumerate(group) if index in affected and index != place]
+
+    def start_beside(self, other: Children[C]) -> None:
+        """Start the task that holds the nursery of these children.
+
+        It runs in the nursery of ``other``, the group to which the parent itself belongs.
+        """
+        other._start(other._supervise_within, self, name=f"{self.path} (supervisor)")
+
+    async def close(self, stop_at: float) -> None:
+        """Stop all children and wait for their end. Their handlers are cancelled at ``stop_at``, in scheduler time."""
+        self.tell_stop(stop_at)
+        try:
+            await self._done.wait()
+        except KeyboardInterrupt:  # a second Ctrl-C; it cancels nothing by itself
+            self.tell_stop(current_time())
+            raise
+        finally:  # the children were cancelled as well, if their parent was
+            if not self._done.is_set():
+                # The shield lets children end before the `post_stop` hooks of their parent, also after a cancellation (L10).
+                with anyio.CancelScope(shield=True):
+                    await self._done.wait()
+
+    def tell_stop(self, stop_at: float) -> None:
+        """Request all children to stop, cancel the background tasks, and accept no new ones. This does not wait.
+
+        Running handlers are cancelled at ``stop_at``, in scheduler time.
+        """
+        # No recursion: trees may be deeper than Python's stack.
+        remaining: list[Children[C]] = [self]
+        while remaining:
+            children = remaining.pop()
+            children._closing.set()
+            for task in list(children._tasks):
+                task.scope.cancel()
+            for cell in list(children.cells.values()):
+                below = cell.stop_by(stop_at)
+                if below is not None:
+                    remaining.append(below)
+
+    def _open(self, nursery: Nursery) -> None:
+        # A separate function, because local variables of the supervisor task would keep the last child alive.
+        self._nursery = nursery
+        for start in self._waiting:
+            start(nursery)
+        self._waiting.clear()
+
+    def _supervise_within(self, inner: Children[C]) -> Awaitable[None]:
+        assert self._nursery is not None  # it starts the task
+        return inner.supervise(self._nursery)
+
+    @delay_ctrl_c
+    async def supervise(self, outer: Nursery) -> None:
+        """Hold the nursery of the children open until `close`. ``outer`` is the nursery in which this task runs."""
+        raised: BaseException | None = None
+        try:
+            async with open_nursery() as nursery:
+                self._open(nursery)
+                try:
+                    await self._closing.wait()
+                except anyio.get_cancelled_exc_class():
+                    if nursery.cancel_scope.cancel_called:  # a child ends the system: its siblings may take long to end
+                        outer.cancel_scope.cancel()
+                    raise
+        except BaseExceptionGroup as group:
+            # A group per level would be nested too deeply: Trio and Python take nested groups apart by recursion, and Trio
+            # writes the `repr` of each into its reason to cancel.
+            raised = flatten(group, anyio.get_cancelled_exc_class())
+        finally:
+            self._nursery = None
+            self._closing.set()  # also after a cancellation: a new child would never run
+            self._done.set()
+        if raised is not None:
+            try:
+                raise raised
+            finally:
+                del raised  # a traceback refers to this frame: leave no cycle
+
+    async def _run_task(self, run: Callable[[], Awaitable[object]], name: str, task: BackgroundTask) -> None:
+        assert self._owner is not None  # only actors have background tasks
+        task.task = ActorTask(self._owner, self, name)
+        task.task.start_step()
+        try:
+            with catch_task_failures(self._task_failed), task.scope:
+                await run()
+        finally:
+            task.task.end()
+            del self._tasks[task]
+
+    def _task_failed(self, failure: Exception) -> None:
+        assert self._owner is not None  # only actors start background tasks
+        assert self._report_failure is not None
+        if self.closing:
+            self._report_failure(failure)
+        else:
+            self._owner.signal(UndecidedFailure(failure))
+
+
+async def _raise(failure: Exception) -> None:
+    raise failure

@@ -1,0 +1,42 @@
+"""Signals: the orders and failures that an actor handles before its messages.
+
+A signal is `STOPPED`, a `RestartOrder` or an `UndecidedFailure`. The last two are exceptions: the actor raises them in its
+loop, and so they take the same way as the failure of a handler.
+"""
+
+from __future__ import annotations
+
+from typing import TypeAlias
+
+from casty_trio._actors.behaviors.behavior import Instruction
+
+
+class RestartOrder(Exception):  # noqa: N818 - an order; an exception, because it has to leave the loop of the actor
+    """The order to restart after ``delay`` seconds, from the actor's own strategy or from the strategy of a sibling."""
+
+    def __init__(self, failure: Exception, delay: float) -> None:
+        super().__init__(failure)
+        self.failure = failure
+        self.delay = delay
+
+
+class UndecidedFailure(Exception):  # noqa: N818 - wraps a failure until a strategy has decided
+    """The failure of a child that escalates, or of a background task. The actor handles it as its own failure."""
+
+    def __init__(self, failure: Exception) -> None:
+        super().__init__(failure)
+        self.failure = failure
+
+
+class StoredMessageFailure(UndecidedFailure):
+    """Wraps the failure of a handler on a stored message. The restart does not count towards ``max_restarts``.
+
+    The attempts of a stored message have their own limit.
+    """
+
+
+class OverdueHandler(UndecidedFailure):
+    """The failure of a handler that was cancelled at its time limit."""
+
+
+Signal: TypeAlias = Instruction | RestartOrder | UndecidedFailure

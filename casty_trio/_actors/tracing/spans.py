@@ -1,0 +1,471 @@
+"""The spans of one system, by the messaging conventions of OpenTelemetry. Only `_actors.tracing.switch` imports this module.
+
+| Span | Parent | Time |
+| --- | --- | --- |
+| ``send`` | the current span of the sender | a tell, or an ask until its reply |
+| ``wait`` | ``send`` | from the sending, or from the time of a timer, until the handler starts |
+| ``load`` | ``send`` | the start of a durable actor, if the message has waited for it |
+| ``process`` | ``send`` | the handler. It is the current span there |
+| ``commit`` | ``process`` | from the end of the handler until its change is stored |
+| ``step`` | ``process`` of a workflow's start | one attempt of a step; see `_workflows.telemetry` |
+
+The sender puts its message into a `TracedMessage`, which all parts on the way treat as the message. `Dispatcher` opens it.
+``wait`` and ``load`` are recorded afterwards, so no span is open while a message waits, moves or is stored.
+
+A trace that is not sampled gets no spans. Its context still travels, so that the spans of handlers are not sampled either.
+The baggage of the sender is a part of that context. A handler starts with it, and with no other.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Coroutine, Generator, Mapping
+from contextlib import AbstractContextManager, contextmanager, suppress
+from types import CoroutineType
+from typing import Any, Final, NamedTuple, Protocol, cast
+
+from msgspec.structs import replace
+from opentelemetry import context as contexts, trace
+from opentelemetry.context import Context
+from opentelemetry.trace import Link, NonRecordingSpan, Span, SpanContext, SpanKind, StatusCode, TraceFlags, TraceState
+
+from casty_trio._actors.current_message import CurrentMessage
+from casty_trio._actors.supervision.signals import UndecidedFailure
+from casty_trio._actors.tracing.baggage import MAX_ENTRIES, encode_baggage, with_baggage
+from casty_trio._base.failures import describe_error, escaped
+from casty_trio._base.logs import Log, library_logger
+from casty_trio._base.refs.entity import ShardEnvelope
+from casty_trio._base.refs.keyed_message import KeyedMessage
+from casty_trio._base.refs.ref import Destination
+from casty_trio._base.refs.traced_message import LAST_TIME, MAX_BAGGAGE, TraceContext, TracedMessage
+from casty_trio._wire.serialization.types.type_names import wire_name
+from casty_trio.errors import ApplicationError
+
+MAX_CHAIN_DURATION: Final = 60.0
+"""The age of a trace, in seconds, from which a tell or a timer starts a new trace that links to it."""
+
+MAX_HOPS: Final = 32
+"""The number of messages in a chain after which a tell or a timer starts a new trace, with a link to the old one."""
+
+_CHAIN: Final = contexts.create_key("casty_trio.chain")
+"""The key under which the OpenTelemetry context of a handler has the `TraceContext` of its message."""
+
+_RECEIVED: Final = contexts.create_key("casty_trio.received")
+"""The key under which the OpenTelemetry context of a `Behaviors.task` has its message's span, and the context to restore."""
+
+_SILENT: Final = NonRecordingSpan(SpanContext(1, 1, is_remote=False))
+
+UNTRACED: Final = trace.set_span_in_context(_SILENT, Context({"suppress_instrumentation": True}))
+"""A context that suppresses instrumentation. Libraries that ignore its key get a parent span that is not sampled."""
+
+_STATE_KEY: Final = r"[a-z][a-z0-9_*/-]{0,255}|[a-z0-9][a-z0-9_*/-]{0,240}@[a-z][a-z0-9_*/-]{0,13}"
+_STATE_ENTRY: Final = re.compile("(" + _STATE_KEY + r")=([ -+\--<>-~]{0,255}[!-+\--<>-~])")
+
+Attributes = Mapping[str, str | int]
+
+log: Log = library_logger("actors")
+
+
+def new_tracer(provider: Any, wall_time: Callable[[], float], node_id: Callable[[], str]) -> Tracer | None:
+    """A tracer for a provider, by default the global one. None if the program has configured none."""
+    provider = trace.get_tracer_provider() if provider is None else provider
+    if isinstance(provider, trace.ProxyTracerProvider | trace.NoOpTracerProvider):
+        return None
+    return Tracer(provider.get_tracer("casty_trio"), wall_time, node_id)
+
+
+@contextmanager
+def current_context(context: Context) -> Generator[None]:
+    """Make a context the current one in the block."""
+    token = contexts.attach(context)
+    try:
+        yield
+    finally:
+        contexts.detach(token)
+
+
+class TracedActor(Protocol):
+    """The member of an `ActorCell` that spans describe."""
+
+    current: CurrentMessage
+
+
+class OpenSpan(NamedTuple):
+    """A span that has started, and has not ended yet.
+
+    Attributes:
+        context: the context in which it is the current span.
+    """
+
+    span: Span
+    context: Context
+    wall_time: Callable[[], float]
+
+    def end(self, error: BaseException | None = None) -> None:
+        """End the span. An error sets its status, unless it is an `ApplicationError`, which is a regular reply."""
+        if not self.span.is_recording():
+            return
+        error = error.failure if isinstance(error, UndecidedFailure) else error
+        now = _nanoseconds(self.wall_time())
+        if error is not None and not isinstance(error, ApplicationError):
+            self.span.set_attribute("error.type", type(error).__qualname__)
+            self.span.set_status(StatusCode.ERROR, describe_error(error))
+            if isinstance(error, Exception):
+                with suppress(Exception):  # its `__str__` may raise, and must not replace the failure
+                    self.span.record_exception(error, timestamp=now)
+        self.span.end(now)
+
+    def run(self, handler: Callable[..., Any], *arguments: object) -> Any:
+        """Call a handler with this span as the current one. The span ends with it, or with the coroutine that it returns."""
+        token = contexts.attach(self.context)
+        try:
+            result = handler(*arguments)
+        except BaseException as error:
+            self.end(error)
+            raise
+        finally:
+            contexts.detach(token)
+        return self._continue(result)
+
+    def _continue(self, result: Any) -> Any:
+        if isinstance(result, CoroutineType):
+            return self._await(cast("Coroutine[Any, Any, Any]", result))
+        self.end()
+        return result
+
+    async def _await(self, handler: Coroutine[Any, Any, Any]) -> Any:
+        token = contexts.attach(self.context)
+        try:
+            result = await handler
+        except BaseException as error:
+            self.end(error)
+            raise
+        finally:
+            contexts.detach(token)
+        return self._continue(result)
+
+    def enter_task(self) -> None:
+        """Make this span the current one in the function of ``Behaviors.task``, which has just received a message.
+
+        It stays current until `Tracer.leave_task`.
+        """
+        contexts.attach(contexts.set_value(_RECEIVED, (self.span, contexts.get_current()), self.context))
+
+
+class TracedAsk:
+    """Traces one ask. Called as its message factory, it starts the ``send`` span; as a context manager, it ends the span."""
+
+    def __init__(self, tracer: Tracer, ref: object, msg_factory: Callable[[Any], object]) -> None:
+        self._tracer = tracer
+        self._ref = ref
+        self._msg_factory = msg_factory
+        self._span: OpenSpan | None = None
+
+    def __call__(self, reply_to: object) -> object:
+        message, self._span = self._tracer.start_send(self._ref, self._msg_factory(reply_to), may_start_trace=True)
+        return message
+
+    def __enter__(self) -> TracedAsk:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if self._span is not None:
+            self._span.end(error)
+
+
+class Tracer:
+    """Creates the spans of one system, and the contexts of its messages.
+
+    Parameters:
+        tracer: the tracer of OpenTelemetry.
+        wall_time: returns the seconds since 1970.
+        node_id: returns the name of the system's node.
+    """
+
+    def __init__(self, tracer: trace.Tracer, wall_time: Callable[[], float], node_id: Callable[[], str]) -> None:
+        self._tracer = tracer
+        self._wall_time = wall_time
+        self._node_id = node_id
+        self._has_dropped_baggage = False
+
+    # --- Any work -----------------------------------------------------------------------------------------------------
+
+    def current(self, delay: float = 0.0) -> TraceContext | None:
+        """Return the current span and baggage in a form that can be sent or stored; None outside a trace.
+
+        ``delay`` is the number of seconds until the work is due, as for a timer. Its waiting time counts from then.
+        """
+        span = trace.get_current_span()
+        return self._context_of(span, delay) if _is_traced(span) else None
+
+    def continuing(self, stored: TraceContext | None) -> AbstractContextManager[None]:
+        """Return a context manager in which the stored span is the current one. With None, its block is in no trace."""
+        if stored is None:
+            return current_context(Context())
+        return current_context(trace.set_span_in_context(_span_of(stored), with_baggage(Context(), stored.baggage)))
+
+    @contextmanager
+    def span(self, name: str, cause: TraceContext | None = None, **attributes: str | int) -> Generator[None]:
+        """Run a block in a new child span of ``cause``, by default of the current span. Outside a trace, create no span."""
+        parent = trace.get_current_span() if cause is None else _span_of(cause)
+        if not _is_traced(parent):
+            yield
+            return
+        opened = self._start_or_link(name, SpanKind.INTERNAL, parent, attributes, cause, may_link=True)
+        try:
+            with current_context(opened.context):
+                yield
+        except BaseException as error:
+            opened.end(error)
+            raise
+        opened.end()
+
+    # --- Senders ------------------------------------------------------------------------------------------------------
+
+    def tell(self, ref: object, message: object) -> object:
+        """Record the ``send`` span of a tell. Returns the message with the trace context, or unchanged outside a trace."""
+        message, span = self.start_send(ref, message, may_start_trace=False)
+        if span is not None:
+            span.end()
+        return message
+
+    def ask(self, ref: object, msg_factory: Callable[[Any], object]) -> TracedAsk | None:
+        """Wrap the message factory of an ask so that it records a ``send`` span.
+
+        Returns None if the factory is wrapped already, or the recipient does not support traces.
+        """
+        is_needed = type(msg_factory) is not TracedAsk and callable(msg_factory) and getattr(ref, "_tracer", None)
+        return TracedAsk(self, ref, msg_factory) if is_needed else None
+
+    def start_send(self, ref: Any, message: object, *, may_start_trace: bool) -> tuple[object, OpenSpan | None]:
+        """Start a ``send`` span. Returns the message, with the trace context if it is traced, and the span or None.
+
+        Outside a trace, a new one starts only with ``may_start_trace``, and only for the call of an entity's method.
+        """
+        parent = trace.get_current_span()
+        is_traced = _is_traced(parent)
+        if not is_traced and (parent is _SILENT or not may_start_trace):
+            return message, None
+        content, entity_id = _content_of(message)
+        if not _is_call(content) and (not is_traced or _is_internal(content)):
+            return message, None
+        if is_traced and not _is_sampled(parent):
+            return _enclose(ref, message, self._context_of(parent)), None
+        destination: Destination = ref._destination
+        name, attributes = self._describe(replace(destination, entity_id=entity_id or destination.entity_id), content)
+        span = self._start(f"send {name}", SpanKind.PRODUCER, parent, _with_operation(attributes, "send"))
+        if span.get_span_context().is_valid:  # it is not if the SDK is switched off
+            message = _enclose(ref, message, self._context_of(span))
+        return message, OpenSpan(span, Context(), self._wall_time)
+
+    def carry(self, message: object, delay: float = 0.0, *, is_periodic: bool = False) -> Any:
+        """Return the message wrapped with the current trace context, or unchanged outside a trace. It creates no span.
+
+        Timers, task results, stashes and publications use it. ``delay`` is the number of seconds until the message is due.
+        With ``is_periodic``, each delivery starts a new trace that links to this one.
+        """
+        context, (content, _) = self.current(delay), _content_of(message)
+        if context is None or (_is_internal(content) and not _is_call(content)):
+            return message
+        return TracedMessage(replace(context, hops=MAX_HOPS) if is_periodic else context, message)
+
+    def _context_of(self, span: Span, delay: float = 0.0) -> TraceContext:
+        ids, now = span.get_span_context(), self._wall_time()
+        parent = _traceparent(ids)
+        state = ids.trace_state.to_header() if ids.trace_state else ""
+        cause = contexts.get_value(_CHAIN)
+        since, hops = now, 0
+        if (
+            isinstance(cause, TraceContext) and cause.parent[:35] == parent[:35]
+        ):  # the program may have started another trace
+            since, hops = cause.since, min(cause.hops + 1, MAX_HOPS)
+        due, baggage = min(now + max(delay, 0.0), LAST_TIME), encode_baggage(self._report_dropped_baggage)
+        return TraceContext(parent, state if len(state) <= 512 else "", due, since, hops, baggage)
+
+    def _report_dropped_baggage(self, name: str) -> None:
+        if not self._has_dropped_baggage:  # each message of a request has the same baggage
+            self._has_dropped_baggage = True
+            text = (
+                "%s: the baggage entry %r is dropped: keep baggage below %d entries and %d bytes. This is logged only once"
+            )
+            log.warning(text, self._node_id(), name, MAX_ENTRIES, MAX_BAGGAGE)
+
+    # --- Receivers ----------------------------------------------------------------------------------------------------
+
+    def start_handler(self, cell: TracedActor, cause: TraceContext) -> OpenSpan:
+        """Start the ``process`` span for the current message of an actor, and record its ``wait`` and ``load`` spans."""
+        current, parent = cell.current, _span_of(cause)
+        loaded, current.loaded = current.loaded, None
+        may_link = current.slot is None  # the caller of an ask still waits, so its trace has not ended
+        if not _is_traced(parent) or not (_is_sampled(parent) or (may_link and self._is_far(cause))):
+            return self._opened(parent, _context_after(cause))
+        name, attributes = self._describe_current(current)
+        processing = _with_operation(attributes, "process")
+        now = self._wall_time()
+        opened = self._start_or_link(f"process {name}", SpanKind.CONSUMER, parent, processing, cause, may_link=may_link)
+        if opened.span.is_recording():
+            is_new_trace = opened.span.get_span_context().trace_id != parent.get_span_context().trace_id
+            parent = opened.span if is_new_trace else parent
+            self._record(f"wait {name}", parent, attributes, opened.context, min(cause.due, now), now)
+            if loaded is not None and loaded[1] >= cause.due:
+                self._record(f"load {name}", parent, attributes, opened.context, *loaded)
+        return opened
+
+    def leave_task(self) -> None:
+        """Undo `OpenSpan.enter_task`: restore the trace context that a `Behaviors.task` had before its last message.
+
+        It does nothing if the span of that message is no longer the current span.
+        """
+        received = cast("tuple[Span, Context] | None", contexts.get_value(_RECEIVED))
+        if received is not None and received[0] is trace.get_current_span():
+            contexts.attach(received[1])
+
+    def start_commit(self, cell: TracedActor) -> OpenSpan | None:
+        """Start the ``commit`` span for the change of the current handler; None unless the handler is sampled."""
+        parent = trace.get_current_span()
+        if not _is_sampled(parent):
+            return None
+        name, attributes = self._describe_current(cell.current)
+        return OpenSpan(self._start(f"commit {name}", SpanKind.INTERNAL, parent, attributes), Context(), self._wall_time)
+
+    # --- Spans --------------------------------------------------------------------------------------------------------
+
+    def _is_far(self, cause: TraceContext) -> bool:
+        """Whether the chain of messages that has led to ``cause`` is too long or too old to continue its trace."""
+        return cause.hops >= MAX_HOPS or self._wall_time() - cause.since > MAX_CHAIN_DURATION
+
+    def _start_or_link(
+        self,
+        name: str,
+        kind: SpanKind,
+        parent: Span,
+        attributes: Attributes,
+        cause: TraceContext | None,
+        *,
+        may_link: bool,
+    ) -> OpenSpan:
+        """Start a child span of ``parent``, or a new trace that links to ``parent``.
+
+        ``cause`` is the trace context of the message. A new trace starts only with ``may_link``, and only if the chain of
+        messages has reached `MAX_HOPS` or `MAX_CHAIN_DURATION`.
+        """
+        base = _context_after(cause)  # the baggage continues in a new trace: a late timer still works for the same tenant
+        if cause is None or not (may_link and self._is_far(cause)):
+            return self._opened(self._start(name, kind, parent, attributes, base) if _is_sampled(parent) else parent, base)
+        links, now = [Link(parent.get_span_context())], self._wall_time()
+        span = self._tracer.start_span(name, base, kind, attributes, links, _nanoseconds(now))
+        chain = TraceContext(_traceparent(span.get_span_context()), "", now, now, 0)
+        return self._opened(span, contexts.set_value(_CHAIN, chain, base))
+
+    def _opened(self, span: Span, base: Context) -> OpenSpan:
+        return OpenSpan(span, trace.set_span_in_context(span, base), self._wall_time)
+
+    def _start(
+        self,
+        name: str,
+        kind: SpanKind,
+        parent: Span,
+        attributes: Attributes,
+        base: Context | None = None,
+        at: float | None = None,
+    ) -> Span:
+        """Start a span. Samplers and processors see the baggage of ``base``, by default that of the current context.
+
+        ``at`` is its start in seconds since 1970; now by default.
+        """
+        context, started_at = trace.set_span_in_context(parent, base), self._wall_time() if at is None else at
+        return self._tracer.start_span(name, context, kind, attributes, start_time=_nanoseconds(started_at))
+
+    def _record(
+        self, name: str, parent: Span, attributes: Attributes, base: Context, started_at: float, ended: float
+    ) -> None:
+        self._start(name, SpanKind.INTERNAL, parent, attributes, base, started_at).end(_nanoseconds(ended))
+
+    def _describe_current(self, current: CurrentMessage) -> tuple[str, Attributes]:
+        destination = current.ref._destination  # pyright: ignore[reportPrivateUsage] # hidden from programs only
+        return self._describe(destination, current.message)
+
+    def _describe(self, destination: Destination, message: Any) -> tuple[str, Attributes]:
+        """Return the name for a message's spans, such as ``Cart.add``, and their attributes. Ids are only in the latter."""
+        method: str = message.method if _is_call(message) else type(cast("object", message)).__name__
+        method = escaped(method, 100)
+        name = f"{destination.type}.{method}" if destination.type else method
+        attributes = {
+            "messaging.system": "casty_trio",
+            "messaging.destination.name": destination.type or method,
+            "casty_trio.method": method,
+            "casty_trio.node": self._node_id(),
+        }
+        if destination.entity_id:
+            attributes["casty_trio.entity.id"] = destination.entity_id
+        elif not destination.type:
+            attributes["casty_trio.actor.path"] = destination.path
+        return name, attributes
+
+
+def _nanoseconds(seconds: float) -> int:
+    return int(seconds * 1e9)
+
+
+def _with_operation(attributes: Attributes, operation: str) -> Attributes:
+    return {**attributes, "messaging.operation.name": operation, "messaging.operation.type": operation}
+
+
+def _traceparent(ids: SpanContext) -> str:
+    return f"00-{ids.trace_id:032x}-{ids.span_id:016x}-{ids.trace_flags:02x}"
+
+
+def _context_after(cause: TraceContext | None) -> Context:
+    """The OpenTelemetry context with the baggage of a message, without a span; the current context for None."""
+    return contexts.get_current() if cause is None else with_baggage(Context({_CHAIN: cause}), cause.baggage)
+
+
+def _is_traced(span: Span) -> bool:
+    return span is not _SILENT and span.get_span_context().is_valid
+
+
+def _is_sampled(span: Span) -> bool:
+    return span.get_span_context().trace_flags.sampled
+
+
+def _span_of(context: TraceContext) -> Span:
+    """Rebuild the remote span from a `TraceContext`. It drops malformed ``tracestate`` entries, which would be logged."""
+    _, trace_id, span_id, flags = context.parent.split("-")
+    state = None
+    if context.state:
+        entries = filter(None, map(_STATE_ENTRY.fullmatch, context.state.split(",")[:32]))
+        state = TraceState(list({entry[1]: entry[2] for entry in entries}.items()))
+    return NonRecordingSpan(SpanContext(int(trace_id, 16), int(span_id, 16), True, TraceFlags(int(flags, 16)), state))
+
+
+def _is_call(message: object) -> bool:
+    """Whether a message is the call of an entity's method."""
+    return _is_internal(message) and wire_name(type(message)) == "casty_trio.Call"
+
+
+def _is_internal(message: object) -> bool:
+    """Whether a message is one of the library: an event, a query, an envelope, or one that is only forwarded."""
+    return type(message).__module__.startswith("casty_trio.")
+
+
+def _content_of(message: Any) -> tuple[object, str]:
+    """Unwrap a message from its `ShardEnvelope` and `KeyedMessage`. Returns it, and the entity id or an empty string."""
+    entity_id: object = ""
+    if isinstance(message, ShardEnvelope):
+        entity_id, message = message.entity_id, cast("ShardEnvelope[object]", message).message
+    return message.message if isinstance(message, KeyedMessage) else message, entity_id if isinstance(entity_id, str) else ""
+
+
+def _enclose(ref: object, message: Any, context: TraceContext) -> Any:
+    """Return ``message`` with the trace context attached, as a `TracedMessage`.
+
+    For a `KeyedMessage`, only the content is wrapped, so that the key stays readable. The same applies to a `ShardEnvelope`
+    that goes to the ref of a sharded type, or that contains a `KeyedMessage`.
+    """
+    if isinstance(message, KeyedMessage):
+        return KeyedMessage(message.key, TracedMessage(context, message.message))
+    if isinstance(message, ShardEnvelope):
+        content: object = cast("ShardEnvelope[object]", message).message
+        if isinstance(content, KeyedMessage) or hasattr(ref, "shard_type"):
+            return ShardEnvelope(message.entity_id, _enclose(ref, content, context))
+    return TracedMessage(context, message)

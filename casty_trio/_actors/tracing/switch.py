@@ -1,0 +1,75 @@
+"""Switches traces on, and keeps the library out of the traces of others. `_actors.tracing.spans` creates the spans.
+
+Nothing here imports OpenTelemetry before the program has done so: until then, there is neither a provider nor a span.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from contextvars import Context
+from typing import TYPE_CHECKING
+
+from casty_trio._base.refs.traced_message import running_tracers
+
+if TYPE_CHECKING:
+    from casty_trio._actors.tracing.spans import Tracer
+    from casty_trio._base.env import Env
+    from casty_trio._base.settings import TraceSettings
+
+
+def _is_imported() -> bool:
+    return sys.modules.get("opentelemetry.trace") is not None
+
+
+@contextmanager
+def open_tracer(settings: TraceSettings, env: Env, node_id: Callable[[], str]) -> Generator[Tracer | None]:
+    """The tracer of a system during its block; None if it makes no traces.
+
+    A simulation ignores the global provider, because a run has to depend on its seed alone.
+    """
+    tracer = None
+    if settings.enabled and _is_imported() and (settings.provider is not None or not env.has_virtual_time):
+        from casty_trio._actors.tracing.spans import new_tracer
+
+        tracer = new_tracer(settings.provider, env.wall_time, node_id)
+    if tracer is None:
+        yield None
+        return
+    running_tracers.append(tracer)
+    try:
+        yield tracer
+    finally:
+        running_tracers.remove(tracer)
+
+
+def leave_trace() -> None:
+    """Let the current task forget the span that it has inherited from the code that started it."""
+    if _is_imported():
+        from opentelemetry import context
+
+        if context.get_current():
+            context.attach(context.Context())
+
+
+def copy_trace() -> Context:
+    """Return new context variables, which have only the current span and baggage."""
+    copy = Context()
+    if _is_imported():
+        from opentelemetry import context
+
+        copy.run(context.attach, context.get_current())
+    return copy
+
+
+@contextmanager
+def untraced() -> Generator[None]:
+    """Let instrumented libraries, such as database drivers, record nothing in the block and in the tasks that it starts."""
+    if not _is_imported():
+        yield
+        return
+    from casty_trio._actors.tracing.spans import UNTRACED, current_context
+
+    with current_context(UNTRACED):
+        yield

@@ -1,0 +1,323 @@
+"""The `EventLoop` for asyncio and uvloop. Cancel scopes and task groups come from anyio."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import math
+import sys
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager
+from contextvars import Context, copy_context
+from functools import partial
+from types import FrameType, TracebackType
+from typing import Any, Protocol, Self, TypeVarTuple, cast
+
+import anyio
+from anyio.abc import TaskGroup
+from sniffio import current_async_library_cvar
+
+from casty_trio._base.event_loop.interface import EventLoop, LoopName, Parking, WrappedCoroutine, module_of
+
+Ts = TypeVarTuple("Ts")
+
+
+class ParkedFuture(asyncio.Future[None]):
+    """A future for one waiting task, which calls ``on_cancel`` at the moment of its cancellation, as Trio's waits do.
+
+    It schedules its task first, and is marked as done afterwards. A usual future does the reverse, and so never wakes the
+    task if the scheduling raises a `RecursionError`.
+    """
+
+    on_cancel: Callable[[], object] | None = None
+    _waiter: tuple[Callable[[Any], object], Context | None] | None = None
+
+    def add_done_callback(self, callback: Callable[[Self], object], /, *, context: Context | None = None) -> None:
+        self._waiter = callback, context
+
+    def schedule_task(self) -> None:
+        if self._waiter is not None:
+            self.get_loop().call_soon(self._waiter[0], self, context=self._waiter[1])
+            self._waiter = None
+
+    def cancel(self, msg: object = None) -> bool:
+        self.schedule_task()
+        is_cancelled = super().cancel(msg)
+        if is_cancelled and self.on_cancel is not None:
+            self.on_cancel()
+        return is_cancelled
+
+
+class AsyncioParking(Parking):
+    __slots__ = ("_future",)
+
+    def __init__(self) -> None:
+        self._future: ParkedFuture | None = None
+
+    @property
+    def is_parked(self) -> bool:
+        return self._future is not None
+
+    def park(self, on_cancel: Callable[[], object] | None = None) -> Awaitable[object]:
+        self._future = future = ParkedFuture()
+        future.on_cancel = partial(self._leave, on_cancel)
+        return future
+
+    def unpark(self) -> bool:
+        future = self._future
+        if future is None:
+            return False
+        future.schedule_task()
+        future.set_result(None)
+        self._future = future.on_cancel = None
+        return True
+
+    def _leave(self, on_cancel: Callable[[], object] | None) -> None:
+        self._future = None
+        if on_cancel is not None:
+            on_cancel()
+
+
+@contextmanager
+def postpone_cancel_if(has_succeeded: Callable[[], bool]) -> Generator[None]:
+    """Suppress an asyncio cancellation of the block if ``has_succeeded()``, so that a completed operation is not lost.
+
+    The task is cancelled at its next ``await`` instead, as on Trio. The cancellation of an ``asyncio.timeout`` is dropped if
+    the task leaves that timeout's block first.
+
+    Put a checkpoint before the block. Otherwise, a loop whose operations always succeed might never be cancelled.
+    """
+    try:
+        yield
+    except asyncio.CancelledError as cancellation:
+        if not has_succeeded():
+            raise
+        task = cast("asyncio.Task[Any]", asyncio.current_task())
+        task.get_loop().call_soon(_cancel_again, task, task.cancelling(), *cancellation.args[:1])
+
+
+def _cancel_again(task: asyncio.Task[Any], requests: int, message: object = None) -> None:
+    if task.cancelling() >= requests and task.cancel(message):
+        task.uncancel()  # it is still one request
+
+
+class DelayedWakeUp(asyncio.Future[None]):
+    """A future that keeps a task waiting although it was ready to run; see `EventLoop.suspend`.
+
+    It claims to be done, so that no cancellation ends this wait early.
+    """
+
+    def done(self) -> bool:
+        return True
+
+    def cancel(self, msg: object = None) -> bool:
+        return False  # the task raises the cancellation when it continues
+
+
+class ThrowObserver(Protocol):
+    """An object that is called in a task before the task continues with an exception, such as a cancellation."""
+
+    def on_throw(self) -> None: ...
+
+
+class NurseryTask(WrappedCoroutine):
+    """Wraps the coroutine of a task in an `AsyncioNursery`, to track its parent and context variables as Trio does.
+
+    Attributes:
+        context: the context variables with which each step runs. ``Task.get_context`` needs Python 3.12.
+        parent: the task that has opened the nursery.
+        depth: the number of nurseries around the task.
+        throw_observer: the innermost block of `allow_clean_up` that the task is in.
+        may_clean_up: whether such blocks have an effect.
+    """
+
+    __slots__ = ("_has_started", "context", "depth", "may_clean_up", "parent", "throw_observer")
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], parent: asyncio.Task[Any], depth: int) -> None:
+        super().__init__(coroutine)
+        self.context: Context = copy_context()
+        self.parent: asyncio.Task[Any] = parent
+        self.depth: int = depth
+        self.throw_observer: ThrowObserver | None = None
+        self.may_clean_up: bool = True
+        self._has_started = False
+
+    def send(self, value: object, /) -> Any:
+        if not self._has_started:
+            self._has_started = True
+            task = cast("asyncio.Task[Any]", asyncio.current_task())
+            _nursery_tasks[task] = self
+            task.add_done_callback(_nursery_tasks.pop)
+        try:
+            return self.context.run(self._coroutine.send, value)
+        except (KeyboardInterrupt, SystemExit) as error:
+            raise _keep_in_loop(error) from None
+
+    def throw(self, *error: Any) -> Any:
+        if self.throw_observer is not None:
+            self.throw_observer.on_throw()
+        try:
+            return self.context.run(self._coroutine.throw, *error)
+        except (KeyboardInterrupt, SystemExit) as raised:
+            raise _keep_in_loop(raised) from None
+        finally:
+            del error  # its traceback refers to this frame: leave no cycle
+
+
+def _keep_in_loop(error: BaseException) -> BaseException:
+    """Wrap a `KeyboardInterrupt` or `SystemExit` in a group, which unwinds the nurseries instead of stopping the loop."""
+    return BaseExceptionGroup("a task ends the program", [error])
+
+
+_nursery_tasks: dict[object, NurseryTask] = {}
+"""The running tasks of all nurseries."""
+
+awaited_tasks: dict[object, tuple[asyncio.Task[Any], Callable[[], None]]] = {}
+"""Maps each task that waits in `IsolatedTask.run` to the task that it awaits, and a function that ends its clean-up."""
+
+
+def nursery_task_of(task: object) -> NurseryTask | None:
+    """Return the wrapper that has an asyncio task's parent and context; None unless it runs in an `AsyncioNursery`."""
+    return _nursery_tasks.get(task)
+
+
+def task_context() -> Context:
+    """Copy the context variables, and mark asyncio as the running library: anyio cannot detect that in a callback."""
+    context = copy_context()
+    context.run(current_async_library_cvar.set, "asyncio")
+    return context
+
+
+RELAY_DEPTH = 32
+"""Every this many levels of nested nurseries, `_relay_cancellation` splits the chain of cancel scopes.
+
+anyio follows that chain recursively, and would exceed the recursion limit in a deep tree.
+"""
+
+
+async def _relay_cancellation(run: Callable[[], Awaitable[object]]) -> None:
+    """Run a function in a shielded scope, which another task cancels when the scopes around it are cancelled.
+
+    This splits a deep chain of cancel scopes, which anyio would follow until it exceeds the recursion limit.
+    """
+    shielded = anyio.CancelScope(shield=True)
+    failures: list[BaseException] = []
+
+    async def relay() -> None:
+        try:
+            await anyio.sleep_forever()
+        finally:
+            shielded.cancel()
+
+    async with anyio.create_task_group() as group:
+        group.start_soon(relay)
+        try:
+            with shielded:
+                await run()
+        except BaseException as failure:  # noqa: BLE001 - raised below, without the group around it
+            failures.append(failure)
+        group.cancel_scope.cancel()
+    if failures:
+        raise failures.pop()
+
+
+class AsyncioNursery(AbstractAsyncContextManager["AsyncioNursery"]):
+    """A `Nursery` around a task group of anyio."""
+
+    def __init__(self) -> None:
+        self._group: TaskGroup = anyio.create_task_group()
+        self.cancel_scope: anyio.CancelScope = self._group.cancel_scope
+
+    async def __aenter__(self) -> Self:
+        self._parent = cast("asyncio.Task[Any]", asyncio.current_task())
+        outer = _nursery_tasks.get(self._parent)
+        self._depth = 1 if outer is None else outer.depth + 1
+        await self._group.__aenter__()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool:
+        try:
+            return await self._group.__aexit__(kind, error, traceback)
+        finally:
+            del error, traceback  # the traceback refers to this frame: leave no cycle
+
+    def start_soon(self, run: Callable[[*Ts], Awaitable[object]], /, *args: *Ts, name: object = None) -> None:
+        work = run(*args) if self._depth % RELAY_DEPTH else _relay_cancellation(partial(run, *args))
+        coroutine = NurseryTask(cast("Coroutine[Any, Any, object]", work), self._parent, self._depth)
+        context = task_context() if asyncio.current_task() is None else None
+        self._group.create_task(coroutine, name=name or getattr(run, "__qualname__", "task"), context=context)
+
+
+class AsyncioLoop(EventLoop):
+    __slots__ = ("_loop", "checkpoint", "checkpoint_if_cancelled", "clock", "new_parking")
+    name: LoopName = "asyncio"
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self.clock: Callable[[], float] = self._loop.time
+        self.checkpoint: Callable[[], Awaitable[None]] = partial(asyncio.sleep, 0)
+        self.checkpoint_if_cancelled: Callable[[], Awaitable[None]] = anyio.lowlevel.checkpoint_if_cancelled
+        self.new_parking: Callable[[], Parking] = AsyncioParking
+
+    def is_running(self) -> bool:
+        return self._loop.is_running()
+
+    def call_from_thread(self, function: Callable[[*Ts], object], *args: *Ts) -> None:
+        self._loop.call_soon_threadsafe(function, *args, context=task_context())
+
+    def suspend(self) -> tuple[object, Callable[[], object]]:
+        future = DelayedWakeUp()
+        return next(future.__await__()), partial(future.set_result, None)
+
+    def current_task(self) -> asyncio.Task[Any] | None:
+        try:
+            return asyncio.current_task()
+        except RuntimeError:  # another thread
+            return None
+
+    def effective_deadline(self) -> float:
+        return anyio.current_effective_deadline()
+
+    def is_cancelled(self) -> bool:
+        task = asyncio.current_task()
+        return task is not None and (task.cancelling() > 0 or self.effective_deadline() == -math.inf)
+
+    def uncancel(self) -> None:
+        task = asyncio.current_task()
+        known = _nursery_tasks.get(task)
+        if task is None or known is None or known.parent.cancelling():
+            return
+        while task.cancelling() and self.effective_deadline() > -math.inf:
+            task.uncancel()
+
+    def may_run_within(self, outer: object) -> bool:
+        task: object = self.current_task()
+        if task not in _nursery_tasks:
+            return task is not None
+        while task is not outer and task in _nursery_tasks:
+            task = _nursery_tasks[task].parent
+        return task is outer
+
+    def context_of(self, task: asyncio.Task[Any]) -> Context | None:
+        if (known := _nursery_tasks.get(task)) is not None:
+            return known.context
+        if sys.version_info >= (3, 12):
+            return task.get_context()
+        return next((each for each in gc.get_referents(task) if isinstance(each, Context)), None)
+
+    def waiting_frames(self, task: asyncio.Task[Any]) -> Iterator[tuple[FrameType, int]]:
+        awaited: Any = task.get_coro()
+        while (frame := getattr(awaited, "cr_frame", None) or getattr(awaited, "gi_frame", None)) is not None:
+            yield frame, frame.f_lineno
+            awaited = getattr(awaited, "cr_await", None) or getattr(awaited, "gi_yieldfrom", None)
+        if task in awaited_tasks:
+            yield from self.waiting_frames(awaited_tasks[task][0])
+
+    def task_of_stack(self, frame: FrameType) -> asyncio.Task[Any] | None:
+        return asyncio.current_task(self._loop)
+
+    def is_idle(self, frame: FrameType) -> bool:
+        is_in_loop = module_of(frame).partition(".")[0] in {"selectors", "asyncio", "uvloop"}
+        return is_in_loop and asyncio.current_task(self._loop) is None

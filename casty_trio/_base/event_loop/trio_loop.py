@@ -1,0 +1,112 @@
+"""The `EventLoop` for Trio."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Iterator
+from contextvars import Context
+from functools import partial
+from types import FrameType
+from typing import Any, TypeVarTuple
+
+import trio
+from trio.lowlevel import Abort, Task, current_task, enable_ki_protection, in_trio_task, reschedule, wait_task_rescheduled
+
+from casty_trio._base.event_loop.interface import EventLoop, LoopName, Parking, module_of
+
+Ts = TypeVarTuple("Ts")
+
+
+class TrioParking(Parking):
+    __slots__ = ("_on_cancel", "_task")
+
+    def __init__(self) -> None:
+        self._task: Task | None = None
+        self._on_cancel: Callable[[], object] | None = None
+
+    @property
+    def is_parked(self) -> bool:
+        return self._task is not None
+
+    def park(self, on_cancel: Callable[[], object] | None = None) -> Awaitable[object]:
+        self._task, self._on_cancel = current_task(), on_cancel
+        return wait_task_rescheduled(self._abort)  # noqa: ASYNC105 - the caller awaits it
+
+    @enable_ki_protection
+    def unpark(self) -> bool:
+        if self._task is None:
+            return False
+        reschedule(self._task)  # first, because it raises near the recursion limit
+        self._task = self._on_cancel = None
+        return True
+
+    def _abort(self, _: object) -> Abort:
+        on_cancel, self._task, self._on_cancel = self._on_cancel, None, None
+        if on_cancel is not None:
+            on_cancel()
+        return Abort.SUCCEEDED
+
+
+class TrioLoop(EventLoop):
+    __slots__ = ("_root", "_token", "checkpoint", "checkpoint_if_cancelled", "clock", "new_parking")
+    name: LoopName = "trio"
+
+    def __init__(self) -> None:
+        self.clock: Callable[[], float] = trio.lowlevel.current_clock().current_time
+        self.checkpoint: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        self.checkpoint_if_cancelled: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint_if_cancelled
+        self.new_parking: Callable[[], Parking] = TrioParking
+        self._token = trio.lowlevel.current_trio_token()
+        self._root: Any = trio.lowlevel.current_root_task()
+
+    def is_running(self) -> bool:
+        return self._root.coro.cr_frame is not None  # Trio runs until this task ends
+
+    def call_from_thread(self, function: Callable[[*Ts], object], *args: *Ts) -> None:
+        self._token.run_sync_soon(function, *args)
+
+    def suspend(self) -> tuple[object, Callable[[], object]]:
+        wait = wait_task_rescheduled(lambda _: Abort.FAILED)  # noqa: ASYNC105 - the caller yields for it
+        return wait.send(None), partial(reschedule, current_task())
+
+    def current_task(self) -> Task | None:
+        return current_task() if in_trio_task() else None
+
+    def effective_deadline(self) -> float:
+        try:
+            return trio.current_effective_deadline()
+        except RecursionError:  # about a thousand nested scopes, of which none is cancelled
+            return math.inf
+
+    def is_cancelled(self) -> bool:
+        return self.effective_deadline() == -math.inf
+
+    def uncancel(self) -> None:
+        """Do nothing, because Trio has only cancel scopes."""
+
+    def may_run_within(self, outer: Task) -> bool:
+        task = self.current_task()
+        while task is not None and task is not outer:
+            task = None if task.parent_nursery is None else task.parent_nursery.parent_task
+        return task is outer
+
+    def context_of(self, task: Task) -> Context:
+        return task.context
+
+    def waiting_frames(self, task: Task) -> Iterator[tuple[FrameType, int]]:
+        inner = [task]
+        while inner:
+            yield from inner[0].iter_await_frames()
+            inner = [child for nursery in inner[0].child_nurseries for child in nursery.child_tasks]
+
+    def task_of_stack(self, frame: FrameType) -> Task | None:
+        outer: FrameType | None = frame
+        while outer is not None:
+            task = outer.f_locals.get("task") if module_of(outer).startswith("trio.") else None
+            if isinstance(task, Task) and getattr(task.coro, "cr_running", False):
+                return task
+            outer = outer.f_back
+        return None
+
+    def is_idle(self, frame: FrameType) -> bool:
+        return frame.f_code.co_name == "get_events" and module_of(frame).startswith("trio.")

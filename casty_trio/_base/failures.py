@@ -1,0 +1,237 @@
+"""Exceptions that leave an actor, or the ``async with`` block of a system or client.
+
+An exception of the user's own body leaves the block unchanged, and other failures become notes on it. A group that contains
+one error is unwrapped, unless the error is a cancellation.
+
+The class of cancellations is an argument everywhere, because Trio and asyncio have different ones. Python takes nested
+groups apart by recursion, and actors can be nested deeply. So these functions use no recursion.
+"""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio.errors import (
+    ActorStoppedError,
+    AskError,
+    CircularAskError,
+    RequestRefusedError,
+    SelfAskError,
+    SettingsError,
+    SystemClosedError,
+    UnknownActorError,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from contextlib import AbstractAsyncContextManager
+
+
+class ShardMovedError(AskError):
+    """A node returns an unhandled ask because its shard has moved. The sending node then routes the ask again."""
+
+
+class ClosedDuringAskError(SystemClosedError):
+    """A client has ended while an ask waited for its reply. So the message may have been handled."""
+
+
+class UnstorableIdError(SettingsError):
+    """The store cannot keep the id of an entity, or an idempotency key. It may come from a user, so it is no bug."""
+
+
+def describe_error(error: BaseException) -> str:
+    """Return the type and message of an exception in one line. The result can be encoded as UTF-8.
+
+    For a group, the first three exceptions in it follow: the message of a nursery's group does not name the cause.
+    """
+    errors = [error]
+    if isinstance(error, BaseExceptionGroup):
+        errors += islice(leaf_errors(cast("BaseException", error)), 3)
+    descriptions = [traceback.format_exception_only(each)[0].encode(errors="backslashreplace").decode() for each in errors]
+    first, *others = [" ".join(filter(None, map(str.strip, text.splitlines()))) for text in descriptions]
+    return f"{first}: {'; '.join(others)}" if others else first
+
+
+def escaped(text: str, limit: int = 200) -> str:
+    """Make a string from a peer safe for errors and logs: printable ASCII, cut after ``limit`` characters.
+
+    Examples:
+        >>> escaped("no\\nway")
+        'no\\\\nway'
+    """
+    short = text[:limit].encode("unicode_escape").decode("ascii")
+    return short if len(text) <= limit and len(short) <= limit else short[:limit] + "..."
+
+
+def shortened(text: str, limit: int = 300) -> str:
+    """Cut a string after ``limit`` characters. The result can be encoded as UTF-8.
+
+    Examples:
+        >>> shortened("too long", 3)
+        'too...'
+    """
+    short = text if len(text) <= limit else text[:limit] + "..."
+    return short if short.isascii() else short.encode(errors="backslashreplace").decode()
+
+
+def add_note(error: BaseException, note: str) -> None:
+    """Add a note to an exception if its class allows it: a frozen dataclass does not."""
+    with suppress(Exception):
+        error.add_note(note)
+
+
+def circular_ask_error(paths: list[str]) -> CircularAskError:
+    """Create the error for actors whose asks wait for each other. ``paths`` is the cycle, and ends with its first path."""
+    if len(paths) == 2:
+        return SelfAskError(
+            f"{paths[0]} asks itself: it would wait for a handler that cannot run before the wait is over. In the method of "
+            "an entity, await the method of self instead"
+        )
+    return CircularAskError(
+        f"asks in a circle: {' -> '.join(paths)}: each of these actors waits for the reply of the next. Reply without "
+        "asking back, or ask in a task of ctx.start_soon(...), for which the handler does not wait. In the method of an "
+        "entity, use self.ctx.tell(...)"
+    )
+
+
+def no_actor_error(place: str, path: str, incarnation: int) -> AskError:
+    """Create the error for an ask that finds no actor at ``path``. ``place`` names the node or client in the message.
+
+    If the ref has an ``incarnation`` other than 0, the actor has existed, and the error is an `ActorStoppedError`.
+    Otherwise, it is an `UnknownActorError`.
+    """
+    if incarnation:
+        return ActorStoppedError(f"{escaped(path)} of {place} has ended")
+    return UnknownActorError(f"{place} has no such actor at {escaped(path)}")
+
+
+def unhandled_error(path: str) -> RequestRefusedError:
+    """Create the error for an ask whose handler has returned `Behaviors.unhandled()`."""
+    return RequestRefusedError(f"{path} does not handle the message: its handler has returned unhandled()")
+
+
+ENDING: Final[set[type[BaseException]]] = {KeyboardInterrupt, SystemExit, GeneratorExit}
+"""Exceptions that end the program and not only an actor. The pytest plugin adds those that end a test."""
+
+
+def has_cancellation(error: BaseException | None, cancelled: type[BaseException]) -> bool:
+    """Whether an exception is a cancellation, or a group that contains one.
+
+    ``cancelled`` is the class of cancellations in the running event loop.
+    """
+    return any(isinstance(each, cancelled) for each in leaf_errors(error))
+
+
+def ends_program(error: BaseException) -> bool:
+    """Whether an exception is or contains one that ends the whole program, such as `KeyboardInterrupt`; see `ENDING`."""
+    return any(isinstance(each, tuple(ENDING)) for each in leaf_errors(error))
+
+
+def leaf_errors(error: BaseException | None) -> Iterator[BaseException]:
+    """Iterate over the exceptions in a group that are not groups, in order."""
+    todo = [] if error is None else [error]
+    while todo:
+        error = todo.pop()
+        if isinstance(error, BaseExceptionGroup):
+            todo.extend(reversed(cast("BaseExceptionGroup[BaseException]", error).exceptions))
+        else:
+            yield error
+
+
+def flatten(error: BaseException, cancelled: type[BaseException]) -> BaseException:
+    """Flatten nested groups, and keep one cancellation at most. A single exception is returned without a group."""
+    found = list(leaf_errors(error))
+    cancellations = [each for each in found if isinstance(each, cancelled)]
+    rest = [each for each in found if not isinstance(each, cancelled)] + cancellations[:1]
+    return rest[0] if len(rest) == 1 else BaseExceptionGroup("together", rest)
+
+
+def unwrap_group(error: BaseException, cancelled: type[BaseException]) -> BaseException:
+    """Return the only error in nested groups, if it is not a cancellation; otherwise the exception itself."""
+    leaves = list(leaf_errors(error))
+    return leaves[0] if len(leaves) == 1 and not isinstance(leaves[0], cancelled) else error
+
+
+def _notes(error: BaseException) -> str:
+    """The notes of all errors, in brackets. They contain the paths of the actors that escalated."""
+    notes = [note for leaf in leaf_errors(error) for note in getattr(leaf, "__notes__", ()) if isinstance(note, str)]
+    return f" ({'; '.join(notes)})" if notes else ""
+
+
+def combine_errors(body: BaseException, stopping: BaseException | None, cancelled: type[BaseException]) -> BaseException:
+    """Return the exception to raise if an ``async with`` body has raised ``body``, and the shutdown ``stopping``.
+
+    A real error wins over a cancellation, whose class is ``cancelled``. Two real errors become a group.
+    """
+    if stopping is None or isinstance(stopping, cancelled):
+        return body
+    if isinstance(body, cancelled):
+        return stopping
+    return BaseExceptionGroup("the body, and the end of the block", [body, stopping])
+
+
+async def exit_nursery(
+    manager: AbstractAsyncContextManager[Any],
+    body: BaseException | None,
+    stopping: BaseException | None,
+    cancelled: type[BaseException],
+) -> bool:
+    """Exit the nursery behind an ``async with`` block of the library, and decide which exception leaves the block.
+
+    If ``body`` is a cancellation, it is passed to the nursery, which may catch it. Any other ``body`` leaves the block as it
+    is, without a group around it. Only an exception that ends the program, such as `KeyboardInterrupt`, replaces it.
+
+    Parameters:
+        manager: context manager of the nursery, already entered.
+        body: exception of the user's body, if any.
+        stopping: exception that was raised while the block was stopping, if any.
+        cancelled: class of cancellations in the running event loop.
+
+    Returns:
+        The return value for ``__aexit__``.
+    """
+    body_failed = body is not None and not has_cancellation(body, cancelled)
+    passed = stopping if body_failed or body is None else combine_errors(body, stopping, cancelled)
+    try:
+        absorbed = await manager.__aexit__(
+            type(passed) if passed else None, passed, passed.__traceback__ if passed else None
+        )
+    except BaseException as raised:  # noqa: BLE001 - it is raised below
+        leaving: BaseException | None = raised
+    else:
+        leaving = None if passed is None or absorbed else passed
+    ends = leaving is not None and ends_program(leaving)  # an ask of the body may have failed only because of this
+    if body_failed and body is not None and not ends:
+        if leaving is not None and not has_cancellation(leaving, cancelled):
+            add_note(body, f"beside it, the block failed with {unwrap_group(leaving, cancelled)!r}{_notes(leaving)}")
+        return False
+    if leaving is None:
+        return True
+    if list(leaf_errors(leaving)) == list(leaf_errors(body)):
+        return False
+    error = unwrap_group(leaving, cancelled)
+    context = body if body_failed else error.__context__  # the traceback shows a failure of the body, but no cancellation
+    try:
+        raise error
+    finally:
+        with suppress(Exception):  # its class may not allow it; see `add_note`
+            error.__context__ = context
+
+
+FailureObserver = Callable[[ActorRef[Any], Exception], None]
+
+failure_observers: list[FailureObserver] = []
+"""Functions that are called with the ref of a failed actor and the exception, in the thread of the actor's system or client.
+Tests use them to notice failures in every system and client of the process.
+"""
+
+
+def notify_failure_observers(ref: ActorRef[Any], failure: Exception) -> None:
+    """Pass an actor's failure to each function in `failure_observers`, by which tests notice failed actors."""
+    for observer in tuple(failure_observers):
+        observer(ref, failure)

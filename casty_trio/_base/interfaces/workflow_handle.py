@@ -1,0 +1,159 @@
+"""The view of a workflow from outside: its handle and its status. `casty_trio._workflows` implements them."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from typing import Any, Final, Generic, Literal, Protocol, TypeAlias, TypedDict, TypeVar, Unpack, overload
+
+A = TypeVar("A")
+R = TypeVar("R")
+A_contra = TypeVar("A_contra", contravariant=True)
+R_co = TypeVar("R_co", covariant=True)
+
+WorkflowStatus: TypeAlias = Literal["queued", "running", "paused", "completed", "failed", "cancelled"]
+
+UNDER_WAY: Final = ("queued", "running")
+"""The statuses from which a workflow continues by itself, so that ``result`` waits."""
+
+
+class WorkflowShape(Protocol[A_contra, R_co]):
+    """The members of `Workflow`, for type checkers. The class itself belongs to a higher layer."""
+
+    @property
+    def ctx(self) -> Any: ...
+    async def run(self, argument: A_contra, /) -> R_co: ...
+
+
+@dataclass(frozen=True)
+class WorkflowInfo:
+    """The stored status of one workflow.
+
+    Attributes:
+        status: ``"queued"``, ``"running"``, ``"paused"``, ``"completed"``, ``"failed"`` or ``"cancelled"``.
+        started: the time of its start.
+        ended: the time of its end; None until then.
+        reason: why it is paused or has failed; otherwise empty.
+        waits_for: its oldest open receives, calls, children and delays, such as ``"receive Approval"`` or ``"sleep"``.
+        parent: the type and the id of the workflow whose child it is, such as ``"Order/17"``; otherwise None.
+        usage: the sums of `WorkflowContext.record_usage` in its steps, such as ``{"input_tokens": 812}``. Each child has
+            its own.
+    """
+
+    status: WorkflowStatus
+    started: datetime
+    ended: datetime | None = None
+    reason: str = ""
+    waits_for: tuple[str, ...] = ()
+    parent: str | None = None
+    usage: dict[str, int] = field(default_factory=dict[str, int], hash=False)
+
+
+class StartKeywords(TypedDict, total=False):
+    """The keywords of `WorkflowHandle.start`, for type checkers."""
+
+    key: str | None
+    priority: int
+    delay: float | timedelta | datetime | None
+    reuse_id: bool
+
+
+class WorkflowHandle(ABC, Generic[A, R]):
+    """Stands for one workflow on any node; the result of ``system.workflow(Checkout, id)``.
+
+    All methods but `start` raise `UnknownWorkflowError` if the workflow was never started, or is no longer kept. Outside of
+    a workflow's ``run``, they raise an `AskError` if there is no reply. An entity can also pass `start`, `send`, `cancel`
+    and `resume` to ``ctx.tell``.
+    """
+
+    __slots__ = ()
+
+    @property
+    @abstractmethod
+    def id(self) -> str:
+        """The id of the workflow."""
+
+    @overload
+    async def start(self: WorkflowHandle[None, Any], /, **options: Unpack[StartKeywords]) -> bool: ...
+    @overload
+    async def start(self, argument: A, /, **options: Unpack[StartKeywords]) -> bool: ...
+    @abstractmethod
+    async def start(self, argument: Any = None, /, **options: Unpack[StartKeywords]) -> bool:
+        """Store the argument for ``run``. From then on, the workflow continues until it ends.
+
+        Parameters:
+            argument: the argument of ``run``.
+
+        Other Parameters:
+            key: the group of the workflow in its `Queue`, such as a tenant. Keys take turns, and the workflows of one key
+                run in the order of their starts. It is required if the queue has ``limit_per_key``.
+            priority: a higher one goes first, but overtakes no workflow of the same key; 0 by default.
+            delay: seconds, a `timedelta`, or a point in time with a time zone. Until then, the status is ``"queued"``.
+                Then it runs, or enters its queue.
+            reuse_id: start a new run if the workflow with this id has ended. Its journal and its result are deleted.
+
+        Returns:
+            False if a workflow with this id exists. Then nothing changes. A client that reaches no node stores the start in
+            its ``store``. Then True only means that the start is stored: an earlier one with this id still wins.
+
+        Raises:
+            InvalidCallError: the argument does not fit the annotation of ``run``, or a keyword does not fit the queue.
+            StoreUnavailableError: a client reaches neither a node nor its store. The start may have been stored.
+            SettingsError: the value of a keyword is not allowed.
+
+        Examples:
+            >>> await system.workflow(Checkout, "order-17").start(order)
+            True
+        """
+
+    @abstractmethod
+    async def send(self, message: object, /) -> None:
+        """Store a message, which is kept until ``ctx.receive`` asks for its class.
+
+        Raises:
+            WorkflowEndedError: the workflow has ended.
+            WorkflowInboxFullError: 1 000 messages or 2 MiB wait already.
+            EncodeError: the message cannot be stored.
+        """
+
+    @abstractmethod
+    async def result(self) -> R:
+        """Wait for the end, and return the result of ``run``. This has no time limit, and survives crashes and moves.
+
+        Raises:
+            ApplicationError: the error of ``run``, which may be a `StepFailedError`.
+            AwaitedWorkflowCancelledError: the workflow was cancelled.
+            WorkflowPausedError: the workflow is paused. Another workflow's ``run`` continues to wait instead.
+
+        Examples:
+            >>> with anyio.fail_after(30):
+            ...     receipt = await checkout.result()
+        """
+
+    @abstractmethod
+    async def info(self) -> WorkflowInfo:
+        """Read the status and its details from the store."""
+
+    async def status(self) -> WorkflowStatus:
+        """Return ``"queued"``, ``"running"``, ``"paused"``, ``"completed"``, ``"failed"`` or ``"cancelled"``."""
+        return (await self.info()).status
+
+    @abstractmethod
+    async def cancel(self, *, force: bool = False) -> None:
+        """Let ``run`` and its tasks get `WorkflowCancelled` where they wait. This returns when the request is stored.
+
+        A clean-up is not cancelled, unless this is called a second time. It also resumes a paused workflow, and does
+        nothing after the end. A workflow that has not left its queue yet ends immediately.
+
+        Parameters:
+            force: end the workflow and its children immediately instead, without any further step.
+        """
+
+    @abstractmethod
+    async def resume(self, *, force: bool = False) -> None:
+        """Continue a paused workflow: replay ``run``, give failing steps new attempts now, and send set-aside calls again.
+
+        Parameters:
+            force: continue although the replay does not find some stored operations. They keep their results.
+        """

@@ -1,0 +1,255 @@
+"""Supervision strategies and the back-off of restarts.
+
+A strategy is a value. A `RestartWindow` counts the restarts of an actor, or of its group. Actors with the same parent and
+the same strategy *object* are a group, to which all-for-one and rest-for-one apply.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+import random
+from collections import deque
+from collections.abc import Callable, Iterable, MutableMapping
+from dataclasses import dataclass
+from typing import Any, ClassVar, NamedTuple
+
+from casty_trio._base.validation import MAX_DURATION, check_count, check_instance, check_number, check_seconds, refuse
+from casty_trio.errors import UsageError
+
+
+class Directive(enum.Enum):
+    """The decision about an actor after a failure."""
+
+    restart = "restart"
+    """Start again with the initial behaviour. The actor keeps its mailbox, without the message that caused the failure."""
+    resume = "resume"
+    """Continue with the current behaviour, as if the message had not arrived."""
+    stop = "stop"
+    """Stop the actor."""
+    escalate = "escalate"
+    """Let the next outer strategy decide. After the last one, stop the actor, and pass its failure up the tree."""
+
+
+Decider = Callable[[Exception], Directive]
+
+
+@dataclass(frozen=True, slots=True)
+class Backoff:
+    """Growing delays between the restarts of an actor, or between the attempts of a step.
+
+    The messages of an actor wait in its mailbox during a delay.
+
+    Attributes:
+        initial: the first delay, in seconds. It applies again when an actor has run for ``maximum`` seconds since its last
+            restart, or for ``within`` seconds (see `SupervisionStrategy`) if that is shorter.
+        maximum: longest delay, in seconds, before jitter.
+        factor: each delay is this many times as long as the one before.
+        jitter: random deviation as a share of the delay, from 0 to less than 1; 0.2 is 20 % in both directions.
+
+    Raises:
+        SettingsError: a value is out of range.
+
+    Examples:
+        >>> Backoff(1.0, 10.0, jitter=0.0).delay(4, random.Random(1))
+        8.0
+    """
+
+    initial: float
+    maximum: float
+    factor: float = 2.0
+    jitter: float = 0.2
+
+    def __post_init__(self) -> None:
+        check_seconds("Backoff.initial", self.initial, positive=True, finite=True)
+        expected = f"seconds, {self.initial!r} (initial) or more and finite"
+        check_number("Backoff.maximum", self.maximum, expected, self.initial, MAX_DURATION)
+        check_number("Backoff.factor", self.factor, "a number, 1 or more", 1)
+        jitter = "a number from 0 to less than 1"
+        check_number("Backoff.jitter", self.jitter, jitter, 0)
+        if self.jitter >= 1:
+            refuse("Backoff.jitter", self.jitter, jitter)
+
+    def delay(self, restarts: int, rng: random.Random, left: float = math.inf) -> float:
+        """Return the delay before a restart, in seconds.
+
+        Parameters:
+            restarts: number of this restart in a row, from 1.
+            rng: source of the jitter.
+            left: seconds until a deadline. The delay is at most half of them, but not shorter than ``initial``. So the last
+                attempt comes shortly before the deadline, even after many attempts.
+        """
+        try:
+            wait = min(self.initial * float(self.factor) ** (restarts - 1), self.maximum)
+        except OverflowError:  # after very many restarts
+            wait = self.maximum
+        return min(wait * rng.uniform(1 - self.jitter, 1 + self.jitter), max(left / 2, self.initial))
+
+
+@dataclass(frozen=True, eq=False)
+class SupervisionStrategy:
+    """The base class of the strategies. Use one of its subclasses, or write your own.
+
+    Your own strategy can override `decide` and `affected`. An exception in `decide` counts as `Directive.stop`. After one in
+    `affected`, only the failed actor is stopped.
+
+    Parameters:
+        max_restarts: number of restarts that are allowed within ``within`` seconds. One more stops the actor, or its group.
+        within: length of the window, in seconds.
+        backoff: delays before restarts. By default, there is none.
+        decider: function that returns the `Directive` for an exception. By default, every exception causes a restart. It may
+            be called several times for one exception. The failure of a nursery in a handler is an ``ExceptionGroup``.
+
+    Raises:
+        SettingsError: a value has the wrong type or is out of range.
+    """
+
+    shares_window: ClassVar[bool] = False
+    """Whether the actors of a group count their restarts together."""
+
+    max_restarts: int = 3
+    within: float = 60.0
+    backoff: Backoff | None = None
+    decider: Decider | None = None
+
+    def __init_subclass__(cls, **keywords: Any) -> None:
+        """Make each subclass compare and hash by identity: only actors with the same strategy object form a group."""
+        # `dataclass` keeps the methods that a class has already.
+        super().__init_subclass__(**keywords)
+        for name in ("__eq__", "__hash__"):
+            setattr(cls, name, getattr(object, name))
+
+    def __post_init__(self) -> None:
+        check_count("max_restarts", self.max_restarts, 0)
+        check_seconds("within", self.within, positive=True)
+        check_instance("backoff", self.backoff, Backoff)
+        if self.decider is not None and not callable(self.decider):
+            refuse("decider", self.decider, "a function of an exception")
+
+    def decide(self, failure: Exception) -> Directive:
+        """Return the directive for an exception."""
+        return Directive.restart if self.decider is None else self.decider(failure)
+
+    def affected(self, failed: int, group: int) -> range:
+        """Return the members of a group that are restarted or stopped together with the failed one.
+
+        Numbers that no actor of the group has are ignored.
+
+        Parameters:
+            failed: index of the failed actor, in the order of `spawn`.
+            group: number of actors in the group.
+        """
+        return range(failed, failed + 1)
+
+
+class OneForOneStrategy(SupervisionStrategy):
+    """Restarts or stops only the actor that failed. ``max_restarts`` applies to each actor separately.
+
+    Examples:
+        >>> def decide(failure: Exception) -> Directive:
+        ...     return Directive.resume if isinstance(failure, ValueError) else Directive.restart
+        >>> OneForOneStrategy(max_restarts=5, within=10.0, decider=decide).decide(ValueError())
+        <Directive.resume: 'resume'>
+    """
+
+
+class AllForOneStrategy(SupervisionStrategy):
+    """Restarts or stops all actors of a group when one of them fails. ``max_restarts`` applies to the whole group.
+
+    A group consists of the actors with the same parent that were spawned with the same strategy object.
+    """
+
+    shares_window: ClassVar[bool] = True
+
+    def affected(self, failed: int, group: int) -> range:
+        return range(group)
+
+
+class RestForOneStrategy(SupervisionStrategy):
+    """Restarts or stops the failed actor, and the siblings with the same strategy object that were spawned after it.
+
+    ``max_restarts`` applies to all siblings with this strategy together.
+
+    The actors start again in any order. One that depends on another can ask it in its `setup`.
+    """
+
+    shares_window: ClassVar[bool] = True
+
+    def affected(self, failed: int, group: int) -> range:
+        return range(failed, group)
+
+
+class RestartWindow:
+    """Counts the recent restarts of one actor or group, to enforce ``max_restarts`` and to compute the back-off."""
+
+    __slots__ = ("_in_a_row", "_last_start", "_times")
+
+    def __init__(self) -> None:
+        self._times: deque[float] = deque()
+        self._in_a_row = 0
+        self._last_start = -math.inf
+
+    def restart(self, strategy: SupervisionStrategy, now: float, rng: random.Random) -> float | None:
+        """Count a restart, and return its delay in seconds. Return None if it exceeds the restart limit of ``strategy``."""
+        times = self._times
+        while times and now - times[0] >= strategy.within:
+            times.popleft()
+        if len(times) >= strategy.max_restarts:
+            return None
+        times.append(now)
+        if strategy.backoff is None:
+            return 0.0
+        forgiven_after = min(strategy.within, strategy.backoff.maximum)
+        self._in_a_row = self._in_a_row + 1 if now - self._last_start < forgiven_after else 1
+        delay = strategy.backoff.delay(self._in_a_row, rng)
+        self._last_start = now + delay
+        return delay
+
+
+class FailureDecision(NamedTuple):
+    """The decision of the supervision strategies about a failure.
+
+    Attributes:
+        directive: the instruction of the strategies; `Directive.escalate` if there is none.
+        delay: the seconds before a restart.
+        reason: why a strategy that restarts has stopped the actor instead; empty in all other cases.
+    """
+
+    directive: Directive
+    delay: float = 0.0
+    reason: str = ""
+
+
+def decide(
+    strategies: Iterable[SupervisionStrategy],
+    failure: Exception,
+    windows: MutableMapping[SupervisionStrategy, RestartWindow],
+    now: float,
+    rng: random.Random,
+) -> FailureDecision:
+    """Ask strategies about a failure, the innermost first, until one does not escalate.
+
+    Parameters:
+        strategies: the strategies.
+        failure: the failure.
+        windows: the restart counters of the strategies.
+        now: the time, in the clock of the counters.
+        rng: the source of the jitter.
+
+    Raises:
+        UsageError: the decider of a strategy has returned no `Directive`.
+    """
+    for strategy in strategies:
+        directive: object = strategy.decide(failure)
+        if not isinstance(directive, Directive):
+            raise UsageError(f"the decider of {type(strategy).__name__} returned {directive!r}, not a Directive")
+        if directive is Directive.restart:
+            delay = windows.setdefault(strategy, RestartWindow()).restart(strategy, now, rng)
+            if delay is None:
+                who = "its group" if strategy.shares_window else "it"
+                reason = f"{who} failed more than {strategy.max_restarts} times in {strategy.within:g} s"
+                return FailureDecision(Directive.stop, 0.0, reason)
+            return FailureDecision(directive, delay)
+        if directive is not Directive.escalate:
+            return FailureDecision(directive)
+    return FailureDecision(Directive.escalate)

@@ -1,0 +1,105 @@
+"""The options with which a command finds a cluster and proves that it may connect, and the client that they describe."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Awaitable, Callable, Iterable
+from pathlib import Path
+from typing import Any
+
+import anyio
+
+from casty_trio._base.env import Env
+from casty_trio._base.settings import ClientSettings
+from casty_trio._cli.state import STORE, create_store
+from casty_trio._client.client import ClusterClient
+from casty_trio._wire.discovery.lookups import parse_address
+from casty_trio._wire.discovery.text_form import DISCOVERIES, from_text
+from casty_trio._wire.tls import Config
+from casty_trio.errors import DiscoveryError, SettingsError
+
+ClientCommand = Callable[..., Awaitable[int | None]]  # takes the parsed arguments and an `Env`
+
+AddCommand = Callable[[str, ClientCommand, str], argparse.ArgumentParser]  # takes its name, its function and its help
+
+DISCOVERY = f"such as dns:shop.internal?port=25520; the kinds are {', '.join(DISCOVERIES)}"
+
+
+def add_cluster_options(parser: argparse.ArgumentParser, nodes: str, nodes_help: str, store_help: str) -> None:
+    """Add the options with which a command finds a cluster and authenticates.
+
+    ``nodes`` names the option for addresses, such as ``--seed``. The two help strings are for it and for ``--store``.
+    """
+    parser.add_argument("--system", required=True, metavar="NAME", help="the cluster's name")
+    parser.add_argument("--store", help=f"{store_help}: {STORE}")
+    place = parser.add_mutually_exclusive_group()
+    place.add_argument(nodes, type=address, action="append", default=[], metavar="HOST:PORT", help=nodes_help)
+    place.add_argument("--discovery", metavar="KIND:NAME", help=f"finds such nodes: {DISCOVERY}")
+    secret = parser.add_mutually_exclusive_group()
+    twice = "with the shared secret; give it twice while the secret is being changed"
+    secret.add_argument("--secret-file", type=Path, action="append", default=[], metavar="FILE", help=f"file {twice}")
+    secret.add_argument("--secret-env", action="append", default=[], metavar="VARIABLE", help=f"variable {twice}")
+    parser.add_argument("--cert", type=Path, metavar="FILE", help="certificate of this node or client")
+    parser.add_argument("--key", type=Path, metavar="FILE", help="private key of the certificate")
+    parser.add_argument("--ca", type=Path, metavar="FILE", help="certificates of the trusted authorities")
+
+
+def address(text: str) -> tuple[str, int]:
+    """Parse ``host:port``. An IPv6 address is in brackets."""
+    try:
+        return parse_address(text, 0, "")
+    except DiscoveryError:
+        raise argparse.ArgumentTypeError(f"{text!r} is not host:port") from None
+
+
+def read_credentials(options: argparse.Namespace, env: Env) -> dict[str, Any]:
+    """Read the secret and the certificates that the command line names, as arguments for a node or client.
+
+    Without an option, the secret is in the variable ``CASTY_SECRET``, if there is one.
+
+    Raises:
+        SettingsError: a secret is missing or empty, or the certificates cannot be used.
+        OSError: a file cannot be read.
+    """
+    secrets = {f"--secret-file {path}": path.read_text(encoding="utf-8") for path in options.secret_file}
+    secrets |= {f"--secret-env {name}": env.variable(name) or "" for name in options.secret_env}
+    if not secrets and (default := env.variable("CASTY_SECRET")) is not None:
+        secrets["CASTY_SECRET"] = default
+    for where, secret in secrets.items():
+        if not secret.strip():
+            raise SettingsError(f"{where}: there is no secret")
+    files = (options.cert, options.ca, options.key)
+    if any(files) and not all(files):
+        raise SettingsError("--cert, --key and --ca belong together: give all three, or none")
+    return {"secret": list(secrets.values()) or None, "tls": Config.from_paths(*files) if all(files) else None}
+
+
+def run_client_command(
+    parser: argparse.ArgumentParser, run: ClientCommand, options: argparse.Namespace, env: Env
+) -> int | None:
+    if not options.contact and options.discovery is None and options.store is None:
+        parser.error("one of the arguments --store --contact --discovery is required")
+    return anyio.run(run, options, env, backend="trio")
+
+
+def create_client(
+    options: argparse.Namespace, env: Env, *, contacts: Iterable[tuple[str, int]] = (), messages: Iterable[object] = ()
+) -> ClusterClient:
+    return ClusterClient(
+        contacts or options.contact or (None if options.discovery is None else from_text(options.discovery)),
+        options.system,
+        store=None if options.store is None else create_store(options.store),
+        messages=messages,
+        connect_timeout=options.timeout,
+        settings=ClientSettings(needs_node=True),
+        env=env,
+        **read_credentials(options, env),
+    )
+
+
+def split_entity(text: str) -> tuple[str, str]:
+    """Parse ``TYPE/ID``."""
+    shard_type, _, entity_id = text.partition("/")
+    if not shard_type or not entity_id:
+        raise SettingsError(f"{text!r} is not an entity: write TYPE/ID")
+    return shard_type, entity_id

@@ -1,0 +1,220 @@
+"""The commands of ``casty-trio`` and ``python -m casty_trio``, which run and inspect nodes, and create credentials.
+
+To add a command, write a function that takes the parsed arguments and an `Env`, and add its arguments in `_parser`. Commands
+that connect to a cluster as a client are coroutine functions, added by `client_command`. Secrets and keys are read from
+files or environment variables, because other users can read command lines.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+import anyio
+
+from casty_trio._base.env import Env, RealEnv
+from casty_trio._base.refs.address import format_address
+from casty_trio._base.validation import import_extra
+from casty_trio._cli.cluster import calls
+from casty_trio._cli.cluster.entity_details import inspect_entity
+from casty_trio._cli.cluster.member_removal import add_removal_arguments, down, drain
+from casty_trio._cli.cluster.queues import add_queue_commands
+from casty_trio._cli.cluster.schedules import add_schedule_commands
+from casty_trio._cli.cluster.sending import ask_entity, publish_message
+from casty_trio._cli.cluster.status import list_members, list_services, list_shards, ping_nodes
+from casty_trio._cli.cluster.top import add_top_arguments, top
+from casty_trio._cli.cluster.workflows import add_workflow_arguments, cancel, list_workflows, resume
+from casty_trio._cli.cluster_options import (
+    DISCOVERY,
+    ClientCommand,
+    add_cluster_options,
+    create_client,
+    run_client_command,
+    split_entity,
+)
+from casty_trio._cli.node.command import add_node_command
+from casty_trio._cli.option_parser import OptionParser, Subcommands
+from casty_trio._cli.output import escape_unencodable_output, write_json
+from casty_trio._cli.passwords import check_passwords
+from casty_trio._cli.state import add_state_commands
+from casty_trio._cli.store.state_deletion import add_deletion_commands
+from casty_trio._cli.store.state_messages import add_message_commands
+from casty_trio._cli.store.workflow_check import add_check_command
+from casty_trio._wire.discovery.lookups import ask_once
+from casty_trio._wire.discovery.text_form import from_text
+from casty_trio._wire.transport.authentication import MIN_BYTES, secret_text
+from casty_trio.errors import CastyError, SettingsError
+
+AUTHORITY_DAYS = 3_650
+CERTIFICATE_DAYS = 90
+
+
+OPTIONS = {"insecure=True": "--insecure", "bind_host=": "--bind-host=", "secret=[new, old]": "--secret-file twice"}
+"""Python arguments in error messages, and the options to print instead."""
+
+
+def main(arguments: Sequence[str] | None = None, env: Env | None = None) -> int:
+    """Run a command.
+
+    Parameters:
+        arguments: command line without the program's name; by default, that of this process.
+        env: access to the clock, randomness and sockets; the real ones by default.
+
+    Returns:
+        The exit code: 0, or 1 after an error that was printed, or if the output could not be written. A wrong command line
+        exits with 2.
+
+    Examples:
+        >>> main(["secret"])  # doctest: +SKIP
+        Zm9ydHktdHdvIGFuZCBub3QgYSBieXRlIGxlc3MgMTIzNDU
+        0
+    """
+    replacements = dict(OPTIONS)
+    try:
+        escape_unencodable_output()
+        options = _parser().parse_args(_join_command(sys.argv[1:] if arguments is None else arguments))
+        replacements = check_passwords(options) | OPTIONS
+        options.arguments = sys.argv[1:] if arguments is None else arguments  # for --workers
+        code: int = options.run(options, env if env is not None else RealEnv()) or 0
+        sys.stdout.flush()
+        return code
+    except BrokenPipeError:  # the reader of the output has ended, such as ``head``
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # otherwise, Python reports it again at its end
+        return 1
+    except (CastyError, OSError) as error:
+        text = "".join(f"{line}\n" for line in (error, *getattr(error, "__notes__", ())))
+        for original, replacement in replacements.items():
+            text = text.replace(original, replacement)
+        sys.stderr.write(text)
+        return 1
+
+
+def _join_command(arguments: Sequence[str]) -> Sequence[str]:
+    """Return ``arguments`` with a two-word command, such as ``workflows check``, joined into one argument."""
+    # argparse cannot give `workflows` both arguments and subcommands, so the two words are registered as one command.
+    match arguments:
+        case ["workflows", "check", *rest]:
+            return ["workflows check", *rest]
+        case ["queues" | "schedules" as first, second, *rest] if not second.startswith("-"):
+            return [f"{first} {second}", *rest]
+        case _:
+            return arguments
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = OptionParser(
+        prog="casty-trio" if Path(sys.argv[0]).stem == "casty-trio" else "python -m casty_trio",
+        description="Run nodes, inspect clusters, and create secrets and certificates. Options may also come from "
+        "environment variables, such as CASTY_NODE_ID for --node-id.",
+    )
+    commands = parser.add_subparsers(required=True, metavar="COMMAND")
+
+    def client_command(name: str, run: ClientCommand, help_text: str, *, has_json: bool = True) -> argparse.ArgumentParser:
+        command = commands.add_parser(name, help=help_text)
+        command.set_defaults(run=partial(run_client_command, command, run))
+        add_cluster_options(command, "--contact", "one of its nodes; may be repeated", "finds the nodes and their secret")
+        command.add_argument(
+            "--timeout", type=float, default=5.0, metavar="SECONDS", help="time limit (default: %(default)s)"
+        )
+        if has_json:
+            command.add_argument("--json", action="store_true", help="as JSON, for programs")
+        return command
+
+    add_top_arguments(client_command("top", top, "show the problems, members, types and busiest entities of a cluster"))
+    inspect = client_command("inspect", inspect_entity, "print the state and the current work of an entity or a workflow")
+    inspect.add_argument("entity", metavar="TYPE/ID", help="the type and the id of the entity")
+    add_workflow_arguments(
+        client_command("workflows", list_workflows, "list the workflows of a type"),
+        client_command("resume", resume, "continue a paused workflow, or all of a type"),
+        client_command("cancel", cancel, "cancel a workflow"),
+    )
+    add_check_command(commands)
+    add_queue_commands(client_command)
+    add_schedule_commands(client_command)
+    add_removal_arguments(
+        client_command("drain", drain, "let a member hand over its work and leave the cluster"),
+        client_command("down", down, "declare a member down, for example one that stays unreachable"),
+    )
+    client_command("members", list_members, "print the members of a cluster and their status")
+    shards = client_command("shards", list_shards, "print the node of each shard, or of one entity")
+    shards.add_argument("entity", nargs="?", metavar="TYPE/ID", help="print only the node on which this entity runs")
+    client_command("services", list_services, "print the registered services and their actors")
+    calls.add_call_arguments(client_command("call", _call, "call a method of an entity, and print JSON", has_json=False))
+    ask = client_command("ask", ask_entity, "send a message to an entity, and print its reply")
+    ask.add_argument("entity", metavar="TYPE/ID", help="the sharded type and the id of the entity")
+    publish = client_command("publish", publish_message, "publish a message to a topic", has_json=False)
+    publish.add_argument("topic", metavar="TOPIC", help="its name")
+    for command in (ask, publish):
+        command.add_argument("message", metavar="MODULE:CLASS", help="the class of the message")
+        command.add_argument("fields", nargs="?", default="{}", metavar="JSON", help="its fields, as a JSON object")
+    ping = "connect to each node of a cluster, and print the time; exit with 1 if a node does not reply"
+    client_command("ping", ping_nodes, ping)
+    add_node_command(commands)
+    discover = commands.add_parser("discover", help="print the nodes that a discovery finds; exit with 1 if it finds none")
+    discover.set_defaults(run=_discover)
+    discover.add_argument("discovery", nargs="?", metavar="KIND:NAME", help=f"{DISCOVERY}; without it, CASTY_DISCOVERY")
+    discover.add_argument("--json", action="store_true", help="as JSON, for programs")
+    state_commands = add_state_commands(commands)
+    add_message_commands(state_commands)
+    add_deletion_commands(state_commands)
+    commands.add_parser("secret", help="print a new shared secret").set_defaults(run=_secret)
+    _add_cert(commands)
+    return parser
+
+
+def _add_cert(commands: Subcommands) -> None:
+    cert = commands.add_parser("cert", help="create an authority, or a certificate that it signs")
+    cert.set_defaults(run=_cert)
+    kinds = cert.add_subparsers(required=True, metavar="KIND")
+    ca = kinds.add_parser("ca", help="create an authority: distribute ca.pem, and keep ca.key secret")
+    ca.set_defaults(role="authority")
+    ca.add_argument("--name", default="casty_trio", help="common name, for people (default: %(default)s)")
+    node = kinds.add_parser(
+        "node", help="a certificate for the node with this id; without NAME, for every node of the cluster"
+    )
+    client = kinds.add_parser("client", help="a certificate for clients; NAME is for people only")
+    for role, kind in (("node", node), ("client", client)):
+        kind.set_defaults(role=role)
+        kind.add_argument("name", nargs="?", metavar="NAME")
+        kind.add_argument("--cluster", required=True, help="the name of the cluster: the system's name")
+        authority = "where ca.pem and ca.key are (default: here)"
+        kind.add_argument("--ca", type=Path, default=Path(), metavar="FOLDER", help=authority)
+    for kind, days in ((ca, AUTHORITY_DAYS), (node, CERTIFICATE_DAYS), (client, CERTIFICATE_DAYS)):
+        out = "where the files are written (default: here)"
+        kind.add_argument("--out", type=Path, default=Path(), metavar="FOLDER", help=out)
+        kind.add_argument("--days", type=int, default=days, help="days until it expires (default: %(default)s)")
+
+
+async def _call(options: argparse.Namespace, env: Env) -> int:
+    type_name, entity_id = split_entity(options.entity)
+    async with create_client(options, env, messages=calls.MESSAGES) as client:
+        return await calls.call_method(client, type_name, entity_id, options)
+
+
+def _discover(options: argparse.Namespace, env: Env) -> int:
+    text = options.discovery or env.variable("CASTY_DISCOVERY")
+    if not text:
+        raise SettingsError("which discovery? Write KIND:NAME, or set CASTY_DISCOVERY")
+    found = anyio.run(ask_once, from_text(text), backend="trio")
+    if options.json:
+        write_json({"nodes": [{"host": host, "port": port} for host, port in found]})
+    else:
+        sys.stdout.writelines(f"{format_address(host, port)}\n" for host, port in found)
+    if not found:
+        sys.stderr.write("it has found no node\n")
+    return 0 if found else 1
+
+
+def _secret(options: argparse.Namespace, env: Env) -> None:
+    sys.stdout.write(f"{secret_text(env.token(MIN_BYTES))}\n")
+
+
+def _cert(options: argparse.Namespace, env: Env) -> None:
+    import_extra("certs", "cryptography")
+    from casty_trio._cli import certificates
+
+    certificates.run(options, env)

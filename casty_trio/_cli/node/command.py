@@ -1,0 +1,220 @@
+"""The command ``node``: its options, and the system that they describe."""
+
+from __future__ import annotations
+
+import argparse
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from functools import partial
+from operator import methodcaller
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import Any, Literal
+
+from casty_trio._base.env import LOOPBACK, Env
+from casty_trio._base.settings import Settings
+from casty_trio._base.validation import refuse
+from casty_trio._cli.cluster_options import (
+    add_cluster_options,
+    read_credentials,
+)
+from casty_trio._cli.imports import import_object
+from casty_trio._cli.node.event_loops import LOOPS, run_on
+from casty_trio._cli.node.freeze_monitor import open_monitor
+from casty_trio._cli.node.http_server import HttpServer, add_http_options
+from casty_trio._cli.node.log_formats import LOG_FORMATS, set_up_logging
+from casty_trio._cli.node.process import NodeProcess, Programs
+from casty_trio._cli.node.workers import MAX_WORKERS, Supervisor, follow_supervisor, options_of_worker, worker_number
+from casty_trio._cli.option_parser import Subcommands, split_commas
+from casty_trio._cli.state import create_store
+from casty_trio._cluster import leases
+from casty_trio._cluster.membership.split_brain_strategies import DowningStrategy, KeepLease, KeepMajority, KeepOldest
+from casty_trio._durable.entities.entity import Entity
+from casty_trio._node.system import ClusteredActorSystem
+from casty_trio._wire.discovery.lookups import DEFAULT_PORT
+from casty_trio._wire.discovery.text_form import from_text
+from casty_trio._wire.serialization.types.message_types import signature_of
+from casty_trio._workflows.workflow import is_workflow
+from casty_trio.errors import SettingsError
+
+FROZEN_AFTER = 30.0
+"""The default of ``--frozen-after``, in seconds. It is longer than the cluster takes to remove a blocked node."""
+
+
+def add_node_command(commands: Subcommands) -> None:
+    parser = commands.add_parser("node", help="run a node until SIGTERM or Ctrl-C")
+    parser.set_defaults(run=_node)
+    program = "an entity or workflow class to serve, or a function that takes the system, may be async and has to return"
+    parser.add_argument("program", nargs="*", metavar="MODULE:NAME", help=program)
+    loop = "event loop of the node; libraries for asyncio need asyncio or uvloop (default: %(default)s)"
+    parser.add_argument("--loop", choices=LOOPS, default="trio", help=loop)
+    add_cluster_options(parser, "--seed", "a seed node; may be repeated", "keeps durable actors and the members")
+    host = f"address for other nodes, and to listen on (default: {LOOPBACK}; with --store alone, the one that reaches it)"
+    parser.add_argument("--host", help=host)
+    parser.add_argument("--bind-host", metavar="HOST", help="address to listen on, if it is not --host")
+    port = f"port for other nodes, and to listen on; 0 for a free one (default: {DEFAULT_PORT}; with --store alone, 0)"
+    parser.add_argument("--port", type=int, help=port)
+    parser.add_argument("--bind-port", type=int, metavar="PORT", help="port to listen on, if it is not --port")
+    parser.add_argument("--node-id", metavar="ID", help="id of the node (default: that of --cert, or HOST-PORT)")
+    quorum = "number of nodes that must run before the program is called, and before they found a cluster by --discovery"
+    parser.add_argument("--required-quorum", type=int, metavar="NUMBER", help=quorum)
+    downing = "which side of a split network continues: 'majority', 'oldest', 'none', or the one that gets a lease, such as"
+    downing += " etcd:shop?url=... (default: --store decides; without it, 'majority')"
+    parser.add_argument("--downing", default="auto", help=downing)
+    on_downed = "what happens if this node is declared down (default: rejoin with --store, otherwise raise)"
+    parser.add_argument("--on-downed", choices=("auto", "raise", "rejoin"), default="auto", help=on_downed)
+    role = "a role of the node, or several with commas; may be repeated"
+    parser.add_argument("--role", type=split_commas, action="extend", default=[], metavar="NAME", help=role)
+    parser.add_argument("--config", type=Path, metavar="FILE", help="TOML file with the settings of the node")
+    insecure = "accept connections from other machines without authentication"
+    parser.add_argument("--insecure", action="store_true", help=insecure)
+    for option, may in (
+        ("--client-inspect", "use 'top', 'inspect' and 'workflows'"),
+        ("--client-operate", "also 'resume', 'cancel', 'drain' and 'down'"),
+    ):
+        text = f"let clients {may}: all, or only that with this name in its certificate; may be repeated"
+        parser.add_argument(option, nargs="?", const="true", action="append", default=[], metavar="NAME", help=text)
+    add_http_options(parser)
+    _add_process_options(parser)
+
+
+def _add_process_options(parser: argparse.ArgumentParser) -> None:
+    workers = "run so many nodes as processes, and restart one that ends; each adds its number, from 0, to the ports"
+    parser.add_argument("--workers", type=_worker_count, metavar="NUMBER", help=workers)
+    parser.add_argument("--log-format", choices=LOG_FORMATS, default="text", help="of the log (default: %(default)s)")
+    frozen = "exit if the event loop is blocked for so long, and print where; 'inf' for never (default: %(default)s)"
+    parser.add_argument("--frozen-after", type=_freeze_limit, default=FROZEN_AFTER, metavar="SECONDS", help=frozen)
+    ready_file = "file for readiness probes: exists after the program has started, while the node runs in its cluster"
+    parser.add_argument("--ready-file", type=Path, metavar="FILE", help=ready_file)
+
+
+def _worker_count(text: str) -> int:
+    if text.isdecimal() and 1 <= int(text) <= MAX_WORKERS:
+        return int(text)
+    raise argparse.ArgumentTypeError(f"{text!r} is not a number from 1 to {MAX_WORKERS}")
+
+
+def _freeze_limit(text: str) -> float:
+    with suppress(ValueError):
+        if float(text) >= 1:
+            return float(text)
+    raise argparse.ArgumentTypeError(f"{text!r} is neither a number of seconds, 1 or more, nor 'inf'")
+
+
+def _downing(text: str) -> DowningStrategy | Literal["auto"] | None:
+    """Parse the value of ``--downing``."""
+    if text == "auto":
+        return "auto"
+    strategies = {"majority": KeepMajority(), "oldest": KeepOldest(), "none": None}
+    if text in strategies:
+        return strategies[text]
+    if ":" not in text:
+        refuse("--downing", text, "'majority', 'oldest', 'none' or a lease, such as etcd:shop?url=...")
+    return KeepLease(leases.from_text(text))
+
+
+def _node(options: argparse.Namespace, env: Env) -> int:
+    _check_seeds(options, env)
+    # Seeds and clients without the store have to know the address in advance.
+    host, port = (None, 0) if options.store and not options.seed and not options.discovery else (LOOPBACK, DEFAULT_PORT)
+    options.host = host if options.host is None else options.host
+    options.port = port if options.port is None else options.port
+    number = worker_number(env)
+    if options.workers is not None:  # the supervisor checks the options of the last worker, so that mistakes show early
+        options = options_of_worker(options, options.workers - 1 if number is None else number)
+    programs: Programs = {name: _import_program(name, options) for name in options.program if name}
+    announce = set_up_logging(options.log_format)  # after the program, which may add handlers
+    credentials = read_credentials(options, env)
+    system = _create_system(options, env, credentials)
+    secrets: list[str] = credentials["secret"] or []
+    http = None if options.http is None else HttpServer(system, options, env, lambda: node.has_started, secrets)
+    if http is not None:
+        programs = {"--http": partial(http.announce_link, announce), **programs}
+    must_join = options.store is not None
+    node: NodeProcess = NodeProcess(system, programs, env, announce, ready_file=options.ready_file, must_join=must_join)
+    if options.workers is not None:
+        if number is None:
+            return run_on("trio", lambda: Supervisor(options.arguments, options.workers, env).run())
+        follow_supervisor(node.stop)
+    if options.ready_file is not None:
+        options.ready_file.unlink(missing_ok=True)  # a killed process leaves it, and the start may wait for other nodes
+        TemporaryFile(dir=options.ready_file.parent).close()  # fails now if the folder is missing or read-only
+    with ExitStack() as stack:
+        server = None
+        if http is not None:
+            server = partial(http.serve, stack.enter_context(http.listen()))
+            announce(f"probes, metrics and the dashboard are at {http.url}")
+        beat = stack.enter_context(open_monitor(options.frozen_after, options.ready_file))
+        run_on(options.loop, partial(node.run, beat, server))
+    return 0
+
+
+def _check_seeds(options: argparse.Namespace, env: Env) -> None:
+    for name, given in (("CASTY_SEED", options.seed or options.discovery), ("CASTY_ROLE", options.role)):
+        if not given and env.variable(f"{name}S"):  # without seeds, each node would found a cluster of its own
+            raise SettingsError(f"{name}S is not an option: write {name}")
+    seeds = (options.discovery, env.variable("CASTY_SEED"), env.variable("CASTY_DISCOVERY"))
+    if "" in seeds and not options.seed and not options.discovery and not options.store and options.required_quorum != 1:
+        raise SettingsError("the seeds are empty: name other nodes, or found a cluster with --required-quorum=1")
+    if options.discovery and not options.store and options.required_quorum is None:
+        raise SettingsError(
+            "--discovery needs --required-quorum: more than half of all nodes, so that they form one cluster"
+        )
+
+
+def _create_system(options: argparse.Namespace, env: Env, credentials: dict[str, Any]) -> ClusteredActorSystem:
+    if (options.workers or 1) > 1 and credentials["tls"] and credentials["tls"].node_id(options.system):
+        raise SettingsError("--cert is for one node: create one for all --workers with 'cert node', without a NAME")
+    return ClusteredActorSystem(
+        options.system,
+        options.host,
+        options.port,
+        options.node_id or None,
+        bind_host=options.bind_host,
+        bind_port=options.bind_port,
+        seed_nodes=options.seed or (from_text(options.discovery) if options.discovery else None),
+        required_quorum=options.required_quorum,
+        downing=_downing(options.downing),
+        on_downed=options.on_downed,
+        roles=options.role,
+        insecure=options.insecure,
+        settings=_settings(options),
+        env=env,
+        store=create_store(options.store) if options.store is not None else None,
+        **credentials,
+    )
+
+
+def _settings(options: argparse.Namespace) -> Settings:
+    settings = Settings.from_toml(options.config) if options.config is not None else Settings()
+    given = {"client_inspect": options.client_inspect, "client_operate": options.client_operate}
+    permissions: dict[str, Any] = {field: _permission(names) for field, names in given.items() if names}
+    return replace(settings, access=replace(settings.access, **permissions))
+
+
+def _permission(names: list[str]) -> bool | tuple[str, ...]:
+    """Parse the values of ``--client-inspect`` or ``--client-operate``: names of clients, or true or false for all."""
+    if program := next((name for name in names if ":" in name), None):
+        raise SettingsError(f"{program} is no name of a client: write it before --client-inspect and --client-operate")
+    if any(name.lower() in ("true", "1") for name in names):
+        return True
+    return tuple(name for name in names if name.lower() not in ("false", "0")) or False
+
+
+def _import_program(name: str, options: argparse.Namespace) -> Any:
+    """Import ``MODULE:NAME``, and return a function to call with the started system.
+
+    If the name is an entity or workflow class, the function serves that class.
+    """
+    program: Any = import_object(name)
+    if not callable(program):
+        raise SettingsError(f"{name} is {type(program).__name__}, not a function to call with the system")
+    if Entity not in getattr(program, "__mro__", ()) and not is_workflow(program):
+        return program
+    if options.store is None:
+        raise SettingsError(f"{name} stores its state: add --store, such as --store state.db")
+    try:
+        signature_of(program).bind()
+    except TypeError:
+        raise SettingsError(f"{name} needs arguments: name a function that passes them to system.serve(...)") from None
+    return methodcaller("serve", program)

@@ -1,0 +1,84 @@
+"""Reads the options that a command line lacks from environment variables."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Callable, Iterable
+from typing import Any, NoReturn, Protocol
+
+from casty_trio._base.connection_strings import may_contain_password, safe_repr
+from casty_trio._base.env import RealEnv
+from casty_trio._cli.passwords import hide_arguments
+from casty_trio.errors import SettingsError
+
+
+class Subcommands(Protocol):
+    """The result of ``add_subparsers``, whose class is private to argparse."""
+
+    @property
+    def add_parser(self) -> Callable[..., argparse.ArgumentParser]: ...
+
+
+class OptionParser(argparse.ArgumentParser):
+    """A parser that reads missing options from environment variables, such as ``CASTY_NODE_ID`` for ``--node-id``.
+
+    An option on the command line also replaces the variables of options that it excludes. If an option may be repeated, its
+    variable contains the values, separated by commas.
+    """
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.allow_abbrev = False  # an abbreviated option would not replace its variable
+        self._variables: dict[str, str] = {}
+        """The variables from which options were read, by the names of the options."""
+        self._has_password = False
+
+    def parse_known_args(  # pyright: ignore[reportIncompatibleMethodOverride] # typeshed has overloads
+        self, args: Iterable[str] | None = None, namespace: Any = None
+    ) -> Any:
+        given = list(sys.argv[1:] if args is None else args)
+        overridden = self._overridden_options(given)
+        from_variables: list[str] = []
+        for action in self._actions:
+            if action.option_strings and action.dest != "help" and overridden.isdisjoint(action.option_strings):
+                name = action.option_strings[-1]
+                variable = f"CASTY_{name.removeprefix('--').replace('-', '_').upper()}"
+                if value := RealEnv().variable(variable):
+                    self._variables[name] = variable
+                    from_variables += _arguments(name, action, value, variable)
+        quotable = given + [each for each in from_variables if not each.startswith("--store=")]
+        self._has_password = any(map(may_contain_password, quotable))
+        return super().parse_known_args([*from_variables, *given], namespace)
+
+    def error(self, message: str) -> NoReturn:
+        """Print ``message`` and the usage, and exit. If the wrong value came from an environment variable, name it."""
+        if self._has_password:
+            message = hide_arguments(message)
+        name, _, reason = message.removeprefix("argument ").partition(": ")
+        super().error(f"{self._variables[name]}: {reason}" if name in self._variables else message)
+
+    def _overridden_options(self, given: Iterable[str]) -> set[str]:
+        """Return the options whose environment variables are ignored because of the command line arguments ``given``.
+
+        These are the options in ``given``, and all options that are mutually exclusive with them.
+        """
+        options = {argument.partition("=")[0] for argument in given}
+        for group in self._mutually_exclusive_groups:
+            names = {name for action in group._group_actions for name in action.option_strings}
+            if names & options:
+                options |= names
+        return options
+
+
+def _arguments(name: str, action: argparse.Action, value: str, variable: str) -> list[str]:
+    """Convert the value of an environment variable to command line arguments for the option ``name``."""
+    if action.nargs != 0:
+        return [f"{name}={part}" for part in (split_commas(value) if isinstance(action.default, list) else [value])]
+    if value.lower() not in ("true", "1", "false", "0"):
+        raise SettingsError(f"{variable} is on or off: write true or false, not {safe_repr(value):.50}")
+    return [name] if value.lower() in ("true", "1") else []
+
+
+def split_commas(text: str) -> list[str]:
+    return [part.strip() for part in text.split(",")]

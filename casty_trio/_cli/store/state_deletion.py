@@ -1,0 +1,118 @@
+"""The commands ``state delete`` and ``state move``, which delete all stored data of an actor or move it to an entity."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Collection
+from typing import Final
+
+import anyio
+
+from casty_trio._base.env import Env
+from casty_trio._cli.option_parser import Subcommands
+from casty_trio._cli.state import BATCH, STORE, parse_entity, use_store
+from casty_trio._cli.store.deletion_notices import NotifyingDeletion
+from casty_trio._cli.store.state_messages import visit_actors, visit_messages
+from casty_trio._durable.shared_data import storage
+from casty_trio._stores.sql_store import SqlStore
+from casty_trio._stores.state_store import StateStore, is_storable
+from casty_trio.errors import SettingsError
+
+CONFIRM_TIMEOUT: Final = 5.0
+"""Seconds that ``state delete`` waits for the next confirmation of an owner. Nodes search for deletions once a second."""
+
+POLL_INTERVAL: Final = 0.05
+"""Seconds between two checks whether the owners have confirmed."""
+
+UNCONFIRMED: Final = (
+    "{name} is deleted, but no node has confirmed that it has forgotten the state ({count} unconfirmed). This is normal if "
+    "its node has crashed. A paused node forgets the state within a second after it continues, and cannot store it again\n"
+)
+
+
+def add_deletion_commands(commands: Subcommands) -> None:
+    """Add the subcommands ``state delete`` and ``state move``."""
+    delete = commands.add_parser("delete", help="delete everything about an actor, also while nodes run")
+    delete.set_defaults(run=delete_actors)
+    delete.add_argument("store", metavar="STORE", help=STORE)
+    delete.add_argument("entity", metavar="TYPE/ID", help="the actor; /ID for one that is no entity; TYPE with --all")
+    delete.add_argument("--all", action="store_true", help="all entities of the type, and all messages for it")
+    move = commands.add_parser("move", help="give the state, events and timers of a singleton to an entity")
+    move.set_defaults(run=move_actor)
+    move.add_argument("store", metavar="STORE", help=STORE)
+    move.add_argument("actor", metavar="/ID", help="the singleton, or another actor that is no entity")
+    move.add_argument("entity", metavar="TYPE/ID", help="an entity that has stored nothing yet")
+    move.add_argument("--force", action="store_true", help="also if one of them seems to run, because its node has crashed")
+
+
+def delete_actors(options: argparse.Namespace, env: Env) -> None:
+    """Delete everything about one actor, or about a type. Then wait until the running actors have forgotten their states."""
+    if options.all and ("/" in options.entity or not options.entity):
+        raise SettingsError(f"--all needs the name of a sharded type, not {options.entity!r}")
+    key = None if options.all else parse_entity(options.entity)
+
+    async def delete(store: StateStore) -> None:
+        keys = await _find_entities(store, options.entity) if key is None else [key]
+        deletion = NotifyingDeletion(store, env)
+        for each in keys:
+            await deletion.check(*each)
+        deleted = {each for each in keys if await deletion.delete(*each)}
+        if not deleted:
+            raise SettingsError(f"{options.store} has no state of {options.entity}")
+        actors = {each for each in deleted if each[0] != storage.KIND}  # no node confirms a row of shared data
+        if unconfirmed := await _wait_forgotten(store, actors):
+            sys.stderr.write(UNCONFIRMED.format(name=options.entity, count=unconfirmed))
+        await deletion.give_places_back()
+
+    use_store(options, delete, writes=True)
+
+
+async def _find_entities(store: StateStore, kind: str) -> list[tuple[str, str]]:
+    """Return the keys of all entities of a type that have a stored state or message, or are remembered as running."""
+    [remembered] = await store.running(f"{kind}/running", [0], 1)
+    ids = set(remembered)
+    await visit_actors(store, kind, lambda summary: ids.add(summary.entity_id))
+    await visit_messages(store, None, lambda message: ids.add(message.entity_id) if message.kind == kind else None)
+    return [(kind, entity_id) for entity_id in sorted(ids)]
+
+
+async def _wait_forgotten(store: StateStore, keys: Collection[tuple[str, str]]) -> int:
+    """Wait until the nodes confirm that they have dropped deleted states. Returns the number of unconfirmed ones.
+
+    The wait ends after `CONFIRM_TIMEOUT` seconds without a new confirmation.
+    """
+    unconfirmed: set[int] = set()
+    with anyio.move_on_after(CONFIRM_TIMEOUT) as timeout:
+        while True:
+            found = {each.position for each in await store.deletions(BATCH) if (each.kind, each.entity_id) in keys}
+            if not found:
+                return 0
+            if unconfirmed - found:
+                timeout.deadline = anyio.current_time() + CONFIRM_TIMEOUT
+            unconfirmed = found
+            await anyio.sleep(POLL_INTERVAL)
+    return len(unconfirmed)
+
+
+def move_actor(options: argparse.Namespace, env: Env) -> None:
+    """Move the stored data of a durable actor that is no entity, such as a singleton, to an entity."""
+    (actor_kind, actor_id), (kind, entity_id) = parse_entity(options.actor), parse_entity(options.entity)
+    if actor_kind or not kind or not is_storable(entity_id):
+        raise SettingsError("name the actor that is no entity first, and then the entity, such as: /tickets office/tickets")
+
+    async def move(store: StateStore) -> None:
+        if not isinstance(store, SqlStore):
+            raise SettingsError(f"{store!r} is neither a SqliteStore nor a PostgresStore: use the tools of its database")
+        if await store.move(actor_id, kind, entity_id, force=options.force):
+            return
+        if await store.read("", actor_id) is None:
+            raise SettingsError(f"{options.store} has no state of {options.actor}")
+        if await store.read(kind, entity_id) is not None:
+            raise SettingsError(f"{options.entity} has stored something already: choose another id")
+        raise SettingsError(
+            f"{options.actor} or {options.entity} is running: deploy a version that uses neither. If a node has crashed "
+            "while it ran one of them, add --force"
+        )
+
+    use_store(options, move, writes=True)

@@ -1,0 +1,176 @@
+"""The command ``workflows check``: replays the unfinished workflows of a store with new code, before it is deployed.
+
+No system runs, and the store is opened only for reading. Steps and calls are found in the journals, and never executed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import inspect
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final, NamedTuple, NoReturn
+
+import anyio
+
+from casty_trio._base.env import Env
+from casty_trio._cli.imports import import_object, with_traceback
+from casty_trio._cli.option_parser import Subcommands
+from casty_trio._cli.output import printable, terminal_width, wrapped_lines, write_json, write_lines
+from casty_trio._cli.state import STORE, use_store
+from casty_trio._cli.store.offline_gateway import offline_gateway
+from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._durable.entities.serving.service import constructor_of
+from casty_trio._node.monitoring.formatting import count
+from casty_trio._node.monitoring.stored_workflows import StoredWorkflows, split_remedy
+from casty_trio._stores.state_store import StateStore
+from casty_trio._wire.serialization.types.message_types import signature_of
+from casty_trio._workflows.deploy_check import pause_after_replay
+from casty_trio._workflows.handle import hosted_type
+from casty_trio._workflows.workflow import is_workflow
+from casty_trio._workflows.workflow_type import WorkflowType
+from casty_trio.errors import SettingsError, UsageError
+
+PASS_ARGUMENTS: Final = "In place of the class, name a function that takes the system, and passes the arguments to serve"
+
+
+def add_check_command(commands: Subcommands) -> None:
+    parser = commands.add_parser(
+        "workflows check", help="list the workflows that would pause with this code; exit with 1 if any"
+    )
+    parser.set_defaults(run=_check)
+    program = "a workflow class, or a function that takes the system and only calls its method serve"
+    parser.add_argument("program", nargs="+", metavar="MODULE:NAME", help=program)
+    parser.add_argument("--store", required=True, help=f"is only read: {STORE}")
+    parser.add_argument("--json", action="store_true", help="as JSON, for programs")
+
+
+class Finding(NamedTuple):
+    """A stored workflow that would pause if the new code were deployed, or that cannot be checked.
+
+    Attributes:
+        status: its current status.
+        reason: why it would pause, or cannot be checked. It may end with ``remedy``, the advice on how to fix that.
+    """
+
+    type: str
+    id: str
+    status: str
+    reason: str
+    remedy: str
+
+
+@dataclass
+class _CheckedType:
+    """A workflow class to check. ``used`` collects the constructor parameters that a replay needed, but had no value for."""
+
+    workflow: WorkflowType
+    construct: Callable[[object], None]
+    used: list[str] = field(default_factory=list[str])
+
+
+def _check(options: argparse.Namespace, env: Env) -> int:
+    program = _Program(offline_gateway(env))
+    for name in options.program:
+        program.add(name)
+    checked, findings = use_store(options, partial(_replay_all, program))
+    if options.json:
+        write_json({"checked": checked, "workflows": [each._asdict() for each in findings]})
+        return int(bool(findings))
+    width = terminal_width()
+    for each in findings:
+        write_lines([printable(f"{each.type}/{each.id}") + " (paused already)" * (each.status == "paused")])
+        cause = each.reason.removesuffix(each.remedy).rstrip()
+        write_lines([*wrapped_lines("  reason  ", cause, width), *wrapped_lines("  remedy  ", each.remedy, width), ""])
+    for name, total in checked.items():
+        continuing = total - sum(each.type == name for each in findings)
+        summary = f"{continuing:,} of {count(total, 'unfinished workflow')} would continue"
+        write_lines([f"{name}: {summary if total else 'the store has no unfinished workflow of this type'}"])
+    return int(bool(findings))
+
+
+async def _replay_all(program: _Program, store: StateStore) -> tuple[dict[str, int], list[Finding]]:
+    """Replay the unfinished workflows of a store with the classes of ``program``.
+
+    Returns how many were replayed of each type, and the workflows that would pause or cannot be checked.
+    """
+    stored, checked, findings = StoredWorkflows(store, program.gateway), dict.fromkeys(program.types, 0), list[Finding]()
+    for name, each in program.types.items():
+        async for workflow_id, state in stored.unfinished(name):
+            entries = await stored.journal(name, workflow_id, state)
+            if entries is None:
+                continue
+            checked[name] += 1
+            each.used.clear()
+            reason = pause_after_replay(each.workflow, each.construct, program.gateway, workflow_id, state, entries)
+            if each.used:  # also if run has caught the error, because it may then have taken another way
+                reason = f"cannot be checked, because the replay uses the argument {each.used[0]!r} of the constructor"
+                findings.append(Finding(name, workflow_id, state.status, reason, PASS_ARGUMENTS))
+            elif reason:
+                findings.append(Finding(name, workflow_id, state.status, reason, split_remedy(reason)[1]))
+    return checked, findings
+
+
+class _Program:
+    """Collects the workflow classes that the command line names. It stands in for the system in the user's function."""
+
+    def __init__(self, gateway: EntityGateway) -> None:
+        self.gateway = gateway
+        self.types: dict[str, _CheckedType] = {}
+
+    def add(self, name: str) -> None:
+        found, known = import_object(name), len(self.types)
+        if is_workflow(found):
+            used = list[str]()
+            self._add_class(found, *_placeholders(found, used), used)
+        elif callable(found) and not isinstance(found, type):
+            anyio.run(self._call, name, found, backend="trio")
+        if len(self.types) == known:
+            raise SettingsError(f"{name} adds no type of workflows: name a workflow class, or a function that serves one")
+
+    async def _call(self, name: str, function: Callable[[Any], object]) -> None:
+        with with_traceback(name):
+            if inspect.isawaitable(result := function(self)):
+                await result
+
+    def serve(self, cls: Any, /, *args: object, **kwargs: object) -> None:
+        """Record a workflow class and its constructor arguments for the check, without serving it. Ignore entity classes."""
+        if is_workflow(cls):
+            self._add_class(cls, args, kwargs, [])
+
+    def _add_class(self, cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any], used: list[str]) -> None:
+        workflow = hosted_type(self.gateway, cls).workflow
+        if workflow.options.name in self.types:
+            raise SettingsError(f"the type {workflow.options.name} is named twice: check one class at a time")
+        self.types[workflow.options.name] = _CheckedType(workflow, constructor_of(cls, args, kwargs), used)
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise UsageError(f"a check runs no system, so it has no system.{name}: name a function that only calls serve")
+
+
+def _placeholders(cls: Any, used: list[str]) -> tuple[tuple[object, ...], dict[str, object]]:
+    """Return placeholders for the required parameters of a constructor, as positional and keyword arguments.
+
+    Using a placeholder raises an error, and adds the name of its parameter to ``used``.
+    """
+    required = [each for each in signature_of(cls).parameters.values() if each.default is each.empty]
+    positional = [each.name for each in required if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
+    keywords = [each.name for each in required if each.kind is each.KEYWORD_ONLY]
+    return tuple(_placeholder(name, used) for name in positional), {name: _placeholder(name, used) for name in keywords}
+
+
+def _placeholder(parameter: str, used: list[str]) -> object:
+    """Return a stand-in for a constructor argument. Any use of it adds ``parameter`` to ``used``, and raises an error.
+
+    Usually, only steps use these arguments, and a replay runs no step.
+    """
+
+    def refuse(*arguments: object, **keywords: object) -> NoReturn:
+        used.append(parameter)
+        raise UsageError(f"a check has no value for {parameter}")
+
+    # Python looks these methods up in the class, without `__getattribute__`.
+    operators = "add radd sub rsub mul rmul truediv rtruediv floordiv rfloordiv mod rmod eq ne lt le gt ge"
+    protocols = "getattribute call bool hash repr str format int float index len iter contains getitem enter exit"
+    return type("Placeholder", (), {f"__{name}__": refuse for name in f"{operators} {protocols}".split()})()

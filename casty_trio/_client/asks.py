@@ -1,0 +1,216 @@
+"""The asks of a client whose messages go to the cluster.
+
+`ActorRuntime.ask` creates the reply ref, sets the timeout and waits, as for any ask. A `ClientAsk` has the rest: the number
+of the ask on the wire, its connection, and its message, which is sent again if a durable entity has not replied.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Protocol
+
+import msgspec
+
+from casty_trio._actors.asks.ask import AskSlot
+from casty_trio._actors.asks.retries import REPEAT_FOR, REPEATED_ASKS, TOO_OLD, after_repetition, may_be_repeated
+from casty_trio._actors.refs import ReplySlot
+from casty_trio._actors.runtime import ActorRuntime
+from casty_trio._wire.transport.link import Link
+from casty_trio._wire.transport.messages import DelayFrame
+from casty_trio._wire.transport.timeout_reason import Delay, silent_node
+from casty_trio.errors import (
+    AskTimeoutError,
+    CastyError,
+    LinkClosedError,
+    LinkFullError,
+    MailboxFullError,
+    NotConnectedError,
+    OutcomeUnknownError,
+    SystemClosedError,
+)
+
+
+class AskStream(Protocol):
+    """The connection that an ask was written to."""
+
+    @property
+    def link(self) -> Link | None: ...
+
+    def cancel(self, ask: int) -> None: ...
+
+    def is_waiting(self, ask: int) -> bool: ...
+
+
+class ClientAsk(msgspec.Struct, eq=False):
+    """A client's record of an ask that it has sent to the cluster. It keeps the message, so that it can be sent again.
+
+    Attributes:
+        slot: the reply ref.
+        target: the `ClusterRef` that was asked.
+        message: the message that contains the reply ref.
+        asked_at: when the ask started, in the time of the environment, which also counts while the machine is suspended.
+        stream: the connection that carries the message; None while the ask waits for its repetition.
+        on_reply: called with the number of the ask when the reply arrives.
+        repeated: how often the message was sent again. It may have been handled before.
+    """
+
+    asks: ClientAsks
+    number: int
+    slot: ReplySlot
+    target: Any
+    message: object = None
+    asked_at: float = -math.inf
+    stream: AskStream | None = None
+    on_reply: Callable[[int], object] | None = None
+    repeated: int = 0
+
+    def reply(self, value: object) -> None:
+        """End the ask with the reply of the cluster."""
+        self.forget()
+        if self.on_reply is not None:
+            self.on_reply(self.number)
+        self.slot.tell(value)
+
+    def fail(self, error: Any) -> None:
+        """Fail the ask with ``error``, or send it again if its entity is durable and the error allows a retry.
+
+        No effect if the ask has ended.
+        """
+        if not self.slot.closed and not self.asks.repeat(self, error):
+            self.forget()
+            self.slot.fail(after_repetition(error) if self.repeated else error)
+
+    def forget(self) -> None:
+        """Remove the ask from the client's open asks, without sending a cancellation to the node."""
+        if self.asks.open.pop(self.number, None) is not None:
+            self.slot.carrier = None
+
+    def explain_delay(self, slot: ReplySlot) -> Delay:
+        """The reason why the ask has no reply: there is no connection, or the node has reported a delay or is silent."""
+        stream = self.stream
+        if stream is None or stream.link is None or stream.is_waiting(self.number):
+            again = " again" if self.repeated else ""
+            return Delay(None, "connection", f"the message was not sent{again}, because the client had no connection")
+        return getattr(slot, "reported", None) or silent_node(stream.link.peer_name)
+
+    def ask_ended(self, slot: ReplySlot) -> None:
+        """Tell the node that nobody waits for the reply any more, so that it can skip the message."""
+        self.forget()
+        if self.stream is None:
+            return
+        is_unsent = not self.repeated and self.stream.is_waiting(self.number)
+        if is_unsent and isinstance(slot, AskSlot) and isinstance(slot.error, AskTimeoutError):
+            slot.error = NotConnectedError(*slot.error.args)
+        self.stream.cancel(self.number)
+
+
+class ClientAsks:
+    """The asks of one client that wait for the cluster.
+
+    Attributes:
+        open: the asks by number.
+        last_number: the number of the latest ask. It is random at first: whoever knows it can reply to the next asks.
+        durable_types: the sharded types whose entities are durable. Their asks may be repeated.
+    """
+
+    def __init__(self, actors: ActorRuntime) -> None:
+        self._actors = actors
+        self.open: dict[int, ClientAsk] = {}
+        self.last_number: int = 0
+        self.durable_types: set[str] = set()
+
+    def send(self, target: Any, message: object, slot: ReplySlot) -> None:
+        """Send the message of a new ask to a `ClusterRef`. If that raises, nothing was sent."""
+        self.last_number = number = self.last_number + 1
+        slot.carrier = self.open[number] = ask = ClientAsk(self, number, slot, target, message, self._actors.env.now())
+        try:
+            target.submit(message, ask)
+        except BaseException as error:
+            ask.forget()
+            if isinstance(error, LinkClosedError | LinkFullError):
+                raise ask_error(error, f"{target!r} cannot be asked now: ") from error
+            raise
+
+    def find(self, number: int) -> ClientAsk | None:
+        """Return the open ask for the number in a received reply; None if it has ended.
+
+        This includes an ask to an actor of this client, if that actor has passed the reply ref on to the cluster.
+        """
+        ask = self.open.get(number)
+        if ask is not None:
+            return None if ask.slot.closed else ask
+        slot = self._actors.find_ask(number)
+        return None if slot is None else ClientAsk(self, number, slot, slot)
+
+    def on_delay(self, frame: DelayFrame) -> None:
+        """Record a node's report of why an ask has no reply yet. It becomes the explanation in `AskTimeoutError`."""
+        if frame.ask in self.open:
+            self.open[frame.ask].slot.on_delay(frame.delay)
+
+    def fail_all(self, error: Exception, concerned: Callable[[ClientAsk], bool] = lambda ask: True) -> None:
+        """Fail all open asks, or those for which ``concerned`` returns True."""
+        for ask in list(self.open.values()):
+            if concerned(ask):
+                ask.fail(type(error)(*error.args))
+
+    # --- Repetitions --------------------------------------------------------------------------------------------------
+
+    def repeat(self, ask: ClientAsk, error: Exception) -> bool:
+        """Schedule a retry of an ask that has failed with ``error``. Returns False if the caller has to fail it instead.
+
+        Only asks of durable entities are retried, after temporary errors and within their timeout.
+
+        All repetitions of a client pass here. Nodes also repeat asks: see `SentEntityAsk.repeat`.
+        """
+        actors, deadline = self._actors, ask.slot.deadline
+        if not may_be_repeated(error, ask.repeated, watched=ask.slot.watched):
+            return False
+        if getattr(ask.target, "shard_type", None) not in self.durable_types or self.is_old(ask):
+            return False
+        delay = REPEATED_ASKS.delay(ask.repeated + 1, actors.env.rng)
+        if actors.clock() + delay >= deadline:  # end it now, because a timeout would hide the reason
+            return False
+        left = ask.asked_at + REPEAT_FOR - actors.env.now()
+        if not ask.repeated and actors.clock() + left < deadline:  # else the entry would only outlive the ask
+            actors.call_later(left, partial(self._end_if_open, ask.number))
+        ask.repeated, ask.stream = ask.repeated + 1, None
+        actors.call_later(delay, partial(self._send_again, ask))
+        return True
+
+    def is_old(self, ask: ClientAsk) -> bool:
+        """Whether the ask is too old for a retry: after `REPEAT_FOR` seconds, its entity may not recognize a duplicate."""
+        return self._actors.env.now() >= ask.asked_at + REPEAT_FOR
+
+    def end_old(self, ask: ClientAsk) -> None:
+        """Fail an ask with `OutcomeUnknownError`, because it is too old to be repeated."""
+        ask.slot.fail(OutcomeUnknownError(TOO_OLD))
+
+    def _end_if_open(self, number: int) -> None:
+        if number in self.open:
+            self.end_old(self.open[number])
+
+    def _send_again(self, ask: ClientAsk) -> None:
+        if ask.slot.closed:
+            return
+        if self.is_old(ask):
+            self.end_old(ask)
+            return
+        try:
+            ask.target.submit(ask.message, ask)
+        except CastyError as error:
+            ask.fail(ask_error(error))
+
+
+def ask_error(error: Exception, prefix: str = "") -> Exception:
+    """Convert the error of an ask's unsent message into the exception that the asker gets.
+
+    A full connection gives `MailboxFullError`, and a closed one `SystemClosedError`, with ``prefix`` before the message.
+    Other errors are returned unchanged.
+    """
+    if isinstance(error, LinkFullError):
+        return MailboxFullError(f"{prefix}{error}")
+    if isinstance(error, LinkClosedError):
+        return SystemClosedError(f"{prefix}{error}")
+    return error

@@ -1,0 +1,297 @@
+"""Contact points of a client: which nodes it dials, in which order, and how it finds new ones.
+
+Members that the cluster names come first, then the nodes that the program gave or that its discovery found last. The order
+depends on the client's uid, so many clients spread over all nodes, and a change of the membership moves few of them. Nodes
+that could not be dialled come last. `ContactFinder` dials the list round after round until a node accepts the client.
+
+The address of a previous member may belong to a stranger by now: a node of another deployment with the same name and secret.
+So the client changes to another cluster only at an address that the program gave, or at a seed after a new look-up.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from typing import Final
+
+import anyio
+
+from casty_trio._base.failures import unwrap_group
+from casty_trio._base.interfaces.events import ContactPointAdded, ContactPointRemoved, ContactPoints, TopologySnapshot
+from casty_trio._base.interfaces.member import Member, MemberStatus
+from casty_trio._base.logs import Log, ThrottledLogger, library_logger
+from casty_trio._base.refs.address import format_address
+from casty_trio._client.runtime import ClientRuntime
+from casty_trio._wire.discovery.lookups import Lookup, ask_once
+from casty_trio._wire.transport.connector import RETRY, describe_dial_error
+from casty_trio._wire.transport.link import ABORT_TIMEOUT, Link
+from casty_trio._wire.transport.session import PERMANENT, UNTRUSTED
+from casty_trio.errors import (
+    ConnectError,
+    DiscoveryError,
+    HandshakeError,
+    ReconnectTimeoutError,
+    StoreLoginError,
+    WrongStoreError,
+)
+
+log: Log = library_logger("client")
+
+Contact = tuple[str, int]
+"""Host and port of a node."""
+
+SERVING = (MemberStatus.UP, MemberStatus.WEAKLY_UP)
+"""Statuses of members that accept clients. Leaving nodes move clients away, and the cluster may refuse a joining node."""
+
+NEXT_DIAL: Final = 1.0
+"""Seconds after which the next contact point is dialled, too, if one has not replied."""
+
+QUIET_REFUSALS: Final = frozenset({"", "closed", "timeout", "busy"})
+"""Codes of refusals that are usual while a node stops or starts. An empty one means that the node cannot be reached."""
+
+PATIENCE: Final = 5.0
+"""Seconds without a contact after which all refusals are logged."""
+
+LASTING_REFUSALS: Final = PERMANENT | UNTRUSTED
+"""Codes of refusals that a contact point will repeat at each dial. A different contact point may still accept the client."""
+
+
+def accepting_members(topology: TopologySnapshot, role: str) -> list[Member]:
+    """Return the reachable members with the ``role`` that accepts clients ("" for any), also joining and leaving ones."""
+    return [each for each in topology.members if role in ("", *each.roles) and each not in topology.unreachable]
+
+
+class ContactFinder:
+    """Keeps the contact points of a client, and connects to one of them.
+
+    Parameters:
+        runtime: shared by all parts of the client.
+        contact_points: those that the program gave, or a discovery, which is called when none is known or can be dialled.
+
+    Attributes:
+        seeds: the contact points that the program gave, or those that its discovery found last.
+        lost_at: when the last contact was lost, or the first search started. ``reconnect_timeout`` starts at this time.
+    """
+
+    def __init__(self, runtime: ClientRuntime, contact_points: tuple[Contact, ...] | Lookup) -> None:
+        self.seeds: tuple[Contact, ...] = () if callable(contact_points) else contact_points
+        self.lost_at: float = 0.0
+        self._runtime = runtime
+        self._settings = runtime.settings.client
+        self._discovery = contact_points if callable(contact_points) else None
+        self._members: tuple[Contact, ...] = ()
+        self._seeds_are_current = True  # False from a connection until the next look-up
+        self._failed: list[Contact] = []  # the latest failure is the last one
+        self._rounds = 0  # rounds of dials since a node has sent the state of the cluster
+        self._errors: dict[str, Exception] = {}  # of the current search: the last one of each contact point, by its address
+        self._throttled_log = ThrottledLogger(log, runtime.env.now)
+
+    # --- The list ---------------------------------------------------------------------------------------------------------
+
+    @property
+    def points(self) -> tuple[Contact, ...]:
+        """The addresses that the client may dial: members that it has learned of, and given or discovered nodes."""
+        return tuple(dict.fromkeys((*self._members, *self.seeds)))
+
+    def candidates(self) -> tuple[Contact, ...]:
+        """The contact points in the order in which they are dialled. Failed ones are at the end, the latest one last."""
+        points = (*self._members, *sorted(self.seeds, key=self._rank))
+        working = (contact for contact in points if contact not in self._failed)
+        return tuple(dict.fromkeys((*working, *(contact for contact in self._failed if contact in points))))
+
+    def learn(self, members: Iterable[Member]) -> None:
+        """Choose up to ``ClientSettings.contacts`` of ``members`` as contact points, in place of the members chosen before.
+
+        Only members that are up or weakly up are chosen. If ``members`` has no such member, nothing changes.
+        """
+        serving = [member.address for member in members if member.status in SERVING]
+        if serving:
+            before = self.points
+            self._members = tuple(sorted(serving, key=self._rank)[: self._settings.contacts])
+            self._publish_changes(before)
+
+    def set_seeds(self, contacts: tuple[Contact, ...]) -> None:
+        """Store the latest result of the discovery in place of the previous one, and publish the changed contact points."""
+        before = self.points
+        self.seeds = contacts
+        self._publish_changes(before)
+
+    def _publish_changes(self, before: tuple[Contact, ...]) -> None:
+        publish, after = self._runtime.events.publish, self.points
+        if before != after:
+            publish(ContactPoints, after)
+        for contact in before:
+            if contact not in after:
+                publish(ContactPointRemoved, *contact)
+        for contact in after:
+            if contact not in before:
+                publish(ContactPointAdded, *contact)
+
+    def mark_working(self, contact: Contact) -> None:
+        """Record that the connection to a contact point has succeeded: clear its failure, and reset the back-off."""
+        self._rounds = 0
+        self._seeds_are_current = self._discovery is None
+        self._failed = [each for each in self._failed if each != contact]
+
+    def mark_failed(self, contact: Contact) -> None:
+        """Move a contact point to the end of the dial order, after a failed dial or the end of its connection."""
+        self._failed = [each for each in self._failed if each != contact and each in self.points] + [contact]
+
+    def _rank(self, contact: Contact) -> bytes:
+        return hashlib.sha256(f"{self._runtime.identity.uid}:{contact}".encode()).digest()
+
+    # --- Connecting -------------------------------------------------------------------------------------------------------
+
+    async def connect(self, timeout: float, *, is_first: bool) -> tuple[Contact, Link] | None:
+        """Dial the contact points repeatedly until one accepts, and return its address and the connection.
+
+        ``is_first`` is False for a reconnect. Then ``timeout`` counts from the loss of the previous contact.
+
+        Returns:
+            None if it is the first connection, no contact point has accepted, and the client `can_do_without_node`.
+
+        Raises:
+            HandshakeError: it is the first connection, and all contact points refuse the client permanently. The error is
+                that of the first contact point, and has the errors of the others as notes.
+            ConnectError: no contact point accepted the client in time. Its notes say why, for each one.
+            ReconnectTimeoutError: the same for a reconnect.
+            WrongStoreError: it is the first connection, and the store belongs to another system.
+        """
+        errors = self._errors = {}
+        if is_first:
+            self.lost_at = anyio.current_time()
+        with anyio.CancelScope(deadline=self.lost_at + timeout):
+            if self._rounds:  # the last connection was of no use
+                await self._back_off()
+            while True:
+                self._rounds += 1
+                known = self.points
+                connection = await self._dial_all(errors, is_first=is_first)
+                if connection is not None:
+                    return connection
+                found = self._discovery is not None and await self._discover(self._discovery, errors, is_first=is_first)
+                self._seeds_are_current = True  # after a look-up that has found nothing, the old ones are the best guess
+                if is_first:
+                    self._raise_lasting_refusal(errors)
+                if known or not found:  # otherwise, dial immediately: all contact points are new
+                    if is_first and await self._find_cluster_in_store():
+                        return None
+                    await self._back_off(0.0 if found or self._discovery is None else self._settings.discovery_interval)
+        if not is_first:
+            text = f"there was no contact to {self._runtime.system_name} for {timeout:g} s"
+            raise self._with_notes(ReconnectTimeoutError(text), errors)
+        if not self.can_do_without_node:
+            raise self.connect_error(timeout)
+        return None
+
+    @property
+    def can_do_without_node(self) -> bool:
+        """Whether the client may start although no node replies.
+
+        The client needs a store that nodes of its cluster have used before. The setting ``needs_node`` must be off.
+        """
+        directory = self._runtime.directory
+        # Without a node, only the store can show that the cluster's name and the database are right.
+        return directory is not None and directory.has_cluster and not self._settings.needs_node
+
+    def connect_error(self, timeout: float) -> Exception:
+        """Create the `ConnectError` for no connection within ``timeout`` seconds, with a note for each contact point."""
+        errors = dict(self._errors)
+        places = ", ".join(format_address(*contact) for contact in self.points)
+        places = places or f"none is known: {errors.pop('discovery', 'the discovery was not called')}"
+        text = f"no contact point of {self._runtime.system_name} replied within {timeout:g} s: {places}"
+        return self._with_notes(ConnectError(text), errors)
+
+    async def _find_cluster_in_store(self) -> bool:
+        directory = self._runtime.directory
+        return directory is not None and not self._settings.needs_node and await directory.find_cluster()
+
+    def _raise_lasting_refusal(self, errors: dict[str, Exception]) -> None:
+        refusals = [errors.get(format_address(*contact)) for contact in self.points]
+        if refusals and all(getattr(error, "code", "") in LASTING_REFUSALS for error in refusals):
+            first = refusals[0]
+            assert isinstance(first, HandshakeError)  # it has a code
+            first.reason = f"{format_address(*self.points[0])}: {first.reason}"
+            raise self._with_notes(first, errors)
+
+    def _with_notes(self, failed: Exception, errors: dict[str, Exception]) -> Exception:
+        """Return ``failed`` with a note for each other error in ``errors``, whose keys are addresses or "discovery"."""
+        places = [format_address(*contact) for contact in self.points]
+        for place in dict.fromkeys((*places, *errors)):
+            if errors.get(place, failed) is not failed:
+                failed.add_note(f"{place}: {describe_dial_error(errors[place])}")
+        return failed
+
+    async def _dial_all(self, errors: dict[str, Exception], *, is_first: bool) -> tuple[Contact, Link] | None:
+        """Dial each contact point once, and return the first that accepts, with its connection; None if none does.
+
+        The next dial starts after a failure, or after `NEXT_DIAL` seconds, so dials may overlap. Failures are put into
+        ``errors`` by address. ``is_first`` marks the client's first connect, which logs no failures for `PATIENCE` seconds.
+        """
+        links: list[tuple[Contact, Link]] = []
+
+        async def dial(contact: Contact, failed: anyio.Event) -> None:
+            place = format_address(*contact)
+            errors.setdefault(place, TimeoutError("it has not replied"))
+            self.mark_failed(contact)  # counts as failed until it has sent the state of the cluster
+            try:
+                is_given = self._seeds_are_current and contact in self.seeds
+                links.append((contact, await self._runtime.dial(contact, any_cluster=is_given)))
+                tasks.cancel_scope.cancel()
+            except (OSError, HandshakeError) as error:
+                errors[place] = error
+                # If all refuse the first connection, it fails immediately with the reasons, so they need not be logged.
+                logs_later = is_first or getattr(error, "code", "") in QUIET_REFUSALS
+                if not logs_later or anyio.current_time() >= self.lost_at + PATIENCE:
+                    reason = describe_dial_error(error)
+                    self._throttled_log.warning((place, reason), "no connection to %s: %s", place, reason)
+                failed.set()
+
+        try:
+            async with anyio.create_task_group() as tasks:
+                for contact in self.candidates():
+                    failed = anyio.Event()
+                    tasks.start_soon(dial, contact, failed, name=f"casty_trio client (dials {format_address(*contact)})")
+                    with anyio.move_on_after(NEXT_DIAL):
+                        await failed.wait()
+            return links.pop(0) if links else None
+        except BaseExceptionGroup as group:  # Ctrl-C must leave the client's block as a KeyboardInterrupt
+            raise unwrap_group(group, anyio.get_cancelled_exc_class()) from None
+        finally:
+            for _, link in links:  # two have replied at the same time, or this call is cancelled
+                link.abandon("another contact replied")
+                with anyio.move_on_after(ABORT_TIMEOUT, shield=True):  # else a cancellation would leave the next ones open
+                    await link.run(lambda kind, body: None)
+
+    async def _discover(self, discovery: Lookup, errors: dict[str, Exception], *, is_first: bool) -> bool:
+        """Update the contact points from the discovery, and return whether it has found a node.
+
+        A failure is put into ``errors``. During the client's first connect (``is_first``), a `WrongStoreError` or a
+        `StoreLoginError` is raised.
+        """
+        timeout = self._settings.discovery_timeout
+        errors.setdefault("discovery", DiscoveryError("it has not replied"))
+        error = DiscoveryError(f"it did not reply in {timeout:g} s")
+        try:
+            with anyio.move_on_after(timeout):
+                if found := await ask_once(discovery):
+                    del errors["discovery"]
+                    self.set_seeds(found)
+                    return True
+                error = DiscoveryError("it named nobody")
+        except DiscoveryError as failure:
+            if is_first and isinstance(failure.__cause__, WrongStoreError | StoreLoginError):  # waiting does not help
+                raise failure.__cause__ from None
+            error = failure
+        errors["discovery"] = error
+        if not is_first or anyio.current_time() >= self.lost_at + PATIENCE:  # before that, the `ConnectError` has the reason
+            self._throttled_log.warning(("discovery", str(error)), "the discovery found no node: %s", error)
+        return False
+
+    async def _back_off(self, minimum: float = 0.0) -> None:
+        """Sleep before the contact points are dialled again: ``minimum`` seconds or more, and longer after each failure.
+
+        The sleep is shortened so that one more attempt fits before the caller's deadline.
+        """
+        left = anyio.current_effective_deadline() - anyio.current_time()
+        await anyio.sleep(max(min(minimum, left / 2), RETRY.delay(self._rounds, self._runtime.env.rng, left)))

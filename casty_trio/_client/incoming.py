@@ -1,0 +1,144 @@
+"""Messages, asks and watches of nodes for the actors of a client.
+
+Nodes reach these actors through the connections of the client, so a node can use their refs only while the client is
+connected to it. `ClientGateway` in `casty_trio._cluster.remote.client_gateway` is the other end.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from typing import Any
+
+from casty_trio._actors.refs import AskId, Callee, Carrier, ReplySlot, WatchableRef
+from casty_trio._base.failures import describe_error, escaped, no_actor_error
+from casty_trio._base.refs.address import ActorAddress
+from casty_trio._base.refs.keyed_message import AskKey
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._client.runtime import ClientRuntime, log
+from casty_trio._wire.serialization.refs import RefReader
+from casty_trio._wire.transport import messages
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._wire.transport.link import Link
+from casty_trio.errors import AskError, DecodeError, LinkClosedError, LinkFullError, MailboxFullError, RequestRefusedError
+
+
+class NodeAsk(ReplySlot):
+    """An ask that a node has sent to an actor of this client. It serves to send the node an error if the ask fails.
+
+    A reply does not pass through it: the actor replies to the ref in the message.
+
+    Parameters:
+        link: the connection that the ask came from.
+        number: the number of the ask. Asks from other connections may have the same number.
+        deadline: when the node stops waiting.
+        ask_id: the value of ``ctx.ask_id``.
+    """
+
+    __slots__ = ("_link", "_number")
+
+    def __init__(self, link: Link, number: int, deadline: float, ask_id: AskId) -> None:
+        self._link = link
+        self._number = number
+        self.deadline: float = deadline
+        self.given_id: AskId | None = ask_id
+        self.key: AskKey | None = None
+        self.closed: bool = False
+        self.watched = self.may_call = False  # the node watches the actor itself
+        self.carrier: Carrier | None = None
+        self.callee: Callee | None = None
+        self.repeated: int = 0
+
+    @property
+    def address(self) -> ActorAddress:
+        peer = self._link.peer
+        return ActorAddress(peer.system, messages.NODE_ASK, peer.host, peer.port, peer.uid, self._number)
+
+    @property
+    def is_nested(self) -> bool:
+        return False
+
+    def _tell_now(self, message: object) -> None:
+        raise AssertionError("no message contains this ref")
+
+    async def send(self, message: object) -> None:
+        self.tell(message)
+
+    def fail(self, error: Exception) -> None:
+        """Tell the node that there will be no reply."""
+        if not self.closed:
+            self.closed = True
+            failure = messages.pack_failure(self._number, (messages.NODE_ASK, 0), error)
+            with suppress(LinkClosedError, LinkFullError):  # the ask has ended with the connection, or ends at its timeout
+                self._link.write_reserved(FrameKind.ACTOR, failure)
+
+    def fail_unsent(self, error: Exception) -> None:
+        self.fail(error)
+
+
+class IncomingMessages:
+    """Passes the ACTOR frames of nodes to the actors of a client, and reports the end of watched actors.
+
+    Parameters:
+        runtime: the runtime of the client.
+        read_ref: decodes the refs in messages.
+
+    Attributes:
+        watches: for each watched actor, the connections to its watchers, each with the incarnation that the node has named.
+    """
+
+    def __init__(self, runtime: ClientRuntime, read_ref: RefReader) -> None:
+        self._runtime = runtime
+        self._read_ref = read_ref
+        self.watches: dict[ActorRef[Any], dict[tuple[Link, int], None]] = {}
+
+    def on_frame(self, link: Link, frame: messages.ActorFrame) -> None:
+        """Deliver a node's message to an actor of this client, or register the node's request to watch such an actor."""
+        runtime = self._runtime
+        if frame.path.startswith(messages.WATCH_PATH):
+            self._on_watch(link, frame.path.removeprefix(messages.WATCH_PATH), frame.incarnation)
+            return
+        ask = self._accept_ask(link, frame) if frame.ask else None
+        ref = runtime.find_actor(frame.path, frame.incarnation)
+        if ref is None:
+            self._refuse(ask, no_actor_error(runtime.identity.node_id, frame.path, frame.incarnation))
+            return
+        try:
+            message = runtime.codec.decode(frame.name, frame.body, self._read_ref)
+        except DecodeError as error:
+            log.warning("a message for %s is refused: %s", escaped(frame.path), error)
+            self._refuse(ask, RequestRefusedError(str(error)))
+        else:
+            with suppress(MailboxFullError):  # the message is already a dead letter
+                ref.deliver(message, ask)
+
+    def _accept_ask(self, link: Link, frame: messages.ActorFrame) -> NodeAsk:
+        actors = self._runtime.actors
+        deadline = math.inf if frame.budget is None else actors.clock() + frame.budget
+        return NodeAsk(link, frame.ask, deadline, (link.peer.uid, actors.uid, actors.next_incarnation()))
+
+    def _refuse(self, ask: NodeAsk | None, error: AskError) -> None:
+        self._runtime.count_dropped("a message", str(error))
+        if ask is not None:
+            ask.fail(error)
+
+    def _on_watch(self, link: Link, path: str, incarnation: int) -> None:
+        """Add a node to the watchers of an actor. If there is no such actor, report its end immediately."""
+        ref: WatchableRef[Any] | None = self._runtime.find_actor(path, incarnation)
+        if ref is None:
+            _report_end(link, path, incarnation, None)
+            return
+        connected = [watch for watch in self.watches.get(ref, ()) if not watch[0].reason]
+        self.watches[ref] = dict.fromkeys([*connected, (link, incarnation)])
+        ref.add_watcher(self)
+
+    def on_actor_ended(self, ref: ActorRef[Any], failure: Exception | None) -> None:
+        text = None if failure is None else describe_error(failure)[: messages.MAX_FAILURE_TEXT]
+        for link, incarnation in self.watches.pop(ref, ()):
+            _report_end(link, ref.path, incarnation, text)
+
+
+def _report_end(link: Link, path: str, incarnation: int, failure: str | None) -> None:
+    """Tell a node that an actor which it watches has ended, or does not exist."""
+    with suppress(LinkClosedError):  # the node repeats its watch on the next connection
+        link.write_always(FrameKind.TERMINATED, messages.pack(messages.TerminatedFrame(path, incarnation, failure)))

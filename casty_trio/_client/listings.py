@@ -1,0 +1,103 @@
+"""A client's copy of the list of services in the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from typing import Any, NoReturn
+
+from casty_trio._actors.subscriptions.local_receptionist import RemoteListings
+from casty_trio._base.interfaces.services import ServiceEntry
+from casty_trio._base.refs.address import ActorAddress
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._wire.transport import messages
+from casty_trio._wire.transport.messages import MAX_SERVICES
+from casty_trio.errors import NotSupportedOnClientError, ProtocolError
+
+NO_SERVICES = "only the actors of nodes offer services: send the ref of this actor to an actor of the cluster instead"
+
+
+class ClientListings(RemoteListings):
+    """A client's copy of the services that are registered in the cluster. Look-ups of services read this copy.
+
+    The contact sends the changes since a version. Large changes come in several frames, and are applied with the last one.
+    If a change is missing, the client ends the connection, and the next one starts with all services.
+
+    Parameters:
+        system_name: the name of the cluster.
+        make_ref: creates the ref to an actor of the cluster.
+        on_change: called with the names of the services that have changed.
+
+    Attributes:
+        version: the version of the services; 0 until the contact has sent all of them.
+    """
+
+    def __init__(
+        self,
+        system_name: str,
+        make_ref: Callable[[ActorAddress], ActorRef[Any]],
+        on_change: Callable[[Collection[str]], None],
+    ) -> None:
+        self._on_change = on_change
+        self._system_name = system_name
+        self._make_ref = make_ref
+        self.version: int = 0
+        self._by_key: dict[str, dict[ServiceEntry, None]] = {}
+        self._parts: list[messages.ServicesFrame] = []
+
+    @property
+    def registry(self) -> tuple[ServiceEntry, ...]:
+        """All services, sorted."""
+        return tuple(sorted(entry for entries in self._by_key.values() for entry in entries))
+
+    def refs(self, name: str) -> Iterable[ActorRef[Any]]:
+        return [self._make_ref(entry.address) for entry in self._by_key.get(name, ())]
+
+    def check(self, ref: object, behavior: object, keys: object) -> NoReturn:
+        raise NotSupportedOnClientError(NO_SERVICES)
+
+    def register(self, name: str, ref: object) -> NoReturn:
+        raise NotSupportedOnClientError(NO_SERVICES)
+
+    def on_frame(self, body: memoryview) -> None:
+        """Apply an update of the cluster's services from the contact. An update in several frames applies with the last.
+
+        Raises:
+            ProtocolError: it is malformed, too large, or does not follow the version that this client has.
+        """
+        frame = messages.unpack(messages.ServicesFrame, body)
+        if self._parts and (frame.base, frame.version) != (self._parts[0].base, self._parts[0].version):
+            self._parts.clear()  # the node had no room for the rest of this report, and sends another one
+        self._parts.append(frame)
+        if frame.more:
+            self._check_size(sum(1 + len(part.added) + len(part.removed) for part in self._parts))
+            return
+        parts, self._parts = self._parts, []
+        self._apply(frame, parts)
+
+    def on_disconnect(self) -> None:
+        """Discard an incomplete update when the connection ends, and expect all services from the next contact."""
+        self.version = 0
+        self._parts.clear()
+
+    def _apply(self, frame: messages.ServicesFrame, parts: list[messages.ServicesFrame]) -> None:
+        if frame.base not in (0, self.version):
+            raise ProtocolError(f"services are told from version {frame.base} on, and {self.version} is known")
+        by_key = self._by_key if frame.base else {}
+        changed = set[str]() if frame.base else set(self._by_key)
+        for part in parts:
+            for row in part.removed:
+                entry = row.entry(self._system_name)
+                by_key.get(entry.key, {}).pop(entry, None)
+                changed.add(entry.key)
+            for row in part.added:
+                entry = row.entry(self._system_name)
+                by_key.setdefault(entry.key, {})[entry] = None
+                changed.add(entry.key)
+        self._by_key = {key: entries for key, entries in by_key.items() if entries}
+        self._check_size(sum(map(len, self._by_key.values())))
+        self.version = frame.version
+        self._on_change(sorted(changed))
+
+    def _check_size(self, count: int) -> None:
+        if count > MAX_SERVICES:
+            raise ProtocolError(f"more than {MAX_SERVICES} services are told")

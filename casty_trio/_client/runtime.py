@@ -1,0 +1,248 @@
+"""State and functions that all parts of a client share: identity, settings, actors, tasks, events and asks.
+
+`ClusterClient` creates one `ClientRuntime` and passes it to each part. This file imports none of the parts.
+
+A client owns an `ActorRuntime`, as a system does. That runs its actors, and also has the timeouts of its asks, and its
+events.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from casty_trio._actors.local_refs import LocalRef, find_adapter
+from casty_trio._actors.refs import WatchableRef
+from casty_trio._actors.runtime import ActorRuntime
+from casty_trio._actors.service_nursery import ServiceNursery
+from casty_trio._actors.subscriptions.event_stream import SystemEventStream
+from casty_trio._base.deadlines import ScheduledCall
+from casty_trio._base.env import Env
+from casty_trio._base.failures import ClosedDuringAskError
+from casty_trio._base.interfaces import events
+from casty_trio._base.interfaces.events import DeadLetter, EventTypes, MessageDropped
+from casty_trio._base.logs import Log, LossLog, library_logger
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._base.refs.traced_message import bare_message
+from casty_trio._base.settings import Settings
+from casty_trio._client.asks import ClientAsk, ClientAsks, ask_error
+from casty_trio._wire.serialization.codec import Codec
+from casty_trio._wire.transport.connector import Connector
+from casty_trio._wire.transport.link import Link
+from casty_trio._wire.transport.session import Dial, Identity, Offer, uid_of
+from casty_trio.errors import HandshakeError, SystemClosedError, UsageError
+
+if TYPE_CHECKING:
+    from casty_trio._stores.member_directory import StoreDirectory
+
+log: Log = library_logger("client")
+
+CLIENT_EVENTS: Final[EventTypes] = (
+    events.ClientEvent,
+    events.ActorStarted,
+    events.ActorStopped,
+    events.ActorFailed,
+    events.ActorRestarted,
+    events.DeadLetter,
+    events.UnhandledMessage,
+    events.MailboxHighWater,
+    events.LoopBlocked,
+)
+"""The events of a client and of its actors."""
+
+
+class ClientRuntime:
+    """Identity, actors, tasks, events and asks of one client. All other parts of the client use it.
+
+    Attributes:
+        identity: the identity of the client in its current block.
+        actors: runs the actors of the client.
+        failure: why the client has failed; empty if it has not.
+        dropped: the number of lost messages, without the dead letters of the actors.
+        direct: the addresses of the nodes to which the client has a direct stream.
+        num_shards: the number of shards of each sharded type, from the cluster or from the program. It is 0 if neither has
+            named one: then messages wait with a guess, which is corrected before they are written.
+        directory: the store of the cluster, if the client has it.
+    """
+
+    identity: Identity  # set by `enter`
+
+    def __init__(
+        self,
+        system_name: str,
+        place: tuple[str, int],
+        codec: Codec,
+        settings: Settings,
+        env: Env,
+        connector: Connector,
+        directory: StoreDirectory | None,
+    ) -> None:
+        self.system_name: str = system_name
+        self._place = place
+        self.codec: Codec = codec
+        self.settings: Settings = settings
+        self.env: Env = env
+        self.actors: ActorRuntime = ActorRuntime(system_name, settings, env)
+        self.events: SystemEventStream = self.actors.event_stream
+        self.events.published = CLIENT_EVENTS
+        self.events.add_listener(DeadLetter, self._on_dead_letter)
+        self.asks: ClientAsks = ClientAsks(self.actors)
+        self._nursery = ServiceNursery("casty_trio client")
+        self.connector: Connector = connector
+        self.directory: StoreDirectory | None = directory
+        self.failure: str = ""
+        self.dropped: int = 0
+        self._loss_log = LossLog(log, env.now, settings.actors.logged_dead_letters)
+        self.direct: set[tuple[str, int]] = set()
+        self.cluster: int = 0  # the id of the cluster of the last contact
+        self.num_shards: dict[str, int] = {}
+
+    # --- The block --------------------------------------------------------------------------------------------------------
+
+    def enter(self) -> None:
+        """Create the client's random name and uid, at the start of its ``async with`` block.
+
+        Raises:
+            SystemClosedError: the client was entered before, maybe by the process of which this one is a fork.
+        """
+        if hasattr(self, "identity"):
+            raise SystemClosedError("this client was entered before: make a new one for a new block")
+        # Not before: several forks of a process may enter copies of one client.
+        name, secret = f"client-{self.env.token(6).hex()}", self.env.token(32)
+        self.identity = Identity(self.system_name, "client", name, uid_of(secret), *self._place, secret)
+        self.asks.last_number = int.from_bytes(self.env.token(7), "big")
+
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
+        """Run the tasks of the connections, and the actors. The actors stop first. One task enters and leaves this block."""
+        actors, identity = self.actors, self.identity
+        actors.rename(identity.node_id)
+        async with actors.open():
+            actors.uid, actors.host, actors.port = identity.uid, identity.host, identity.port
+            try:
+                async with self._nursery.open(), actors.run_actors():
+                    yield
+            finally:
+                self.asks.fail_all(ClosedDuringAskError("the client has left its block"))
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the client is inside its ``async with`` block and has not failed, so that it can start tasks."""
+        return self.actors.running and not self.failure
+
+    def check_open(self) -> None:
+        """Raise if the client is used outside its block or thread."""
+        if not self.actors.running:
+            raise self._closed_error()
+        self.actors.check_thread()
+
+    def check_thread(self) -> None:
+        """Raise if the caller runs in another thread or event loop. Such a call would not wake the tasks of the client."""
+        if not self.actors.thread:
+            self.check_open()
+        self.actors.check_loop()
+
+    def check_usable(self) -> None:
+        """Raise if the client is outside its block or has failed, or if the caller runs in another event loop."""
+        if not self.is_open:
+            raise self._closed_error()
+        self.actors.check_loop()
+
+    def _closed_error(self) -> SystemClosedError:
+        outside = "the client is used outside its block: write 'async with ClusterClient(...) as client'"
+        return SystemClosedError(self.failure or outside)
+
+    async def dial(self, address: tuple[str, int], *, any_cluster: bool = False) -> Link:
+        """Open a connection to a node; see `Connector.dial`.
+
+        Unless ``any_cluster`` is set, the node must be in the same cluster as the last contact: another deployment may have
+        taken over its address. If the node refuses the secret and the store has a newer one, the dial is repeated.
+        """
+        admit = None if any_cluster else self._refuse_stranger
+        dial = partial(self.connector.dial, self.identity, *address, admit, Dial(int(address in self.direct)))
+        if self.directory is not None:
+            secrets = self.directory.secrets
+            try:
+                return await dial()
+            except HandshakeError as error:
+                if error.code != "authentication" or not await self.directory.has_newer_secrets(secrets):
+                    raise
+        return await dial()
+
+    def without_store_connection(self) -> AbstractAsyncContextManager[object]:
+        """Return a context manager that keeps the client's database connection closed, so that no fork inherits it."""
+        return nullcontext() if self.directory is None else self.directory.without_connection()
+
+    def _refuse_stranger(self, offer: Offer) -> HandshakeError | None:
+        if offer.cluster == self.cluster:
+            return None
+        return HandshakeError("address", "the node at this address is not in the cluster that the client has used")
+
+    # --- Tasks, asks and actors -------------------------------------------------------------------------------------------
+
+    def start_soon(self, run: Callable[[], Awaitable[object]], name: str) -> None:
+        """Start a background task that runs until the client has shut down, even if the client's block is cancelled."""
+        self._nursery.start_soon(run, name)
+
+    def call_later(self, delay: float, call: Callable[[], object]) -> ScheduledCall:
+        """Call a function after ``delay`` seconds. Closing the result cancels the call."""
+        return self.actors.call_later(delay, call)
+
+    def ask(
+        self,
+        ref: ActorRef[Any],
+        msg_factory: Callable[[Any], Any],
+        timeout: float,
+        watch: bool,
+        idempotency_key: str | None = None,
+    ) -> Coroutine[Any, Any, Any]:
+        """Return the coroutine that sends a message and waits for its reply; `ClusterClient.ask` has the parameters.
+
+        Another thread may create the coroutine, so the thread is only checked when it runs.
+        """
+        if not self.actors.running or self.failure:
+            raise self._closed_error()
+        if getattr(ref, "runtime", None) is not self and not self.is_local(ref):
+            raise UsageError(f"{ref!r} is not a ref of this client")
+        return self.actors.ask(ref, msg_factory, timeout, watch, idempotency_key)
+
+    def is_local(self, ref: object) -> bool:
+        """Whether a ref belongs to the actors of this client: that of an actor, an adapter, an ask or the receptionist."""
+        return isinstance(ref, ActorRef) and ref.address.uid == self.actors.uid
+
+    def find_actor(self, path: str, incarnation: int) -> WatchableRef[Any] | None:
+        """Return the client's actor or message adapter at a path; None if there is none. Incarnation 0 matches any."""
+        ref = self.actors.lookup(path)
+        if not isinstance(ref, LocalRef):
+            return find_adapter(self.actors.lookup, path, incarnation)
+        return ref if incarnation in (0, ref.incarnation) else None
+
+    # --- Lost messages ----------------------------------------------------------------------------------------------------
+
+    def drop(self, message: object, reason: str, *, late: bool = False) -> None:
+        """Count, log and publish that a message is lost. ``late`` marks a reply to an ended ask: it is logged as debug."""
+        self.count_dropped(f"a {type(bare_message(message)).__name__}", reason, late=late)
+
+    def drop_unsent(self, ask: ClientAsk | None, error: Exception) -> None:
+        """Count a message that has waited for a connection as dropped, and fail its ask if it has one."""
+        self.count_dropped("a message", str(error))
+        if ask is not None:
+            ask.fail(ask_error(error))
+
+    def count_dropped(self, message: str, reason: str, *, late: bool = False) -> None:
+        """Count, log and publish the loss of a message. ``message`` describes it for the log.
+
+        ``late`` marks a reply to an ask that has ended. That is only logged at the debug level.
+        """
+        self.dropped += 1
+        if late:  # harmless, and must not use up the log lines for losses
+            log.debug("%s was dropped: %s", message, reason)
+        else:
+            self._loss_log.info("%s was dropped: %s", message, reason)
+        if not self.events.is_publishing:  # a dropped event must not cause another event
+            self.events.publish(MessageDropped, reason)
+
+    def _on_dead_letter(self, letter: DeadLetter) -> None:
+        self.events.publish(MessageDropped, f"{letter.recipient.path}: {letter.reason}")

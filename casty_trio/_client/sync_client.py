@@ -1,0 +1,510 @@
+"""`SyncClient`: lets a program without an event loop call entities and workflows.
+
+Python's types cannot turn the async methods of a class into blocking ones. So `SyncEntity` is no proxy: its ``call`` takes
+the method as an argument, and type checkers check the call as they check an ``await``.
+"""
+
+from __future__ import annotations
+
+import builtins
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from functools import partial
+from operator import itemgetter
+from os import PathLike
+from types import EllipsisType
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar, Unpack, overload
+
+import anyio
+import anyio.lowlevel
+import cattrs
+
+from casty_trio._base.interfaces.context import EntityShape
+from casty_trio._base.interfaces.workflow_handle import (
+    StartKeywords,
+    WorkflowHandle,
+    WorkflowInfo,
+    WorkflowShape,
+    WorkflowStatus,
+)
+from casty_trio._base.recurrence import Cron, Every
+from casty_trio._base.refs.address import AddressMap
+from casty_trio._base.settings import Settings, SettingsSection
+from casty_trio._base.validation import check_addresses, check_given, check_seconds, check_types, refuse
+from casty_trio._client.client import ClusterClient
+from casty_trio._client.sync_connection import SyncConnection
+from casty_trio._durable.entities.entity import Entity
+from casty_trio._durable.entities.proxy import NoSuchMethodError
+from casty_trio._stores.state_store import StateStore
+from casty_trio._wire.discovery.lookups import Addresses
+from casty_trio._wire.serialization.custom_serializers import Serializer
+from casty_trio._wire.tls import Config
+from casty_trio._wire.transport.authentication import Secrets
+from casty_trio._workflows.queues.queue_options import QueueInfo
+from casty_trio._workflows.schedules.access import NO_ARGUMENT
+from casty_trio._workflows.schedules.schedule_info import ScheduleInfo
+from casty_trio._workflows.workflow import Workflow
+from casty_trio.errors import CastyError, SettingsError, WaitTimeoutError
+
+A = TypeVar("A")
+E = TypeVar("E", bound=EntityShape)
+K = TypeVar("K")
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+
+
+class SyncClient:
+    """Calls the entities and workflows of a cluster from synchronous code, such as Django, Flask, Celery or a script.
+
+    Create one client at the top level of a module, and use it in all threads. It connects in its first call, and disconnects
+    when the process exits. A forked process makes a connection of its own. In a ``with`` statement, the client connects
+    immediately, and is closed at the end.
+
+    Calls raise the errors of a `ClusterClient`. While the client cannot connect, these are `ConnectError` and
+    `HandshakeError`, and the next call tries again. With ``store``, the start of a workflow needs no node. Ctrl-C ends the
+    wait for a call, which may still take effect. In a thread with a running event loop, calls raise `UsageError`.
+
+    The parameters are those of `ClusterClient`.
+
+    Raises:
+        SettingsError: an argument is not allowed.
+
+    Examples:
+        >>> client = SyncClient(system_name="shop", store="postgresql://shop@db/shop")
+        >>> client.entity(Cart, "ann").call(Cart.add, "tea")
+        ['tea']
+    """
+
+    __slots__ = ("_connection", "_name")
+
+    def __init__(
+        self,
+        contact_points: Addresses | None = None,
+        system_name: str = "",
+        *,
+        address_map: AddressMap | None = None,
+        serializer: Serializer | None = None,
+        messages: Iterable[object] | None = None,
+        converter: cattrs.Converter | None = None,
+        tls: Config | None = None,
+        secret: Secrets | None = None,
+        store: StateStore | str | PathLike[str] | None = None,
+        connect_timeout: float = 10.0,
+        settings: Settings | SettingsSection | None = None,
+    ) -> None:
+        if contact_points is not None and not callable(contact_points):
+            contact_points = check_addresses("contact_points", contact_points)  # an iterator would serve only one connection
+        new_client = partial(
+            ClusterClient,
+            contact_points,
+            system_name,
+            address_map=address_map,
+            serializer=serializer,
+            messages=check_types("messages", messages),
+            converter=converter,
+            tls=tls,
+            secret=secret,
+            store=store,
+            connect_timeout=connect_timeout,
+            settings=settings,
+        )
+        self._name = new_client().name  # reports a wrong argument here, and not in the first call
+        self._connection = SyncConnection(new_client)
+
+    def __repr__(self) -> str:
+        return f"<SyncClient of {self._name}>"
+
+    def __enter__(self) -> Self:
+        """Connect; see `ClusterClient.__aenter__` for the errors."""
+        self._connection.call(lambda _: anyio.lowlevel.checkpoint(), needs_node=False)
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Send all queued messages, and disconnect. Open calls fail, and later ones raise `SystemClosedError`."""
+        self._connection.close()
+
+    def entity(
+        self,
+        cls: type[E],
+        id: str,  # noqa: A002 - the usual name
+        /,
+        *,
+        timeout: float | None = None,
+        idempotency_key: str | None = None,
+    ) -> SyncEntity[E]:
+        """Return the handle of an entity. This sends nothing. The parameters are those of `ClusterClient.entity`.
+
+        If the client is not connected, a call through the handle first waits up to ``timeout`` seconds for a connection. It
+        raises `NotConnectedError` if that wait times out.
+
+        Examples:
+            >>> client.entity(Account, "ann", idempotency_key="payment-17").call(Account.deposit, 100)
+            100
+        """
+        return SyncEntity(self._connection, cls, id, _check_timeout(timeout), idempotency_key)
+
+    def workflow(
+        self,
+        cls: type[WorkflowShape[A, R]],
+        id: str,  # noqa: A002 - the usual name
+        /,
+        *,
+        timeout: float | None = None,
+    ) -> SyncWorkflowHandle[A, R]:
+        """Return the handle of a workflow. This sends nothing. The parameters are those of `ClusterClient.workflow`.
+
+        Examples:
+            >>> checkout = client.workflow(Checkout, "order-17")
+            >>> checkout.start(order)
+            >>> checkout.result(timeout=30)
+        """
+        return SyncWorkflowHandle(self._connection, cls, id, _check_timeout(timeout))
+
+    @property
+    def queues(self) -> SyncQueues:
+        """Shows, pauses and changes the queues of the cluster.
+
+        Examples:
+            >>> client.queues.set_limits(Document, limit=10)
+        """
+        return SyncQueues(self._connection)
+
+    @property
+    def schedules(self) -> SyncSchedules:
+        """Sets, lists, pauses, triggers and deletes the schedules of the cluster.
+
+        Examples:
+            >>> client.schedules.set("digest/ann", Digest, Cron("0 9 * * MON"), argument="ann")
+        """
+        return SyncSchedules(self._connection)
+
+    @overload
+    def find(
+        self, cls: type[Entity[T]], /, *, prefix: str = "", after: str = "", **fields: object
+    ) -> Iterator[tuple[str, T]]: ...
+    @overload
+    def find(
+        self, cls: type[Workflow[Any, Any]], /, *, prefix: str = "", after: str = "", **fields: object
+    ) -> Iterator[tuple[str, WorkflowInfo]]: ...
+    def find(self, cls: Any, /, *, prefix: str = "", after: str = "", **fields: object) -> Iterator[tuple[str, Any]]:
+        """Iterate over the ids and states of the entities or workflows of a class; see `ClusterClient.find`.
+
+        Examples:
+            >>> open_orders = dict(client.find(Order, status="open"))
+        """
+        return _SyncIterator(
+            self._connection, lambda client, last: client.find(cls, prefix=prefix, after=last, **fields), after
+        )
+
+    def history(self, entity: SyncEntity[Any], /, *event_types: type[T], after: int = 0) -> Iterator[tuple[int, T]]:
+        """Iterate over the stored events of an entity, with their numbers; see `ClusterClient.history`."""
+        proxy = _proxy_factory(entity)
+        return _SyncIterator(
+            self._connection, lambda client, last: client.history(proxy(client), *event_types, after=last), after
+        )
+
+    def follow(self, entity: SyncEntity[Any], /, *event_types: type[T], after: int = 0) -> Iterator[tuple[int, T]]:
+        """Iterate over the stored events of an entity, and then wait for its new ones; see `ClusterClient.follow`."""
+        proxy = _proxy_factory(entity)
+        return _SyncIterator(
+            self._connection, lambda client, last: client.follow(proxy(client), *event_types, after=last), after
+        )
+
+    def run(self, function: Callable[[ClusterClient], Awaitable[T]], /) -> T:
+        """Await a function with the `ClusterClient` behind this client, for all else that a client can do.
+
+        The function runs on asyncio, in the thread of the client, so it must not block. Refs and proxies work only there.
+
+        Examples:
+            >>> total = client.run(lambda cluster: cluster.ask(cluster.entity_ref("cart", "ann"), GetTotal))
+        """
+        if not callable(function):
+            refuse("function", function, "an async function that takes a ClusterClient")
+        return self._connection.call(function)
+
+
+class SyncEntity(Generic[E]):
+    """Stands for one entity; the result of `SyncClient.entity`. Any thread may use it, also after a fork."""
+
+    __slots__ = ("_cls", "_connection", "_id", "_key", "_timeout")
+
+    def __init__(
+        self, connection: SyncConnection, cls: type[E], entity_id: str, timeout: float | None, key: str | None
+    ) -> None:
+        check_given("cls", cls, type)
+        self._connection = connection
+        self._cls = cls
+        self._id = entity_id
+        self._timeout = timeout
+        self._key = key
+
+    def __repr__(self) -> str:
+        return f"<SyncEntity {self._cls.__name__}/{self._id}>"
+
+    def call(self, method: Callable[Concatenate[E, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call a method of the entity, and wait for its result.
+
+        Parameters:
+            method: a public method of the entity's class, such as ``Cart.add``.
+            args: its arguments.
+            kwargs: its keyword arguments.
+
+        Raises:
+            ApplicationError: the method has raised it. `ClusterClient.entity` lists the other errors.
+            SettingsError: the method belongs to another class.
+
+        Examples:
+            >>> client.entity(Cart, "ann").call(Cart.add, "tea", amount=2)
+        """
+        name = self._name_of(method)
+        result: R = self._connection.call(lambda client: getattr(self._proxy(client), name)(*args, **kwargs), self._timeout)
+        return result
+
+    if not TYPE_CHECKING:  # type checkers would accept every name
+
+        def __getattr__(self, name: str) -> NoReturn:
+            if name.startswith("_"):  # libraries look for such names
+                raise AttributeError(name)
+            raise NoSuchMethodError(f"pass the method to call: write .call({self._cls.__name__}.{name}, ...)")
+
+    def _proxy(self, client: ClusterClient) -> E:
+        return client.entity(self._cls, self._id, timeout=self._timeout, idempotency_key=self._key)
+
+    def _name_of(self, method: object) -> str:
+        for base in self._cls.__mro__:  # the method of a base class stands for its override
+            # A decorator may have changed the name of the function.
+            for name in (getattr(method, "__name__", ""), *vars(base)):
+                if callable(method) and getattr(base, name, None) == method:
+                    return name
+        cls = self._cls.__name__
+        raise SettingsError(f"call takes a method of {cls}, written as {cls}.name, and not {method!r:.200}")
+
+
+class SyncWorkflowHandle(Generic[A, R]):
+    """Stands for one workflow; the result of `SyncClient.workflow`. Its methods are those of `WorkflowHandle`, but block.
+
+    Attributes:
+        id: the id of the workflow.
+    """
+
+    __slots__ = ("_cls", "_connection", "_timeout", "id")
+
+    def __init__(
+        self, connection: SyncConnection, cls: type[WorkflowShape[A, R]], workflow_id: str, timeout: float | None
+    ) -> None:
+        check_given("cls", cls, type)
+        self._connection = connection
+        self._cls = cls
+        self.id: str = workflow_id
+        self._timeout = timeout
+
+    def __repr__(self) -> str:
+        return f"<SyncWorkflowHandle {self._cls.__name__}/{self.id}>"
+
+    @overload
+    def start(self: SyncWorkflowHandle[None, Any], /, **options: Unpack[StartKeywords]) -> bool: ...
+    @overload
+    def start(self, argument: A, /, **options: Unpack[StartKeywords]) -> bool: ...
+    def start(self, argument: Any = None, /, **options: Unpack[StartKeywords]) -> bool:
+        """Start the workflow, and return False if it exists already; see `WorkflowHandle.start`."""
+        return self._call(lambda handle: handle.start(argument, **options), needs_node=False)
+
+    def send(self, message: object, /) -> None:
+        """Store a message for the workflow; see `WorkflowHandle.send`."""
+        self._call(lambda handle: handle.send(message))
+
+    def result(self, *, timeout: float = math.inf) -> R:
+        """Wait for the end, and return the result of ``run``; see `WorkflowHandle.result`.
+
+        Raises:
+            WaitTimeoutError: the workflow has not ended within ``timeout`` seconds. It continues.
+        """
+        check_seconds("timeout", timeout)
+
+        async def wait(client: ClusterClient) -> R:
+            with anyio.move_on_after(timeout):
+                return await client.workflow(self._cls, self.id).result()
+            raise WaitTimeoutError(f"there is no result of the workflow {self._cls.__name__}/{self.id} after {timeout:g} s")
+
+        return self._connection.call(wait, timeout)
+
+    def info(self) -> WorkflowInfo:
+        """Read the status and its details from the store."""
+        return self._call(lambda handle: handle.info())
+
+    def status(self) -> WorkflowStatus:
+        """Return ``"queued"``, ``"running"``, ``"paused"``, ``"completed"``, ``"failed"`` or ``"cancelled"``."""
+        return self.info().status
+
+    def cancel(self, *, force: bool = False) -> None:
+        """Request the cancellation of the workflow; see `WorkflowHandle.cancel`."""
+        self._call(lambda handle: handle.cancel(force=force))
+
+    def resume(self, *, force: bool = False) -> None:
+        """Continue a paused workflow; see `WorkflowHandle.resume`."""
+        self._call(lambda handle: handle.resume(force=force))
+
+    def _call(self, function: Callable[[WorkflowHandle[A, R]], Awaitable[T]], *, needs_node: bool = True) -> T:
+        def call(client: ClusterClient) -> Awaitable[T]:
+            return function(client.workflow(self._cls, self.id, timeout=self._timeout))
+
+        return self._connection.call(call, self._timeout, needs_node=needs_node)
+
+
+class SyncQueues:
+    """The value of `SyncClient.queues`. Its methods are those of `Queues`, but block."""
+
+    __slots__ = ("_connection",)
+
+    def __init__(self, connection: SyncConnection) -> None:
+        self._connection = connection
+
+    def info(self, queue: str | type[WorkflowShape[Any, Any]], /) -> QueueInfo:
+        """Return the limits of a queue, and the numbers of its workflows; see `Queues.info`."""
+        return self._connection.call(lambda client: client.queues.info(queue))
+
+    def list(self) -> builtins.list[QueueInfo]:
+        """Return all queues that have been used; see `Queues.list`."""
+        return self._connection.call(lambda client: client.queues.list())
+
+    def pause(self, queue: str | type[WorkflowShape[Any, Any]], /) -> None:
+        """Admit no workflows until `resume`; see `Queues.pause`."""
+        self._connection.call(lambda client: client.queues.pause(queue))
+
+    def resume(self, queue: str | type[WorkflowShape[Any, Any]], /) -> None:
+        """Admit workflows again; see `Queues.resume`."""
+        self._connection.call(lambda client: client.queues.resume(queue))
+
+    def set_limits(
+        self,
+        queue: str | type[WorkflowShape[Any, Any]],
+        /,
+        *,
+        limit: int | EllipsisType | None = ...,
+        limit_per_key: int | EllipsisType | None = ...,
+    ) -> None:
+        """Override how many workflows of a queue may run, in all and for each key, until `reset_limits`.
+
+        ``...`` leaves a limit unchanged, and None means no limit. See `Queues.set_limits`.
+        """
+        self._connection.call(lambda client: client.queues.set_limits(queue, limit=limit, limit_per_key=limit_per_key))
+
+    def reset_limits(self, queue: str | type[WorkflowShape[Any, Any]], /) -> None:
+        """Undo `set_limits`: the queue has the limits that its workflow class declares again."""
+        self._connection.call(lambda client: client.queues.reset_limits(queue))
+
+
+class SyncSchedules:
+    """The value of `SyncClient.schedules`. Its methods are those of `Schedules`, but block."""
+
+    __slots__ = ("_connection",)
+
+    def __init__(self, connection: SyncConnection) -> None:
+        self._connection = connection
+
+    def set(
+        self,
+        name: str,
+        cls: type[WorkflowShape[A, Any]],
+        when: Cron | Every,
+        /,
+        *,
+        argument: A = NO_ARGUMENT,
+        key: str | None = None,
+        priority: int = 0,
+    ) -> None:
+        """Create or change a schedule; see `Schedules.set`."""
+        self._connection.call(
+            lambda client: client.schedules.set(name, cls, when, argument=argument, key=key, priority=priority)
+        )
+
+    def info(self, name: str, /) -> ScheduleInfo:
+        """Return the status of a schedule; see `Schedules.info`."""
+        return self._connection.call(lambda client: client.schedules.info(name))
+
+    def list(self, *, prefix: str = "", after: str = "") -> Iterator[ScheduleInfo]:
+        """Iterate over the schedules in the order of their names; see `Schedules.list`."""
+
+        def start(client: ClusterClient, last: str) -> AsyncIterator[tuple[str, ScheduleInfo]]:
+            return _NamedSchedules(client.schedules.list(prefix=prefix, after=last))
+
+        return map(itemgetter(1), _SyncIterator(self._connection, start, after))
+
+    def pause(self, name: str, /) -> None:
+        """Start no workflows until `resume`; see `Schedules.pause`."""
+        self._connection.call(lambda client: client.schedules.pause(name))
+
+    def resume(self, name: str, /) -> None:
+        """Continue with the next planned time; see `Schedules.resume`."""
+        self._connection.call(lambda client: client.schedules.resume(name))
+
+    def trigger(self, name: str, /) -> str:
+        """Start a workflow now, and return its id; see `Schedules.trigger`."""
+        return self._connection.call(lambda client: client.schedules.trigger(name))
+
+    def delete(self, name: str, /) -> bool:
+        """Delete a schedule, and return False if there was none; see `Schedules.delete`."""
+        return self._connection.call(lambda client: client.schedules.delete(name))
+
+
+class _NamedSchedules(AsyncIterator[tuple[str, ScheduleInfo]]):
+    """Iterates over pairs of a name and its schedule.
+
+    This is a class, because an async generator would end with its first error, and the list would look complete.
+    """
+
+    def __init__(self, schedules: AsyncIterator[ScheduleInfo]) -> None:
+        self._schedules = schedules
+
+    async def __anext__(self) -> tuple[str, ScheduleInfo]:
+        info = await anext(self._schedules)
+        return info.name, info
+
+
+class _SyncIterator(Iterator[tuple[K, T]]):
+    """A blocking iterator over an async iterator of the client, such as that of ``find``. Items are (key, value) pairs.
+
+    After a fork or Ctrl-C, it creates a new async iterator that continues after the last key.
+    """
+
+    def __init__(
+        self, connection: SyncConnection, start: Callable[[ClusterClient, K], AsyncIterator[tuple[K, T]]], after: K
+    ) -> None:
+        self._connection = connection
+        self._start = start
+        self._after = after
+        self._source: tuple[ClusterClient, AsyncIterator[tuple[K, T]]] | None = None
+
+    def __next__(self) -> tuple[K, T]:
+        try:
+            pair = self._connection.call(self._read)
+        except BaseException as error:
+            if not isinstance(error, CastyError):  # the async iterator may have delivered a pair that nobody has got
+                self._source = None
+            raise
+        if pair is None:
+            raise StopIteration
+        self._after = pair[0]
+        return pair
+
+    async def _read(self, client: ClusterClient) -> tuple[K, T] | None:
+        source = self._source
+        if source is None or source[0] is not client:
+            source = self._source = client, self._start(client, self._after)
+        return await anext(source[1], None)
+
+
+def _check_timeout(timeout: float | None) -> float | None:
+    if timeout is not None:
+        check_seconds("timeout", timeout)
+    return timeout
+
+
+def _proxy_factory(entity: SyncEntity[Any]) -> Callable[[ClusterClient], Any]:
+    if not isinstance(entity, SyncEntity):
+        refuse("the entity", entity, "the result of client.entity(...)")
+    return entity._proxy  # pyright: ignore[reportPrivateUsage] # it is private only for programs

@@ -1,0 +1,130 @@
+"""``ctx.system`` of the actors of a client. They run in an `ActorRuntime`, as the actors of any system do."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from anyio.lowlevel import checkpoint
+
+from casty_trio._actors.behaviors.behavior import (
+    Broadcasted,
+    Durable,
+    Sharded,
+    Singleton,
+    behavior_message_types,
+    collect_wrappers,
+)
+from casty_trio._actors.behaviors.projection import Projection
+from casty_trio._base.interfaces.context import Behavior, Mailbox, System, typed_as
+from casty_trio._base.interfaces.events import EventStream
+from casty_trio._base.interfaces.pubsub import PubSub
+from casty_trio._base.interfaces.services import Listing, ReceptionistMessage, ServiceKey
+from casty_trio._base.interfaces.shared_data import SharedData
+from casty_trio._base.interfaces.workflow_handle import WorkflowHandle
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._base.settings import ASK_TIMEOUT
+from casty_trio._client.refs import ClientData, ClientRefs
+from casty_trio._client.stored_starts import StoredStarts, StoringHandle
+from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._workflows.schedules.access import ScheduleAccess
+from casty_trio.errors import NotSupportedOnClientError
+
+M = TypeVar("M")
+
+NEEDS_NODE = (Broadcasted, Durable, Projection, Sharded, Singleton)
+
+
+class ClientSystem(ScheduleAccess, System):
+    """The ``ctx.system`` of actors that run in a client. Its methods work as those of `ClusterClient`."""
+
+    def __init__(self, refs: ClientRefs, data: ClientData, starts: StoredStarts | None) -> None:
+        self._starts = starts
+        self._refs = refs
+        self._data = data
+        self._runtime = refs.runtime
+        self._actors = refs.runtime.actors
+        self.gateway: EntityGateway = EntityGateway(self._actors, refs.state_codec, refs.runtime.ask, refs.entity_ref)
+
+    @property
+    def _entities(self) -> EntityGateway:
+        return self.gateway
+
+    def _new_handle(self, cls: Any, workflow_id: str, timeout: float | None) -> WorkflowHandle[Any, Any]:
+        if self._starts is None:
+            return super()._new_handle(cls, workflow_id, timeout)
+        return StoringHandle[Any, Any](self._starts, self.gateway, cls, workflow_id, timeout)
+
+    @property
+    def name(self) -> str:
+        return self._actors.name
+
+    def spawn(self, behavior: Behavior[M], name: str | None = None, *, mailbox: Mailbox | None = None) -> ActorRef[M]:
+        self._runtime.check_usable()
+        kind = type(collect_wrappers(behavior)[0])
+        if issubclass(kind, NEEDS_NODE):
+            raise NotSupportedOnClientError(
+                f"a {kind.__name__.lower()} behaviour needs a node: spawn it in a ClusteredActorSystem, and send it "
+                "messages from the client"
+            )
+        if mailbox is None:
+            settings = self._runtime.settings.client
+            mailbox = Mailbox(settings.mailbox, settings.overflow)
+        self._runtime.codec.register(*behavior_message_types(behavior))
+        return self._actors.spawn_cell(behavior, name, mailbox=mailbox).ref
+
+    @typed_as(System.ask)
+    def ask(
+        self,
+        ref: ActorRef[Any],
+        msg_factory: Callable[..., Any],
+        *,
+        timeout: float = ASK_TIMEOUT,
+        watch: bool = False,
+        idempotency_key: str | None = None,
+    ) -> Any:
+        return self._runtime.ask(ref, msg_factory, timeout, watch, idempotency_key)
+
+    async def stop(self, ref: ActorRef[Any], *, grace: float | None = None) -> None:
+        self._runtime.check_thread()
+        await self._actors.stop(ref, grace)
+
+    async def wait_stopped(self, ref: ActorRef[Any]) -> None:
+        self._runtime.check_thread()
+        await self._actors.wait_stopped(ref)
+
+    @typed_as(System.lookup)
+    def lookup(self, path: str | ServiceKey[Any]) -> Any:
+        return self._actors.lookup(path) if isinstance(path, str) else self._find(path)
+
+    async def _find(self, key: ServiceKey[M]) -> Listing[M]:
+        await checkpoint()
+        return self._actors.services.find(key)
+
+    def entity_ref(self, shard_type: str, entity_id: str) -> ActorRef[Any]:
+        return self._refs.entity_ref(shard_type, entity_id)
+
+    @property
+    def receptionist(self) -> ActorRef[ReceptionistMessage]:
+        return self._actors.services.ref
+
+    @property
+    def dead_letters(self) -> ActorRef[Any]:
+        return self._actors.dead_letters
+
+    @property
+    def event_stream(self) -> EventStream:
+        return self._actors.event_stream
+
+    def tree(self) -> str:
+        return self._actors.tree()
+
+    @property
+    def data(self) -> SharedData:
+        return SharedData(self._data)
+
+    @property
+    def pubsub(self) -> PubSub:
+        raise NotSupportedOnClientError(
+            "ctx.system.pubsub needs a node: give the actor its client, and use client.publish or client.follow"
+        )

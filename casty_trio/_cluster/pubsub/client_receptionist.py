@@ -1,0 +1,184 @@
+"""The receptionist for clients: exposes paths and topics to them, and delivers the messages that they send there."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, TypeVar
+
+from casty_trio._base.failures import escaped
+from casty_trio._base.interfaces.events import ClusterClientUnreachable, ClusterClientUp, Event
+from casty_trio._base.interfaces.pubsub import ClientReceptionist, Topic, topic_name
+from casty_trio._base.refs.address import ActorAddress
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._base.validation import check_flag, check_given, check_text
+from casty_trio._cluster.membership.service import ClusterService
+from casty_trio._cluster.pubsub.followed_topics import FollowService
+from casty_trio._cluster.pubsub.topic_delivery import TopicDelivery
+from casty_trio._cluster.pubsub.topic_subscribers import (
+    RESERVED,
+    Recipient,
+    SubscriberTable,
+    check_usable,
+    topic_key,
+    topic_subscriber,
+)
+from casty_trio._cluster.remote.connection import PeerConnection, RemoteReplyRef
+from casty_trio._cluster.remote.incoming import REFUSED
+from casty_trio._wire.transport import messages
+from casty_trio._wire.transport.messages import PUBLISH, SEND_LOCALLY, SEND_TO_ALL, SendFrame
+from casty_trio.errors import (
+    DecodeError,
+    EncodeError,
+    MailboxFullError,
+    ProtocolError,
+    RequestRefusedError,
+    UnknownActorError,
+    UsageError,
+)
+
+M = TypeVar("M")
+
+
+class NamedClientReceptionist(ClientReceptionist):
+    """Exposes actors and topics to clients. A client reaches them only if it gives the name of this receptionist."""
+
+    def __init__(self, cluster: ClusterService, subscriptions: SubscriberTable, followed: FollowService, name: str) -> None:
+        self._cluster = cluster
+        self._subscriptions = subscriptions
+        self._followed = followed
+        self._name = name
+
+    @property
+    def name(self) -> str:
+        return self._name
+
+    def register_service(self, ref: ActorRef[Any]) -> None:
+        check_given("ref", ref, ActorRef)
+        self._subscriptions.add(self._key(ref.path, topic=False), ref)
+
+    def unregister_service(self, ref: ActorRef[Any]) -> None:
+        check_given("ref", ref, ActorRef)
+        self._subscriptions.remove(self._key(ref.path, topic=False), ref)
+
+    def register_subscriber(self, topic: Topic[Any] | str, ref: ActorRef[Any], *, group: str | None = None) -> None:
+        self._subscriptions.add(self._key(topic_name(topic), topic=True), topic_subscriber(ref), group)
+
+    def unregister_subscriber(self, topic: Topic[Any] | str, ref: ActorRef[Any], *, group: str | None = None) -> None:
+        self._subscriptions.remove(self._key(topic_name(topic), topic=True), topic_subscriber(ref), group)
+
+    def register_topic(self, topic: Topic[M] | str, *message_types: type[M], prefix: bool = False) -> None:
+        check_flag("prefix", prefix)
+        check_usable(self._cluster.runtime)
+        self._cluster.node.codec.register(*message_types)
+        self._followed.register(self._name, topic_key(topic), prefix=prefix)
+
+    def unregister_topic(self, topic: Topic[Any] | str, *, prefix: bool = False) -> None:
+        check_flag("prefix", prefix)
+        self._cluster.runtime.check_thread()
+        self._followed.unregister(self._name, topic_key(topic), prefix=prefix)
+
+    def _key(self, target: str, *, topic: bool) -> str:
+        key = _client_key(self._name, target, topic=topic)
+        check_text("what clients are to reach", key)
+        return key
+
+
+def _client_key(receptionist: str, target: str, *, topic: bool) -> str:
+    """The registry key under which a receptionist exposes ``target`` to clients: a topic if ``topic``, else a path."""
+    return f"{RESERVED}{len(receptionist)}{'t' if topic else 'p'}{receptionist}{target}"
+
+
+def _event_fields(connection: PeerConnection) -> tuple[str, int, str, int]:
+    """The id, uid, host and port of a client: the arguments of `ClusterClientUp` and `ClusterClientUnreachable`."""
+    peer = connection.link.peer
+    return peer.node_id, peer.uid, peer.host, peer.port
+
+
+class ClientReceptionistService:
+    """Handles the messages of clients to paths and topics, on their contact node."""
+
+    def __init__(
+        self, cluster: ClusterService, subscriptions: SubscriberTable, followed: FollowService, delivery: TopicDelivery
+    ) -> None:
+        self._delivery = delivery
+        self._cluster = cluster
+        self._subscriptions = subscriptions
+        self._followed = followed
+        # The newest connection of each client, by the fields of its events.
+        self._clients: dict[tuple[str, int, str, int], PeerConnection] = {}
+
+    def receptionist(self, name: str) -> NamedClientReceptionist:
+        check_text("the name of a receptionist", name)
+        return NamedClientReceptionist(self._cluster, self._subscriptions, self._followed, name)
+
+    def connected(self, connection: PeerConnection) -> None:
+        """Record a client that uses this node as its contact, and publish `ClusterClientUp` if it is new."""
+        client = _event_fields(connection)
+        is_new = client not in self._clients  # otherwise it has reconnected before its old connection ended here
+        self._clients[client] = connection
+        if is_new:
+            self._cluster.runtime.publish(ClusterClientUp, *client)
+
+    def disconnected(self, connection: PeerConnection) -> None:
+        client = _event_fields(connection)
+        if self._clients.get(client) is connection:
+            del self._clients[client]
+            self._cluster.runtime.publish(ClusterClientUnreachable, *client)
+
+    def as_events(self) -> Iterable[Event]:
+        """A `ClusterClientUp` for each connected client, for new subscribers of events."""
+        return [ClusterClientUp(*client) for client in self._clients]
+
+    def on_send(self, connection: PeerConnection, body: memoryview) -> None:
+        """Handle a SEND frame: a message of a client to a path or topic.
+
+        Raises:
+            ProtocolError: the frame is malformed, or comes from a node.
+        """
+        if connection.peer is not None:
+            raise ProtocolError("nodes must not send this kind of frame")
+        frame, cluster = messages.unpack(SendFrame, body), self._cluster
+        slot = connection.accept_ask(frame, frame.target) if frame.ask else None
+        recipients = self._recipients(frame)
+        if not recipients:
+            what = "nobody has subscribed for clients to the topic" if frame.how == PUBLISH else "nothing is exposed at"
+            method = "register_subscriber" if frame.how == PUBLISH else "register_service"
+            reason = f"{what} {escaped(frame.target)}; a node has to call client_receptionist().{method}"
+            cluster.node.incoming.reject_message(frame, slot, UnknownActorError(reason))
+            return
+        # A message is decoded only for actors of this node, because its type may be registered on other nodes only.
+        for is_remote in (True, False):
+            part = [each for each in recipients if isinstance(each, ActorAddress) is is_remote]
+            if not part:
+                continue
+            message = cluster.node.incoming.decode(connection, frame, slot, forward=is_remote)
+            if message is REFUSED:
+                continue
+            try:
+                if slot is not None and len(recipients) == 1:
+                    self._ask(message, slot, recipients[0])
+                else:
+                    self._delivery.deliver(message, part, frame.target, "")
+            except (EncodeError, DecodeError, UsageError) as error:  # it may be too large for another node
+                cluster.node.incoming.reject_message(frame, slot, RequestRefusedError(str(error)))
+
+    def _recipients(self, frame: SendFrame) -> list[Recipient]:
+        key = _client_key(frame.receptionist, frame.target, topic=frame.how == PUBLISH)
+        if frame.how == PUBLISH:
+            return self._subscriptions.recipients(key)
+        actors = self._subscriptions.at_path(key)
+        return (
+            actors
+            if frame.how == SEND_TO_ALL
+            else self._subscriptions.one_of(actors, local_affinity=frame.how == SEND_LOCALLY)
+        )
+
+    def _ask(self, message: object, slot: RemoteReplyRef, recipient: Recipient) -> None:
+        """Pass an ask to its only recipient, which replies to the client directly."""
+        ref: Any = recipient
+        if isinstance(recipient, ActorAddress):
+            ref = self._cluster.node.peers.ref(recipient, dial=True)
+        try:
+            ref.deliver(message, slot)
+        except MailboxFullError as error:
+            slot.fail(error)

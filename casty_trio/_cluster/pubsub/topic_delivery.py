@@ -1,0 +1,95 @@
+"""Delivers one message to many actors, with one frame for each of their nodes."""
+
+from __future__ import annotations
+
+from casty_trio._base.refs.address import ActorAddress
+from casty_trio._cluster.membership.service import ClusterService
+from casty_trio._cluster.pubsub.followed_topics import confirm_delivery
+from casty_trio._cluster.pubsub.topic_subscribers import Recipient, Subscriber, check_usable
+from casty_trio._cluster.remote.connection import PeerConnection
+from casty_trio._wire.transport import messages
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._wire.transport.messages import Deliver
+from casty_trio.errors import DecodeError, MailboxFullError, UsageError
+
+
+class TopicDelivery:
+    """Sends the messages of topics and paths to their recipients, and receives such messages from other nodes."""
+
+    def __init__(self, cluster: ClusterService) -> None:
+        self._cluster = cluster
+        cluster.node.handlers[FrameKind.DELIVER] = self._on_deliver
+
+    def deliver(self, message: object, recipients: list[Recipient], path: str, why: str) -> int:
+        """Send a message to all recipients, and return their number.
+
+        If there are none, it becomes a dead letter, with ``path`` as its destination and ``why`` as the reason.
+        """
+        check_usable(self._cluster.runtime)
+        self.deliver_to(recipients, message)
+        if not recipients:
+            self.dead_letter(message, path, why)
+        return len(recipients)
+
+    def deliver_to(self, recipients: list[Recipient], message: object) -> None:
+        (local, remote), message = split_by_node(recipients), self.traced(message)
+        for addresses in remote.values():  # these first: if the message cannot be encoded, nobody gets it
+            self._cluster.node.peers.tell_all(addresses, message)
+        for ref in local:
+            self.tell(ref, self._cluster.node.check.copy(message))
+
+    def traced(self, message: object) -> object:
+        tracer = self._cluster.runtime.tracer
+        return message if tracer is None else tracer.carry(message)
+
+    def dead_letter(self, message: object, path: str, why: str) -> None:
+        self._cluster.runtime.dead_letter(message, self._cluster.node.peers.ref_without_actor(path), why)
+
+    def tell(self, ref: Subscriber, message: object) -> bool:
+        """Deliver to an actor of this node. False if it has ended, or its mailbox has no room."""
+        has_room: bool = ref.cell.ref.takes_messages()
+        try:
+            ref.tell(message)
+        except MailboxFullError:
+            return False
+        except UsageError as error:  # a sharded type has no entity for the message, which is no fault of the publisher
+            self._cluster.runtime.dead_letter(message, ref, str(error))
+            return False
+        return has_room and not ref.cell.ended
+
+    def _on_deliver(self, connection: PeerConnection, body: memoryview) -> None:
+        frame = messages.unpack(Deliver, body)
+        count = self._deliver_here(connection, frame)
+        if frame.number:  # otherwise nobody waits for a confirmation
+            confirm_delivery(connection, frame.number, count)
+
+    def _deliver_here(self, connection: PeerConnection, frame: Deliver) -> int:
+        """Deliver a message that another node has published to actors on this node. Returns how many have received it.
+
+        All actors get the same decoded object.
+        """
+        # Decoding the message for each actor could block this node for seconds.
+        node, count = self._cluster.node, 0
+        try:
+            message = node.codec.decode(frame.name, frame.body, connection.read_ref)
+        except DecodeError as error:
+            node.incoming.refuse_message(connection, frame, None, error)
+            return 0
+        for path, incarnation in frame.targets:
+            target = node.peers.find_actor(path, incarnation)
+            if target is None:
+                self.dead_letter(message, path, "there is no such actor")
+            else:
+                count += self.tell(target, node.check.copy(message))
+        return count
+
+
+def split_by_node(recipients: list[Recipient]) -> tuple[list[Subscriber], dict[int, list[ActorAddress]]]:
+    """The recipients of this node, and those of each other node, by its uid."""
+    local, remote = list[Subscriber](), dict[int, list[ActorAddress]]()
+    for each in recipients:
+        if isinstance(each, ActorAddress):
+            remote.setdefault(each.uid, []).append(each)
+        else:
+            local.append(each)
+    return local, remote

@@ -1,0 +1,187 @@
+"""Selects the recipients of a message to a topic or a path, among the actors that all nodes have registered."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from casty_trio._actors.behaviors.behavior import behavior_message_types
+from casty_trio._actors.local_refs import AdapterRef, LocalRef
+from casty_trio._actors.refs import LastingRef, bound_to, registered_actor
+from casty_trio._actors.runtime import ActorRuntime
+from casty_trio._actors.subscriptions.actor_entries import ActorEntries
+from casty_trio._base.interfaces.pubsub import Topic, topic_name
+from casty_trio._base.refs.address import ActorAddress
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._base.validation import check_text, refuse
+from casty_trio._cluster.membership.service import ClusterService
+from casty_trio._cluster.receptionist.registry import RegistryEntry
+from casty_trio._cluster.receptionist.replication import RegistryService
+from casty_trio.errors import UsageError
+
+PATHS: Final = ""
+"""The key in the entries of actors that are reached by their path. Nodes look them up by `path_key`."""
+
+RESERVED: Final = "$"
+"""The first character of the registry keys for internal use, such as those for clients. No topic may start with it."""
+
+Subscriber: TypeAlias = LocalRef[Any] | AdapterRef[Any]
+"""An actor of this node."""
+
+Recipient: TypeAlias = Subscriber | ActorAddress
+"""An actor of this node, or the address of an actor on another one."""
+
+
+class TopicSubscribers(msgspec.Struct):
+    """The subscribers of one topic or path. Their order does not depend on the time of their subscription.
+
+    Attributes:
+        all: the subscribers without a group. Each gets every message.
+        groups: the subscribers of each group. One of them gets each message.
+    """
+
+    all: list[Recipient] = []
+    groups: dict[str, list[Recipient]] = {}
+
+    def add(self, entry: RegistryEntry, subscriber: Recipient) -> None:
+        (self.groups.setdefault(entry.group, []) if entry.group else self.all).append(subscriber)
+
+
+class SubscriberTable:
+    """The subscribed actors of all nodes, by key. A key stands for a topic or a path, for nodes or for clients.
+
+    Parameters:
+        cluster: the membership of this node.
+        registry: exchanges the subscriptions with other nodes.
+    """
+
+    def __init__(self, cluster: ClusterService, registry: RegistryService) -> None:
+        self._cluster = cluster
+        self._registry = registry
+        self._local = ActorEntries[str, RegistryEntry, Subscriber](cluster.runtime, self._on_removed)
+        self._subscribers: dict[str, TopicSubscribers] = {}  # a cache; see `subscribers`
+
+    # --- Subscribers of this node -------------------------------------------------------------------------------------
+
+    def add(self, key: str, ref: ActorRef[Any], group: str | None = None) -> None:
+        """Subscribe an actor of this node under a key, and announce the subscription to the other nodes."""
+        check_usable(self._cluster.runtime)
+        subscriber, entry = self._entry(key, ref, group)
+        if subscriber.cell.ended or entry in self._local.under(entry.lookup_key):
+            return
+        self._registry.state.check_room(entry)
+        if isinstance(subscriber, AdapterRef):
+            subscriber.keep_reachable()
+        else:
+            self._cluster.node.codec.register_sendable(behavior_message_types(subscriber.cell.behavior.initial))
+        if self._local.add(entry.lookup_key, entry, subscriber, subscriber):
+            self._registry.add(entry)
+            self.invalidate((entry.lookup_key,))
+
+    def remove(self, key: str, ref: ActorRef[Any], group: str | None = None) -> None:
+        """End the subscription of an actor of this node under a key, if it exists."""
+        self._cluster.runtime.check_thread()
+        subscriber, entry = self._entry(key, ref, group)
+        self._local.remove(entry.lookup_key, entry, subscriber)
+
+    def _on_removed(self, key: str, entry: RegistryEntry) -> None:
+        self._registry.remove(entry)
+        self.invalidate((key,))
+
+    def _entry(self, key: str, ref: ActorRef[Any], group: str | None) -> tuple[Subscriber, RegistryEntry]:
+        """Return the local actor behind a ref, and the registry entry that would subscribe it under ``key``.
+
+        Raises `UsageError` if the ref is not an actor of this node.
+        """
+        if group is not None:
+            check_text("group", group)
+        subscriber = ref if isinstance(ref, LocalRef) else registered_actor(ref)  # paths lead to singletons on any node
+        if not isinstance(subscriber, LocalRef | AdapterRef) or subscriber.cell.runtime is not self._cluster.runtime:
+            node_id = self._cluster.runtime.node_id
+            raise UsageError(
+                f"{ref!r} is not an actor of {node_id}: subscribe it on its own node; clients use client.follow(topic)"
+            )
+        address = subscriber.address
+        return subscriber, RegistryEntry(key, address.path, address.incarnation, group or "")
+
+    # --- Subscribers of all nodes -------------------------------------------------------------------------------------
+
+    def used_keys(self) -> Iterable[str]:
+        """The keys that have subscribers. A key may occur twice."""
+        return (*self._local.keys(), *self._registry.state.remote_keys())
+
+    def subscribers(self, key: str) -> TopicSubscribers:
+        """The subscribers of a topic, or the actors at a path if this is a `path_key`."""
+        found = self._subscribers.get(key)
+        if found is None:
+            found = TopicSubscribers()
+            entries = [*sorted(self._local.under(key).items(), key=lambda each: each[0])]
+            for entry, subscriber in (*entries, *sorted(self._registry.remote_entries(key))):
+                found.add(entry, subscriber)
+            if found.all or found.groups:  # programs may use any number of topics without subscribers
+                self._subscribers[key] = found
+        return found
+
+    def invalidate(self, keys: Iterable[str]) -> None:
+        for key in keys:
+            self._subscribers.pop(key, None)
+
+    def recipients(self, key: str) -> list[Recipient]:
+        """The recipients of a publication: all subscribers without a group, and one of each group."""
+        subscribers = self.subscribers(key)
+        return [*subscribers.all, *(self._pick(members) for _, members in sorted(subscribers.groups.items()))]
+
+    def at_path(self, key: str) -> list[Recipient]:
+        """The actors that are registered at one path, on all nodes. ``key`` is the registry key of that path.
+
+        If this node has registered a singleton or a sharded type at the path, the result has only that ref.
+        """
+        # The refs of other nodes would lead to the same actor. Each message must arrive once, and by way of other nodes,
+        # messages could overtake each other.
+        found = self.subscribers(key).all
+        return [each for each in found if is_forwarding_ref(each)] or found
+
+    def one_of(self, actors: list[Recipient], *, local_affinity: bool) -> list[Recipient]:
+        """Select one of several actors; with ``local_affinity``, one of this node if possible.
+
+        Returns a list with that actor, or an empty list if there are no actors.
+        """
+        local: list[Recipient] = [each for each in actors if local_affinity and not isinstance(each, ActorAddress)]
+        return [self._pick(local or actors)] if actors else []
+
+    def _pick(self, subscribers: list[Recipient]) -> Recipient:
+        """Pick a random subscriber, on a node that can be reached if there is one."""
+        unreachable = {member.uid for member in self._cluster.state.unreachable}
+        reachable = [
+            each
+            for each in subscribers
+            if not isinstance(each, ActorAddress)
+            or not (each.uid in unreachable or self._cluster.connections.has_lost_connection(each.uid))
+        ]
+        return self._cluster.runtime.env.rng.choice(reachable or subscribers)
+
+
+def check_usable(runtime: ActorRuntime) -> None:
+    """Refuse a call from another thread, or outside the block of the system."""
+    runtime.check_thread()
+    runtime.check_running()
+
+
+def is_forwarding_ref(recipient: Recipient) -> bool:
+    """Whether a recipient is the ref of a singleton or a sharded type, which may run on any node."""
+    return isinstance(recipient, LocalRef) and recipient.forwards_messages
+
+
+def topic_subscriber(ref: ActorRef[Any]) -> ActorRef[Any]:
+    """The ref to subscribe to a topic. The ref of an entity or a singleton is replaced by its current actor."""
+    return bound_to(registered_actor(ref)) if isinstance(ref, LastingRef) else ref
+
+
+def topic_key(topic: Topic[Any] | str) -> str:
+    """Return the name of a topic, as its registry key. Names that start with "$" are reserved, and are refused."""
+    name = topic_name(topic)
+    if name.startswith(RESERVED):
+        refuse("topic", name, f"a name that does not start with {RESERVED}")
+    return name

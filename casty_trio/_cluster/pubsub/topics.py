@@ -1,0 +1,265 @@
+"""Topics: publish and subscribe between nodes. The receptionist for clients uses the same subscriptions.
+
+Subscriptions are entries of a replicated registry. The publishing node selects the recipients: all subscribers without a
+group, and one of each group. It sends the message once to each node (`Deliver`), through the same queue as messages to
+single actors. So the messages of one sender keep their order. For a confirmed publication, each node replies how many
+subscribers have received it (`Delivered`).
+
+Clients that follow a topic are not in the registry; see `casty_trio._cluster.pubsub.followed_topics`.
+
+Other features use the same entries under reserved keys: actors that are reached by their path (`PATHS`), what clients reach
+by path or topic (`RESERVED`), and barriers (`casty_trio._cluster.barriers`).
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any, TypeVar
+
+import anyio
+from anyio.lowlevel import cancel_shielded_checkpoint, checkpoint_if_cancelled
+
+from casty_trio._actors.service_nursery import ServiceNursery
+from casty_trio._base.held_calls import leaving_methods_immediately
+from casty_trio._base.interfaces.pubsub import Delivery, PubSub, Topic, actor_path
+from casty_trio._base.refs.address import ActorAddress
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._base.settings import ASK_TIMEOUT
+from casty_trio._base.validation import check_flag, check_seconds
+from casty_trio._cluster.barriers import BarrierService
+from casty_trio._cluster.membership.service import ClusterService
+from casty_trio._cluster.pubsub.client_receptionist import ClientReceptionistService
+from casty_trio._cluster.pubsub.followed_topics import FollowService
+from casty_trio._cluster.pubsub.topic_delivery import TopicDelivery, split_by_node
+from casty_trio._cluster.pubsub.topic_subscribers import (
+    PATHS,
+    RESERVED,
+    Recipient,
+    SubscriberTable,
+    check_usable,
+    is_forwarding_ref,
+    topic_key,
+    topic_subscriber,
+)
+from casty_trio._cluster.receptionist.registry import path_key
+from casty_trio._cluster.receptionist.replication import RegistryService
+from casty_trio._cluster.remote.connection import PeerConnection
+from casty_trio._wire.transport import messages
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._wire.transport.messages import (
+    Deliver,
+    Delivered,
+    topic_path,
+)
+from casty_trio.errors import (
+    LinkClosedError,
+    LinkFullError,
+)
+
+M = TypeVar("M")
+
+
+class PendingConfirmation:
+    """Collects the replies of other nodes for one call of `publish_confirmed`.
+
+    Attributes:
+        delivered: how many subscribers have received it so far.
+        missing: the number of replies that are expected on each connection.
+        done: set when all have replied.
+    """
+
+    def __init__(self) -> None:
+        self.delivered: int = 0
+        self.missing: Counter[PeerConnection] = Counter()
+        self.done: anyio.Event = anyio.Event()
+
+    def on_reply(self, connection: PeerConnection, delivered: int) -> None:
+        if connection in self.missing:
+            self.delivered += delivered
+            self.missing[connection] -= 1
+            if not self.missing[connection]:
+                self.stop_waiting(connection)
+
+    def stop_waiting(self, connection: PeerConnection) -> None:
+        """Expect no more replies on a connection."""
+        if self.missing.pop(connection, None) is not None and not self.missing:
+            self.done.set()
+
+
+class TopicService(PubSub):
+    """The topics of all nodes, as one node sees them. Programs have it as ``system.pubsub``.
+
+    Parameters:
+        cluster: the membership of this node.
+
+    Attributes:
+        barriers: the barriers, whose parties are entries in the registry of the topics.
+    """
+
+    def __init__(self, cluster: ClusterService) -> None:
+        self.cluster: ClusterService = cluster
+        self.registry: RegistryService = RegistryService(cluster, FrameKind.TOPICS, self._on_remote_change)
+        self._nursery = ServiceNursery(cluster.runtime.name)
+        self.barriers: BarrierService = BarrierService(cluster, self.registry)
+        self.subscriptions: SubscriberTable = SubscriberTable(cluster, self.registry)
+        self._delivery = TopicDelivery(cluster)
+        self._pending: dict[int, PendingConfirmation] = {}
+        self._last_number = 0
+        self.followed: FollowService = FollowService(cluster)
+        self.clients: ClientReceptionistService = ClientReceptionistService(
+            cluster, self.subscriptions, self.followed, self._delivery
+        )
+        cluster.node.handlers[FrameKind.DELIVERED] = self._on_delivered
+        cluster.node.handlers[FrameKind.SEND] = self.clients.on_send
+
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
+        """Exchange subscriptions with other members."""
+        async with self._nursery.open():
+            self._nursery.start_soon(self.registry.run, "topics")
+            try:
+                yield
+            finally:
+                self.followed.tasks.close()
+
+    def cluster_changed(self) -> None:
+        self.registry.cluster_changed()
+        self.followed.feeds.update_sources()
+        self.barriers.changed()
+
+    def peer_connected(self, uid: int) -> None:
+        self.registry.state.connected(uid)
+        self.followed.feeds.update_sources()
+
+    def connection_ended(self, connection: PeerConnection) -> None:
+        self.clients.disconnected(connection)
+        self.followed.connection_ended(connection)
+        for pending in self._pending.values():
+            pending.stop_waiting(connection)
+
+    # --- Subscriptions ------------------------------------------------------------------------------------------------
+
+    def subscribe(self, topic: Topic[Any] | str, ref: ActorRef[Any], *, group: str | None = None) -> None:
+        self.subscriptions.add(topic_key(topic), topic_subscriber(ref), group)
+
+    def unsubscribe(self, topic: Topic[Any] | str, ref: ActorRef[Any], *, group: str | None = None) -> None:
+        self.subscriptions.remove(topic_key(topic), topic_subscriber(ref), group)
+
+    @asynccontextmanager
+    async def follow(
+        self, topic: Topic[Any] | str, *message_types: type[M], capacity: int = 1024
+    ) -> AsyncGenerator[AsyncIterator[Any]]:
+        check_usable(self.cluster.runtime)
+        self.cluster.node.codec.register(*message_types)
+        async with self.followed.follow(topic_key(topic), capacity) as follower:
+            yield follower
+
+    def put(self, ref: ActorRef[Any]) -> None:
+        self.subscriptions.add(PATHS, ref)
+
+    def remove(self, ref: ActorRef[Any]) -> None:
+        self.subscriptions.remove(PATHS, ref)
+
+    def topics(self) -> tuple[str, ...]:
+        keys = dict.fromkeys((*self.subscriptions.used_keys(), *self.followed.topics()))
+        return tuple(sorted(key for key in keys if not key.startswith(RESERVED)))
+
+    def count_subscribers(self, topic: Topic[Any] | str) -> int:
+        name = topic_key(topic)
+        subscribers = self.subscriptions.subscribers(name)
+        return len(subscribers.all) + sum(map(len, subscribers.groups.values())) + self.followed.count_nodes(name)
+
+    def _on_remote_change(self, keys: tuple[str, ...]) -> None:
+        self.subscriptions.invalidate(keys)
+        self.barriers.changed(keys)
+
+    # --- Messages -----------------------------------------------------------------------------------------------------
+
+    def publish(self, topic: Topic[Any] | str, message: object) -> int:
+        name = topic_key(topic)
+        recipients, copies = self._prepare(name, message)
+        with leaving_methods_immediately():
+            self._delivery.deliver_to(recipients, message)
+            self.followed.publish(name, message)
+        return copies
+
+    def _prepare(self, topic: str, message: object) -> tuple[list[Recipient], int]:
+        """Check that a message can be published. Returns the actors that are to get it, and the number of copies.
+
+        Each of these actors counts as one copy. So does each node whose clients or tasks follow ``topic``.
+
+        A message with no copies becomes a dead letter. Topics that are registered for clients produce no such dead letters.
+        """
+        check_usable(self.cluster.runtime)
+        self.followed.check(topic, message)
+        recipients = self.subscriptions.recipients(topic)
+        copies = len(recipients) + self.followed.count_nodes(topic)
+        if not copies and not self.followed.is_registered(topic):  # it is normal that no client follows such a topic
+            self._delivery.dead_letter(message, topic_path(topic), "nobody has subscribed")
+        return recipients, copies
+
+    def send(self, path: str, message: object, *, local_affinity: bool = False) -> bool:
+        check_flag("local_affinity", local_affinity)
+        path = actor_path(path)
+        recipients = self.subscriptions.one_of(self.subscriptions.at_path(path_key(path)), local_affinity=local_affinity)
+        return bool(self._delivery.deliver(message, recipients, path, "nobody was put at this path"))
+
+    def send_to_all(self, path: str, message: object, *, exclude_self: bool = False) -> int:
+        check_flag("exclude_self", exclude_self)
+        path = actor_path(path)
+        found = self.subscriptions.at_path(path_key(path))
+        recipients = [
+            each for each in found if not exclude_self or isinstance(each, ActorAddress) or is_forwarding_ref(each)
+        ]
+        return self._delivery.deliver(message, recipients, path, "nobody was put at this path")
+
+    # --- Confirmed publications ---------------------------------------------------------------------------------------
+
+    async def publish_confirmed(self, topic: Topic[Any] | str, message: object, *, timeout: float = ASK_TIMEOUT) -> Delivery:
+        check_seconds("timeout", timeout)
+        check_usable(self.cluster.runtime)
+        name = topic_key(topic)
+        await checkpoint_if_cancelled()
+        recipients, copies = self._prepare(name, message)
+        local, remote = split_by_node(recipients)
+        self._last_number = number = self._last_number + 1
+        pending = self._pending[number] = PendingConfirmation()
+        try:
+            self._send_to_nodes(number, pending, self._delivery.traced(message), remote)
+            with leaving_methods_immediately():
+                pending.delivered += sum(self._delivery.tell(ref, self.cluster.node.check.copy(message)) for ref in local)
+                pending.delivered += self.followed.has_followers(name)
+                pending.missing.update(self.followed.publish(name, message, number))
+            # Shielded, because the message is sent: if no node has to confirm it, the caller gets the result.
+            await cancel_shielded_checkpoint()
+            with anyio.move_on_after(timeout):
+                if pending.missing:
+                    await pending.done.wait()
+            return Delivery(copies, pending.delivered)
+        finally:
+            del self._pending[number]
+
+    def _send_to_nodes(
+        self, number: int, pending: PendingConfirmation, message: object, remote: dict[int, list[ActorAddress]]
+    ) -> None:
+        name, body = self.cluster.node.codec.encode(message, self.cluster.node.peers.write_ref) if remote else ("", b"")
+        for uid, addresses in remote.items():
+            targets = tuple((address.path, address.incarnation) for address in addresses)
+            connection = self.cluster.node.peers.connection_to(self.registry.members[uid].address, uid)
+            try:
+                if connection is None:
+                    raise LinkClosedError("there is no connection to its node")
+                frame = Deliver(number, targets, name, messages.raw(body))
+                connection.link.write(FrameKind.DELIVER, messages.pack(frame))
+                pending.missing[connection] += 1
+            except (LinkFullError, LinkClosedError) as error:
+                for address in addresses:
+                    self.cluster.runtime.dead_letter(message, self.cluster.node.peers.ref(address, dial=False), str(error))
+
+    def _on_delivered(self, connection: PeerConnection, body: memoryview) -> None:
+        reply = messages.unpack(Delivered, body)
+        pending = self._pending.get(reply.number)
+        if pending is not None:
+            pending.on_reply(connection, reply.count)

@@ -1,0 +1,105 @@
+"""Services of all nodes, as one node sees them.
+
+`ReceptionistService` connects the registry of the services with the local receptionist and with clients. `LocalReceptionist`
+(in `_actors.subscriptions.local_receptionist`) handles the messages of programs and their subscriptions. It calls this
+service for everything that concerns other nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Collection, Iterable
+from contextlib import asynccontextmanager
+from typing import Any
+
+from casty_trio._actors.behaviors.behavior import behavior_message_types
+from casty_trio._actors.local_refs import LocalRef
+from casty_trio._actors.service_nursery import ServiceNursery
+from casty_trio._actors.subscriptions.local_receptionist import RemoteListings
+from casty_trio._base.interfaces.context import Behavior
+from casty_trio._base.interfaces.services import ServiceEntry, ServiceKey
+from casty_trio._base.refs.address import ActorAddress
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._cluster.membership.client_topology import ClientFeed
+from casty_trio._cluster.membership.service import ClusterService
+from casty_trio._cluster.receptionist.registry import RegistryEntry
+from casty_trio._cluster.receptionist.replication import RegistryService
+from casty_trio._cluster.remote.connection import PeerConnection
+from casty_trio._wire.transport import messages
+from casty_trio._wire.transport.frames import FrameKind
+
+
+class ReceptionistService(RemoteListings):
+    """Shares the actors that are registered under service keys with the other nodes and with clients."""
+
+    def __init__(self, cluster: ClusterService) -> None:
+        self.cluster: ClusterService = cluster
+        self._client_entries: dict[str, frozenset[ServiceEntry]] = {}  # the services that clients have received, by key
+        self.clients: ClientFeed = ClientFeed(cluster, FrameKind.LISTINGS, "services of the cluster", self._pack_all)
+        services = cluster.runtime.services
+        services.remote = self
+        self.registry: RegistryService = RegistryService(cluster, FrameKind.SERVICES, services.changed)
+        self._nursery = ServiceNursery(cluster.runtime.name)
+
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
+        """Exchange the registered services with other members."""
+        async with self._nursery.open():
+            self._nursery.start_soon(self.registry.run, "services")
+            yield
+
+    def knows(self, address: ActorAddress) -> bool:
+        """Whether the actor at an address, on any node, is registered for a service."""
+        if address.uid == self.cluster.runtime.uid:
+            return self.cluster.runtime.services.exposed(address.path, address.incarnation) is not None
+        return self.registry.state.has_remote(address.uid, address.path, address.incarnation)
+
+    # --- Clients ------------------------------------------------------------------------------------------------------
+
+    def client_subscribed(self, connection: PeerConnection) -> None:
+        """Send all services to a new client."""
+        self.report(self.cluster.runtime.services.changed_names)  # so that `_pack_all` includes them
+        self.clients.subscribed(connection)
+
+    def report(self, names: Collection[str]) -> None:
+        added, removed = list[ServiceEntry](), list[ServiceEntry]()
+        for key in sorted(names):
+            local = [ref.address for ref in self.cluster.runtime.services.offering(key)]
+            remote = [address for _, address in self.registry.remote_entries(key)]
+            before = self._client_entries.pop(key, frozenset())
+            after = frozenset(ServiceEntry(key, address) for address in (*local, *remote))
+            added += sorted(after - before)
+            removed += sorted(before - after)
+            if after:
+                self._client_entries[key] = after
+        if added or removed:
+            self.clients.changed(lambda: self._frames(self.clients.version - 1, added, removed))
+
+    def _pack_all(self) -> list[bytes]:
+        entries = self._client_entries
+        return self._frames(0, (entry for key in sorted(entries) for entry in sorted(entries[key])))
+
+    def _frames(self, base: int, added: Iterable[ServiceEntry], removed: Iterable[ServiceEntry] = ()) -> list[bytes]:
+        part = min(messages.PART, self.cluster.node.link_settings.max_message // 2)
+        return messages.frames_of(base, self.clients.version, added, removed, part=part)
+
+    # --- Calls of the local receptionist ------------------------------------------------------------------------------
+
+    def check(self, ref: LocalRef[Any], behavior: Behavior[Any], keys: Iterable[ServiceKey[Any]]) -> None:
+        types = behavior_message_types(behavior) or behavior_message_types(ref.cell.behavior.initial)
+        self.cluster.node.codec.register_handled(types, f"the behaviour of {ref.path}")
+        for key in keys:
+            self.registry.state.check_room(_entry(key.name, ref))
+
+    def register(self, name: str, ref: LocalRef[Any]) -> None:
+        self.cluster.node.codec.register_sendable(behavior_message_types(ref.cell.behavior.initial))
+        self.registry.add(_entry(name, ref))
+
+    def deregister(self, name: str, ref: LocalRef[Any]) -> None:
+        self.registry.remove(_entry(name, ref))
+
+    def refs(self, name: str) -> Iterable[ActorRef[Any]]:
+        return [self.cluster.node.peers.ref(address, dial=True) for _, address in self.registry.remote_entries(name)]
+
+
+def _entry(name: str, ref: LocalRef[Any]) -> RegistryEntry:
+    return RegistryEntry(name, ref.path, ref.incarnation)

@@ -1,0 +1,386 @@
+"""A replicated registry of actors: which actor is registered under which key, on all nodes.
+
+`RegistryService` runs a `Registry`, once for services (`ReceptionistService`) and once for topics (`TopicService`).
+
+Each member has one *bucket* of entries, which only it writes. Of two versions of a bucket, the higher one wins, so
+there are no conflicts and no tombstones. When a member is exiting or down, the others drop its bucket.
+
+- After a change, a node sends a `BucketDelta` to all members. It names the version to which it applies. A member with
+  another version requests the `FullBucket`.
+- From time to time, each node sends the versions of all its buckets (`BucketVersions`) to one other member, in turn. So
+  lost messages are repaired, also through a third node if two nodes have no connection.
+
+All messages may be lost, repeated or late. Their sizes are limited, because all nodes keep what one of them sends.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable
+from typing import Annotated, Final, TypeAlias
+
+import msgspec
+from msgspec import Meta
+
+from casty_trio._wire.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
+from casty_trio._wire.transport.messages import MAX_ENTRIES, MAX_NAME_LENGTH, MAX_PATH_LENGTH
+from casty_trio.errors import ProtocolError, UsageError
+
+MAX_TEXT: Final = 2**20
+"""The most bytes of text in all registry entries of one node. With this limit, they always fit into one message."""
+
+MAX_NODES: Final = 10_000
+"""The largest number of nodes that one registry message may list."""
+
+LAST_VERSION: Final = 2**62
+"""The highest version that the registry entries of a node can have. Each change raises their version."""
+
+Name: TypeAlias = Annotated[str, Meta(max_length=MAX_NAME_LENGTH)]
+Uid: TypeAlias = Annotated[int, Meta(ge=1, le=2**63 - 1)]
+Version: TypeAlias = Annotated[int, Meta(ge=0, le=LAST_VERSION)]
+
+
+# --- Messages ---------------------------------------------------------------------------------------------------------
+
+
+class RegistryEntry(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """A registered actor.
+
+    Attributes:
+        key: the name of a service or topic; empty if the actor is registered to be found by its path.
+        path: the path of the actor on its node.
+        incarnation: the incarnation of the actor.
+        group: the subscriber group; empty for none.
+    """
+
+    key: Name
+    path: Annotated[str, Meta(min_length=1, max_length=MAX_PATH_LENGTH)]
+    incarnation: Annotated[int, Meta(ge=1, le=2**63 - 1)]
+    group: Name = ""
+
+    @property
+    def size(self) -> int:
+        """The total size of the key, the path and the group in bytes."""
+        return sum(len(text.encode()) for text in (self.key, self.path, self.group))
+
+    @property
+    def lookup_key(self) -> str:
+        """The key under which nodes look up the entry: the name of its service or topic.
+
+        For an actor that is registered by its path, the key is "$" followed by the path.
+        """
+        return self.key or path_key(self.path)
+
+
+def path_key(path: str) -> str:
+    """The key under which nodes look up the actors at a path. No topic has this name."""
+    return f"${path}"
+
+
+Entries: TypeAlias = Annotated[tuple[RegistryEntry, ...], Meta(max_length=MAX_ENTRIES)]
+
+
+class FullBucket(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """A message with all registry entries of the node ``uid``. Any node that has a copy of them may send it."""
+
+    uid: Uid
+    version: Version
+    entries: Entries
+
+
+class BucketDelta(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """A message with the registry entries that the sender has added and removed between ``base`` and ``version``."""
+
+    base: Version
+    version: Version
+    added: Entries
+    removed: Entries
+
+
+class BucketVersions(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """Tells another node which version of each node's entries (its *bucket*) the sender has, to detect lost updates.
+
+    Attributes:
+        versions: the uid and version of each bucket that was ever changed.
+        whole: whether the list is complete. Then the receiver sends buckets that are missing in it.
+    """
+
+    versions: Annotated[tuple[tuple[Uid, Version], ...], Meta(max_length=MAX_NODES)]
+    whole: bool
+
+
+class RequestBuckets(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """Requests all registry entries of the nodes with these uids. The reply is a `FullBucket` for each."""
+
+    uids: Annotated[tuple[Uid, ...], Meta(max_length=MAX_NODES)]
+
+
+Message: TypeAlias = FullBucket | BucketDelta | BucketVersions | RequestBuckets
+
+pack: Final = encode_message
+unpack: Final[StrictDecoder[Message]] = strict_decoder(Message, "a registry message")
+"""Decode the body of a SERVICES or TOPICS frame. Raises `ProtocolError` if it is malformed or too large."""
+
+
+# --- State ------------------------------------------------------------------------------------------------------------
+
+
+class Bucket:
+    """The registry entries of one node, with a version number that rises at each change."""
+
+    __slots__ = ("entries", "text", "version")
+
+    def __init__(self) -> None:
+        self.version: int = 0
+        self.entries: dict[RegistryEntry, None] = {}
+        self.text: int = 0
+
+    def change(self, removed: Collection[RegistryEntry], added: Collection[RegistryEntry]) -> None:
+        """Remove and add entries. The caller ensures that all of ``removed``, and none of ``added``, are in the bucket.
+
+        Raises:
+            ProtocolError: the bucket would be too large. It is unchanged.
+        """
+        count = len(self.entries) - len(removed) + len(added)
+        text = self.text + sum(entry.size for entry in added) - sum(entry.size for entry in removed)
+        if count > MAX_ENTRIES or text > MAX_TEXT:
+            raise ProtocolError(f"a bucket has more than {MAX_ENTRIES} entries, or more than {MAX_TEXT} bytes of text")
+        for entry in removed:
+            del self.entries[entry]
+        self.entries.update(dict.fromkeys(added))
+        self.text = text
+
+
+class Registry:
+    """One node's copy of which actors are registered under which keys on all nodes. It does no I/O itself.
+
+    Parameters:
+        uid: this node.
+        interval: seconds between two comparisons of this copy with that of another member.
+        send: sends a message to a member, or drops it if there is no connection.
+        changed: called with the keys under which entries of other nodes have changed.
+
+    Attributes:
+        uid: as above.
+        next_wakeup: when `tick` is due.
+    """
+
+    def __init__(
+        self,
+        uid: int,
+        interval: float,
+        send: Callable[[int, Message], None],
+        changed: Callable[[tuple[str, ...]], None],
+    ) -> None:
+        self.uid: int = uid
+        self.next_wakeup: float = math.inf
+        self._interval = interval
+        self._send = send
+        self._changed = changed
+        self._own = Bucket()
+        self._sent_version = 0  # of the own bucket, to all members
+        self._added: dict[RegistryEntry, None] = {}  # since then
+        self._removed: dict[RegistryEntry, None] = {}
+        self._members: tuple[int, ...] = ()  # the other members, sorted
+        self._buckets: dict[int, Bucket] = {uid: self._own}  # of this node and all members
+        self._by_key: dict[str, dict[tuple[int, RegistryEntry], None]] = {}  # the entries of other members
+        self._entry_counts: Counter[tuple[int, str, int]] = Counter()  # of each of their actors
+        self._last_compared = uid  # the member that has received the versions last
+
+    @property
+    def own(self) -> tuple[RegistryEntry, ...]:
+        """The entries of this node, sorted."""
+        return tuple(sorted(self._own.entries))
+
+    @property
+    def has_unsent(self) -> bool:
+        """Whether entries of this node have changed since the last `flush`."""
+        return self._own.version != self._sent_version
+
+    def remote_entries(self, key: str) -> Iterable[tuple[int, RegistryEntry]]:
+        """The entries of other nodes under a key, each with the uid of its node, in no particular order."""
+        return self._by_key.get(key, {})
+
+    def remote_keys(self) -> tuple[str, ...]:
+        """The keys under which other nodes have entries, sorted."""
+        return tuple(sorted(self._by_key))
+
+    def has_remote(self, uid: int, path: str, incarnation: int) -> bool:
+        """Whether an actor of another node is registered under any key."""
+        return (uid, path, incarnation) in self._entry_counts
+
+    def versions(self) -> tuple[tuple[int, int], ...]:
+        """Pairs of a node's uid and the version of its entries in this copy, sorted. Nodes at version 0 are left out.
+
+        The version of this node's entries includes only the changes that `flush` has sent.
+        """
+        # If unsent changes counted, members would take them for lost ones.
+        versions = {uid: bucket.version for uid, bucket in self._buckets.items()} | {self.uid: self._sent_version}
+        return tuple(sorted(each for each in versions.items() if each[1]))
+
+    # --- Entries of this node -----------------------------------------------------------------------------------------
+
+    def check_room(self, entry: RegistryEntry) -> None:
+        """Check that an entry can be added.
+
+        Raises:
+            UsageError: it cannot.
+        """
+        full = len(self._own.entries) >= MAX_ENTRIES or self._own.text + entry.size > MAX_TEXT
+        if full or len(entry.path) > MAX_PATH_LENGTH:
+            limits = f"{MAX_ENTRIES} entries, {MAX_TEXT} bytes of text, and {MAX_PATH_LENGTH} characters for a path"
+            raise UsageError(f"{entry.path:.200} cannot be registered: a node has at most {limits}")
+
+    def add(self, entry: RegistryEntry) -> None:
+        """Add an entry, unless it exists; `flush` sends it.
+
+        Raises:
+            UsageError: there is no room.
+        """
+        if entry not in self._own.entries:
+            self.check_room(entry)
+            self._own.change((), (entry,))
+            self._record(entry, self._removed, self._added)
+
+    def remove(self, entry: RegistryEntry) -> None:
+        """Remove an entry, if it exists; `flush` sends that."""
+        if entry in self._own.entries:
+            self._own.change((entry,), ())
+            self._record(entry, self._added, self._removed)
+
+    def _record(self, entry: RegistryEntry, opposite: dict[RegistryEntry, None], changes: dict[RegistryEntry, None]) -> None:
+        """Record the addition or removal of an entry for the next `flush`, and raise this node's version.
+
+        For an addition, ``changes`` has the unsent additions, and ``opposite`` the unsent removals. For a removal, they are
+        swapped. If ``entry`` is in ``opposite``, the two changes cancel out.
+        """
+        if opposite.pop(entry, self) is self:
+            changes[entry] = None
+        self._own.version += 1
+
+    def flush(self) -> None:
+        """Send the changes since the last call to all members."""
+        if self.has_unsent:
+            delta = BucketDelta(self._sent_version, self._own.version, tuple(self._added), tuple(self._removed))
+            self._sent_version = self._own.version
+            self._added, self._removed = {}, {}
+            for uid in self._members:
+                self._send(uid, delta)
+
+    # --- Members and time ---------------------------------------------------------------------------------------------
+
+    def set_members(self, now: float, uids: Iterable[int]) -> None:
+        """Update the members: request the entries of new ones, and drop those of removed ones.
+
+        It does not matter whether ``uids`` includes this node.
+        """
+        before, self._members = self._members, tuple(sorted(set(uids) - {self.uid}))
+        self._buckets.update({uid: Bucket() for uid in self._members if uid not in before})
+        changed: set[str] = set()
+        for uid in sorted(set(before) - set(self._members)):
+            changed |= self._change_bucket(uid, 0, self._buckets[uid].entries, ())
+            del self._buckets[uid]
+        self._notify(changed)  # only now, because entries of removed members must not be found any more
+        if not self._members:
+            self.next_wakeup = math.inf
+        elif self.next_wakeup == math.inf:
+            self.next_wakeup = now + self._interval
+        for uid in self._members:
+            if uid not in before:
+                self.connected(uid)
+                self._send(uid, RequestBuckets((uid,)))  # what it has sent so far was ignored
+
+    def connected(self, uid: int) -> None:
+        """Tell a newly connected member the version of this node's entries, so that it can request missed changes."""
+        if uid in self._members and self._sent_version:
+            self._send(uid, BucketVersions(((self.uid, self._sent_version),), whole=False))
+
+    def tick(self, now: float) -> None:
+        """If a comparison is due, send `versions` to one member, to detect lost updates. The members take turns."""
+        if now >= self.next_wakeup:
+            self.next_wakeup = now + self._interval
+            versions = self.versions()
+            if versions:
+                following = bisect_right(self._members, self._last_compared)
+                self._last_compared = self._members[following % len(self._members)]
+                self._send(self._last_compared, BucketVersions(versions, whole=True))
+
+    # --- Messages of other nodes --------------------------------------------------------------------------------------
+
+    def receive(self, sender: int, message: Message) -> None:
+        """Handle a message. It is ignored if the sender is not a member yet, or no longer.
+
+        Raises:
+            ProtocolError: the bucket of the sender would be too large.
+        """
+        if sender not in self._members:
+            return
+        match message:
+            case FullBucket(uid, version, entries):
+                if uid in self._members and version > self._buckets[uid].version:
+                    removed = self._buckets[uid].entries.keys() - {*entries}
+                    self._notify(self._change_bucket(uid, version, removed, entries))
+            case BucketDelta(base, version, added, removed) if version > self._buckets[sender].version:
+                if base == self._buckets[sender].version:
+                    self._notify(self._change_bucket(sender, version, removed, added))
+                else:
+                    self._send(sender, RequestBuckets((sender,)))
+            case BucketVersions():
+                self._compare(sender, dict(message.versions), whole=message.whole)
+            case RequestBuckets(uids):
+                self._send_buckets(sender, dict.fromkeys(uids))
+            case _:
+                pass  # an old delta
+
+    def _compare(self, sender: int, theirs: dict[int, int], *, whole: bool) -> None:
+        """Compare this registry with the copy on the node ``sender``, and request the entries that are newer in that copy.
+
+        ``theirs`` has the version of each node's entries in that copy, by uid. ``whole`` means that ``theirs`` covers all
+        nodes. With ``whole``, this node also sends ``sender`` the entries that ``sender`` lacks.
+        """
+        if whole:
+            newer = [uid for uid, version in self.versions() if version > theirs.get(uid, 0)]
+            self._send_buckets(sender, [uid for uid in newer if uid != sender])
+        if self._own.version < theirs.get(self.uid, 0) < LAST_VERSION:  # the sender ignores changes up to that version
+            self._own.version = theirs[self.uid] + 1
+        missing = [uid for uid in sorted(theirs) if uid in self._members and theirs[uid] > self._buckets[uid].version]
+        if missing:
+            self._send(sender, RequestBuckets(tuple(missing)))
+
+    def _send_buckets(self, receiver: int, uids: Iterable[int]) -> None:
+        for uid in uids:
+            if uid == self.uid:
+                self.flush()  # so that the next delta applies to the version that is sent here
+            bucket = self._buckets.get(uid)
+            if bucket is not None and bucket.version:
+                self._send(receiver, FullBucket(uid, bucket.version, tuple(bucket.entries)))
+
+    # --- Buckets of other nodes ---------------------------------------------------------------------------------------
+
+    def _change_bucket(
+        self, uid: int, version: int, removed: Iterable[RegistryEntry], added: Iterable[RegistryEntry]
+    ) -> set[str]:
+        """Update the copy of the entries of the node ``uid`` to ``version``. Returns the keys whose entries have changed."""
+        bucket = self._buckets[uid]
+        removed = [entry for entry in dict.fromkeys(removed) if entry in bucket.entries]
+        added = [entry for entry in dict.fromkeys(added) if entry not in bucket.entries]
+        bucket.change(removed, added)
+        bucket.version = version
+        for entry in removed:
+            entries, actor = self._by_key[entry.lookup_key], (uid, entry.path, entry.incarnation)
+            del entries[uid, entry]
+            if not entries:
+                del self._by_key[entry.lookup_key]
+            self._entry_counts[actor] -= 1
+            if not self._entry_counts[actor]:
+                del self._entry_counts[actor]
+        for entry in added:
+            self._by_key.setdefault(entry.lookup_key, {})[uid, entry] = None
+            self._entry_counts[uid, entry.path, entry.incarnation] += 1
+        return {entry.lookup_key for entry in (*removed, *added)}
+
+    def _notify(self, keys: set[str]) -> None:
+        if keys:
+            self._changed(tuple(sorted(keys)))

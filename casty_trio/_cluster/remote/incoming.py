@@ -1,0 +1,223 @@
+"""Handles the messages, replies, cancellations and watches that a node receives from other nodes and clients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from casty_trio._actors.asks.ask import AskSlot
+from casty_trio._actors.local_refs import LocalRef
+from casty_trio._actors.refs import AskableRef, ReplySlot, repeat_or_fail
+from casty_trio._base.failures import escaped, no_actor_error
+from casty_trio._base.logs import ThrottledLogger
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._cluster.remote.admission import (
+    KEY_LENGTH,
+)
+from casty_trio._cluster.remote.client_gateway import ClientActorRef, ClientGateway
+from casty_trio._cluster.remote.connection import FrameHandler, PeerConnection, RemoteReplyRef, read_undelivered
+from casty_trio._cluster.remote.peers import Peer, Peers, RemoteRef
+from casty_trio._cluster.remote.ref_resolver import RefResolver
+from casty_trio._wire.serialization.encoded_message import EncodedMessage
+from casty_trio._wire.serialization.memory_limit import MemoryLimit
+from casty_trio._wire.transport import messages as wire
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio.errors import (
+    ActorFailedError,
+    DecodeError,
+    MailboxFullError,
+    ReplyDecodeError,
+    UnknownActorError,
+    UsageError,
+)
+
+FORWARDING_REFS: Final = frozenset({ClientActorRef, RemoteRef, RemoteReplyRef})
+"""Refs that pass messages on to a client or another node, which decodes them."""
+
+REFUSED: Final = object()
+"""Stands for a message that could not be decoded."""
+
+
+class IncomingFrames:
+    """Decodes received messages, and delivers them to actors and reply refs, or refuses them.
+
+    Attributes:
+        endpoints: the receivers of asks for paths without an actor. Clients reach them, too.
+    """
+
+    def __init__(self, peers: Peers, clients: ClientGateway, resolver: RefResolver, throttled_log: ThrottledLogger) -> None:
+        self._runtime = peers.runtime
+        self._codec = peers.codec
+        self._peers = peers
+        self._clients = clients
+        self._resolver = resolver
+        self._throttled_log = throttled_log
+        self.endpoints: dict[str, Callable[[PeerConnection, object, RemoteReplyRef], None]] = {}
+
+    def handlers(self) -> dict[int, FrameHandler]:
+        """The handler for each kind of frame that concerns actors, asks and watches."""
+        return {
+            FrameKind.ACTOR: self._on_actor,
+            FrameKind.CANCEL: self._on_cancel,
+            FrameKind.REPLY: on_reply,
+            FrameKind.NACK: self._on_nack,
+            FrameKind.DELAY: self._on_delay,
+            FrameKind.WATCH: lambda connection, body: connection.peer.watches.on_watch(body),
+            FrameKind.UNWATCH: lambda connection, body: connection.peer.watches.on_unwatch(body),
+            FrameKind.TERMINATED: self._on_terminated,
+        }
+
+    def _on_cancel(self, connection: PeerConnection, body: memoryview) -> None:
+        slot = connection.incoming_asks.get(wire.unpack(wire.CancelFrame, body).ask)
+        if slot is not None:
+            slot.end()
+
+    def _on_delay(self, connection: PeerConnection, body: memoryview) -> None:
+        frame = wire.unpack(wire.DelayFrame, body)
+        slot = connection.peer.asks.get(frame.ask)
+        if slot is not None:
+            slot.on_delay(frame.delay)
+
+    def _on_nack(self, connection: PeerConnection, body: memoryview) -> None:
+        peer, nack = connection.peer, wire.unpack(wire.NackFrame, body)
+        slot = peer.asks.pop(nack.ask, None)
+        if slot is not None:
+            repeat_or_fail(slot, wire.nack_error(nack))
+
+    def _on_terminated(self, connection: PeerConnection, body: memoryview) -> None:
+        frame = wire.unpack(wire.TerminatedFrame, body)
+        failure = None if frame.failure is None else ActorFailedError(escaped(frame.failure, wire.MAX_FAILURE_TEXT))
+        watches = self._clients.clients[connection.link.peer.uid] if connection.peer is None else connection.peer.watches
+        watches.on_terminated((frame.path, frame.incarnation), failure)
+
+    def _on_actor(self, connection: PeerConnection, body: memoryview) -> None:
+        """Deliver a received message to the actor or reply ref at its path.
+
+        Other nodes may send to any actor. Clients may only send to reply refs, and to actors that offer a service.
+        """
+        frame = wire.unpack_actor(body)
+        slot = connection.accept_ask(frame, frame.path) if frame.ask else None
+        path, incarnation = frame.path, frame.incarnation
+        target: ActorRef[Any] | None
+        if connection.peer is not None:
+            target = self._resolver.find_here(path, incarnation)
+        else:
+            target = self._resolver.find_for_client(frame)
+        if target is None or frame.name == wire.FAILED:
+            self._on_no_message(connection, frame, slot, target)
+            return
+        limit = self._codec.memory_limit.for_mailbox(target.max_bytes) if isinstance(target, LocalRef) else None
+        message = self.decode(connection, frame, slot, forward=type(target) in FORWARDING_REFS, limit=limit)
+        if message is REFUSED:
+            return
+        try:
+            if slot is not None and isinstance(target, AskableRef):
+                target.deliver(message, slot)
+            else:
+                target.tell(message)
+        except UsageError as error:  # the target refuses the message, or it is too large for the next node
+            self.refuse_message(connection, frame, slot, error)
+        except MailboxFullError as error:  # without an ask, the dead letter has been counted
+            if slot is not None:
+                slot.fail(error)
+
+    def _on_no_message(
+        self, connection: PeerConnection, frame: wire.ActorFrame, slot: RemoteReplyRef | None, target: ActorRef[Any] | None
+    ) -> None:
+        """Handle a received ACTOR frame that has no ``target`` actor, or that carries an error instead of a message.
+
+        An ask to a built-in path in `endpoints` goes to the handler of that path. A frame with an error fails the ask that
+        it names. Any other frame becomes a dead letter. ``slot`` is the reply ref if ``frame`` is an ask.
+        """
+        if slot is not None and frame.path in self.endpoints:
+            connection.queries.add(slot.number)  # so it is not counted among the asks of the program
+            if (message := self.decode(connection, frame, slot)) is not REFUSED:
+                self.endpoints[frame.path](connection, message, slot)
+            return
+        if frame.name != wire.FAILED:
+            error = no_actor_error(self._runtime.node_id, frame.path, frame.incarnation)
+            if connection.peer is None:  # nodes do not tell clients which actors run
+                error = UnknownActorError(f"{escaped(frame.path)} is not exposed to clients, or has stopped")
+            self.reject_message(frame, slot, error)
+            return
+        nack = wire.unpack(wire.NackFrame, frame.body)
+        ref = connection.asks_to_client.pop(nack.ask, None) if nack.ask else target
+        if isinstance(ref, ReplySlot | RemoteRef):
+            ref.fail(wire.nack_error(nack))
+
+    def decode(
+        self,
+        connection: PeerConnection,
+        frame: Any,
+        slot: RemoteReplyRef | None,
+        *,
+        forward: bool = False,
+        limit: MemoryLimit | None = None,
+    ) -> Any:
+        """Decode and return the message in a frame. With ``forward``, only wrap its bytes, to send them on.
+
+        If it is invalid or exceeds the memory ``limit``, it becomes a dead letter, its ask ``slot`` fails, and the result is
+        `REFUSED`. The connection stays open.
+        """
+        try:
+            if not forward:
+                return self._codec.decode(frame.name, frame.body, connection.read_ref, limit=limit)
+            decode = self._codec.decode if limit is None else partial(self._codec.decode, limit=limit)
+            message = EncodedMessage(frame.name, bytes(frame.body), connection.read_ref, decode)
+            if len(frame.body) > (limit := limit or self._codec.memory_limit).unchecked:
+                limit.check_value(frame.name, (message.parts, message.refs))  # its refs are decoded already
+            return message
+        except DecodeError as error:
+            self.refuse_message(connection, frame, slot, error)
+            return REFUSED
+
+    def refuse_message(self, connection: PeerConnection, frame: Any, slot: RemoteReplyRef | None, error: Exception) -> None:
+        """Log an invalid received message at a limited rate, make it a dead letter, and fail its ask ``slot``, if any."""
+        peer, text = connection.link.peer_name, "a message for %s from %s is refused: %s"
+        target = escaped(", ".join(path for path, _ in wire.recipients_of(frame)))
+        self._throttled_log.warning(("message", peer, frame.name[:KEY_LENGTH]), text, target, peer, error)
+        self.reject_message(frame, slot, error)
+
+    def reject_message(self, frame: Any, slot: RemoteReplyRef | None, error: Exception) -> None:
+        """Report a received message that cannot be delivered: to its asker, if there is one, and as a dead letter."""
+        if slot is not None:
+            slot.connection.fail_ask(slot.number, error)
+            slot.end()
+        # The text of a `DecodeError` names the class of the message.
+        message = error if isinstance(error, DecodeError) else read_undelivered(self._runtime, self._codec, frame)
+        for path, _ in wire.recipients_of(frame):
+            self._runtime.dead_letter(message, self._peers.ref_without_actor(escaped(path)), str(error))
+
+
+def on_reply(connection: PeerConnection, body: memoryview) -> None:
+    """Pass a reply from another node to the ask that waits for it. A late reply becomes a dead letter.
+
+    This is a plain function for speed: it runs once for each ask.
+
+    Raises:
+        ProtocolError: the body is malformed.
+    """
+    peer: Peer = connection.peer
+    frame = wire.unpack_reply(body)
+    slot = peer.asks.pop(frame.ask, None)
+    if slot is None:
+        runtime = connection.runtime
+        runtime.dead_letter(frame, runtime.dead_letters, f"a late or second reply of {peer.node_id}", late=True)
+        return
+    slot.carrier = None  # the other node need not be told when the ask ends
+    try:
+        value: object
+        if isinstance(slot, AskSlot):
+            value = connection.codec.decode(frame.name, frame.body, connection.read_ref)
+        else:  # the asker is in a client or on another node, which decodes the reply
+            value = EncodedMessage(frame.name, bytes(frame.body), connection.read_ref, connection.codec.decode)
+    except DecodeError as error:
+        failed = ReplyDecodeError(f"a reply of {peer.node_id} cannot be decoded: {error}")
+        failed.__cause__ = error
+        slot.fail(failed)
+        return
+    try:
+        slot.tell(value)
+    except UsageError as error:  # the asker is a client or another node, and the reply is too large for it
+        connection.runtime.dead_letter(value, slot, str(error))

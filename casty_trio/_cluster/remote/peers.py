@@ -1,0 +1,889 @@
+"""The other nodes: the messages that wait for one, open asks, watches, and the refs to their actors.
+
+| Class | Task |
+| --- | --- |
+| `Peers` | finds the `Peer` of an address, and keeps the list of quarantined processes |
+| `Peer` | sends messages to one other node, and keeps what depends on the connection |
+| `RemoteRef` | the ref to an actor of another node |
+
+A node that restarts, or joins again as a new member, counts as a new process: it has a new uid at the same address. A
+process is declared *gone* when the cluster has removed it; or, if this node was connected to it, when a new one connects or
+`Dialer` gives it up. It is then *quarantined*: this node exchanges no more messages with its uid, unless this
+node itself joins again as a new member.
+
+Order is preserved as follows. There is one connection at a time, see `CrossingDials`. When a newer one replaces it, frames
+that were not read yet are ignored. Messages that were still queued on a broken connection are sent on the next one, before
+newer ones; see `Peer.detach`. Written messages may be lost (see `LinkLost`), and are never sent again, with two exceptions:
+messages that move with a shard (`OutgoingHandOff`), and asks of durable entities (`SentAsk`). Their receivers recognize
+repetitions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, Protocol
+from urllib.parse import unquote
+from weakref import WeakValueDictionary
+
+import anyio
+from anyio.lowlevel import checkpoint
+
+from casty_trio._actors.asks.ask import budget_of, fail_unsent
+from casty_trio._actors.local_refs import AdapterRef, LocalRef, find_adapter
+from casty_trio._actors.metrics.statistics import PeerStatistics
+from casty_trio._actors.refs import ReplySlot, WatchableRef, Watcher, instance_of, repeat_or_fail
+from casty_trio._actors.runtime import ActorRuntime
+from casty_trio._actors.service_nursery import ServiceNursery
+from casty_trio._base.env import running_thread
+from casty_trio._base.failures import no_actor_error
+from casty_trio._base.held_calls import hold
+from casty_trio._base.interfaces.events import LinkLost, NodeGone
+from casty_trio._base.interfaces.member import Member
+from casty_trio._base.logs import ThrottledLogger
+from casty_trio._base.refs.address import ActorAddress
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._cluster.remote.client_gateway import ClientGateway
+from casty_trio._cluster.remote.connection import PeerConnection, RemoteReplyRef, read_undelivered, unsent_ask_error
+from casty_trio._cluster.remote.watches import RemoteWatches, Target
+from casty_trio._wire.serialization import refs
+from casty_trio._wire.serialization.codec import Codec
+from casty_trio._wire.transport import messages
+from casty_trio._wire.transport.crossing_dials import CrossingDials
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._wire.transport.link import Link
+from casty_trio._wire.transport.message_buffer import BufferedMessage, MessageBuffer
+from casty_trio._wire.transport.session import Dial, Offer
+from casty_trio._wire.transport.timeout_reason import Delay, silent_node
+from casty_trio.errors import (
+    AskError,
+    HandshakeError,
+    LinkClosedError,
+    LinkFullError,
+    MessageTooLargeError,
+    NodeGoneError,
+    OutcomeUnknownError,
+    ReplyNotSentError,
+)
+
+RESENDABLE: Final = frozenset({FrameKind.ACTOR, FrameKind.DELIVER, FrameKind.ENTITY})
+"""Frames that go to the next connection if the last one ended before they were written. REPLY does not: its ask ends."""
+
+MAX_TARGETS: Final = 1_000
+"""How many actors get a message from one frame. The other node delivers it to all of them in one step."""
+
+MAX_QUARANTINED: Final = 10_000
+"""How many quarantined uids are remembered. The oldest are forgotten first."""
+
+MAX_CACHED_ACTORS: Final = 10_000
+
+LAST_PORT: Final = 65_535
+
+UNREACHABLE: Final = "nobody at that address can be reached from here"
+
+
+class RemoteRef(WatchableRef[Any]):
+    """A ref to an actor of another node, or to an actor that no longer exists.
+
+    Parameters:
+        peers: all other nodes.
+        address: the address of the actor.
+        peer: the node of the actor.
+    """
+
+    __slots__ = ("_address", "_path", "_peer", "_peers", "_target_uid", "_uid")
+
+    def __init__(self, peers: Peers, address: ActorAddress, peer: Peer) -> None:
+        self._peers = peers
+        self._address = address
+        self._peer = peer
+        self._path = (address.path, address.incarnation)
+        self._uid = address.uid
+        self._target_uid = 0 if address.incarnation else address.uid  # an incarnation exists in one process only
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.path} at {self._address.host}:{self._address.port}>"
+
+    @property
+    def address(self) -> ActorAddress:
+        return self._address
+
+    @property
+    def _tracer(self) -> object:
+        return None if refs.is_reply(self._address.path) else self._peers.runtime.tracer
+
+    def deliver(self, message: object, slot: ReplySlot | None) -> None:
+        peer, runtime = self._peer, self._peers.runtime
+        if running_thread() != runtime.thread:
+            runtime.check_thread()
+        try:
+            number, budget, name, body = peer.encode_with_ask(message, slot)
+            frame = messages.pack_actor(number, budget, self._path, name, body, self._target_uid)
+            if slot is not None and slot.watched:
+                frame = messages.with_fields(FrameKind.ACTOR, frame, watch=True)
+            peer.write(FrameKind.ACTOR, frame, self._uid, number)
+        except (LinkFullError, LinkClosedError) as error:
+            runtime.dead_letter(message, self, str(error))
+            if slot is not None:
+                is_here = self._peers.is_here(self._address)  # then it has ended, as in `add_watcher`
+                slot.fail(no_actor_error(runtime.node_id, *self._path) if is_here else unsent_ask_error(self, error))
+            self.fail(ReplyNotSentError(f"the reply was not sent: {error}"))
+        except Exception as error:
+            fail_unsent(runtime, self.fail, error)
+            raise
+
+    def fail(self, error: AskError) -> None:
+        """If this is the reply ref of an ask on another node, fail that ask with ``error``. Otherwise do nothing."""
+        if refs.is_reply(self._address.path):
+            self._peer.refuse_reply(messages.pack_failure(0, self._path, error, self._target_uid), self._uid)
+
+    async def send(self, message: object) -> None:
+        self._peers.runtime.check_thread()
+        peer = self._peer
+        try:
+            name, body = peer.encode(self._traced(message))
+            frame = messages.pack_actor(0, None, self._path, name, body, self._target_uid)
+            await peer.send(FrameKind.ACTOR, frame, self._uid)
+        except LinkClosedError as error:
+            await checkpoint()
+            self._peers.runtime.dead_letter(message, self, str(error))
+        except Exception as error:
+            fail_unsent(self._peers.runtime, self.fail, error)
+            raise
+
+    # --- Watching -----------------------------------------------------------------------------------------------------
+
+    def belongs_to(self, runtime: object) -> bool:
+        return self._peers.runtime is runtime
+
+    def add_watcher(self, watcher: Watcher) -> None:
+        why = self._peer.why_gone(self._uid)
+        if self._peers.is_here(self._address):  # it has ended: running actors of this node have refs of other classes
+            watcher.on_actor_ended(self, None)
+        elif why is not None:
+            watcher.on_actor_ended(self, NodeGoneError(f"{self._address}: {why}"))
+        else:
+            self._peer.watch((*self._path, self._uid), self, watcher)
+
+    def remove_watcher(self, watcher: Watcher) -> None:
+        self._peer.watches.unwatch((*self._path, self._uid), watcher)
+
+
+class Peer:
+    """Another node, identified by its address.
+
+    Parameters:
+        peers: all other nodes.
+        host: where to dial it.
+        port: where to dial it.
+
+    Attributes:
+        uid: the process with which this node is, or was last, connected; 0 if there was none, or it is gone.
+        node_id: the name of the node; its address until the first connection.
+        connection: None while there is none.
+        held: the messages that wait for a connection.
+        asks: the open asks of this node, by their numbers.
+        watches: the watches in both directions.
+        changed: set and replaced at each change.
+        dials: how often this node has dialled.
+        crossing_dials: decides which connection is kept if both nodes dial.
+        problem: why the last dial failed; empty after a success.
+        has_other_secret: whether the last dial failed because the two nodes have different secrets.
+        wanted: whether to keep a connection even if nothing waits for it.
+        member: whether the node is a member of the cluster. Then it is not given up while it cannot be reached, and it
+            is dialled only if it is `wanted`.
+    """
+
+    def __init__(self, peers: Peers, host: str, port: int) -> None:
+        self._peers = peers
+        self._runtime = peers.runtime
+        self.host: str = host
+        self.port: int = port
+        self.uid: int = 0
+        self.node_id: str = f"{host}:{port}"
+        self.connection: PeerConnection | None = None
+        limits = peers.runtime.all_settings.link
+        self.held: MessageBuffer = MessageBuffer(limits.queue, max_size=limits.max_message)
+        self.asks: dict[int, ReplySlot] = {}
+        self.watches: RemoteWatches = RemoteWatches(peers.find_watched)
+        self.changed: anyio.Event = anyio.Event()
+        self.dials: int = 0
+        self.crossing_dials: CrossingDials = CrossingDials()
+        self.problem: str = ""
+        self.has_other_secret: bool = False
+        self.wanted: bool = False
+        self.member: bool = False
+        self._last_ask = 0
+        self._encoding_ask: ReplySlot | None = None  # the ask whose message is being encoded
+
+    def __repr__(self) -> str:
+        return f"<Peer {self.node_id} at {self.host}:{self.port}>"
+
+    @property
+    def needs_dial(self) -> bool:
+        return self.connection is None and (self.wanted or (self.has_waiting and not self.member))
+
+    @property
+    def has_waiting(self) -> bool:
+        """Whether this node has buffered messages for the other node, or watches any of its actors."""
+        return bool(self.held or self.watches)
+
+    def keep_connected(self, *, wanted: bool, member: bool) -> None:
+        """Set how the connection to the other node is maintained, and wake the task that dials it.
+
+        With ``wanted``, it is dialled even if there is nothing to send. With ``member``, it belongs to the cluster, so
+        messages for it are kept however long it is unreachable.
+        """
+        if (wanted, member) != (self.wanted, self.member):
+            self.wanted, self.member = wanted, member
+            self.notify()
+
+    def notify(self) -> None:
+        """Wake the dialer and waiting senders, because the connection or the need for one has changed."""
+        self._peers.use(self)
+        self.changed.set()
+        self.changed = anyio.Event()
+
+    # --- Messages -----------------------------------------------------------------------------------------------------
+
+    def encode(self, message: object) -> tuple[str, bytes]:
+        """Encode a message for the other node. Returns the registered name of its type, and its bytes.
+
+        Raises:
+            LinkClosedError: the peer has no address. The message becomes a dead letter, so it need not be encodable.
+            EncodeError: it cannot be encoded.
+        """
+        if not self.host:
+            raise LinkClosedError(UNREACHABLE)
+        return self._peers.codec.encode(message, self.write_ref)
+
+    def write(self, kind: int, body: bytes, uid: int, ask: int = 0) -> None:
+        """Queue an encoded message for the other node, or buffer it until there is a connection.
+
+        ``kind`` is a `FrameKind`. ``uid`` is the receiving process; 0 stands for any process at the node's address. ``ask``
+        is the number of the message's ask, or 0 for a tell. If the call raises, that ask is removed from `asks`.
+
+        Raises:
+            LinkFullError: there is no room.
+            LinkClosedError: this node is leaving, or the process is gone.
+            MessageTooLargeError: the message exceeds the limit.
+        """
+        connection = self.connection
+        try:
+            if connection is not None and (uid == self.uid or not uid):
+                try:
+                    connection.link.write(kind, body)
+                except LinkClosedError:  # it has just ended
+                    pass
+                else:
+                    return
+            self._hold(BufferedMessage(kind, body, uid, ask))
+        except BaseException:
+            self.asks.pop(ask, None)
+            raise
+
+    async def send(self, kind: int, body: bytes, uid: int) -> None:
+        """Queue an encoded message for the other node as `write` does, but wait for room if the queue is full.
+
+        ``uid`` selects one start of that node; 0 stands for any. A cancelled call has queued nothing.
+
+        Raises:
+            LinkClosedError: as `write`, also while waiting.
+            MessageTooLargeError: as `write`.
+        """
+        while True:
+            connection, changed = self.connection, self.changed
+            if connection is not None and uid in (0, self.uid):
+                with suppress(LinkClosedError):
+                    await connection.link.send(kind, body)
+                    return
+            else:
+                await checkpoint()
+                if changed.is_set():
+                    continue
+                with suppress(LinkFullError):
+                    self._hold(BufferedMessage(kind, body, uid, 0))
+                    return
+            await changed.wait()
+
+    def refuse_reply(self, body: bytes, uid: int) -> None:
+        """Tell an asker in the process ``uid`` that its reply could not be sent. ``body`` is the encoded error frame.
+
+        The frame may exceed the usual limit of the write queue, because a full queue may be the cause.
+        """
+        connection = self.connection
+        with suppress(LinkClosedError, LinkFullError):  # then the ask ends at its timeout
+            if connection is not None and uid == self.uid:
+                connection.link.write_reserved(FrameKind.ACTOR, body)
+            else:
+                self.write(FrameKind.ACTOR, body, uid)
+
+    async def wait_for_room(self, kind: int, body: bytes, uid: int) -> None:
+        """Wait until `write` may have room for a message, or the connection has changed."""
+        connection, changed = self.connection, self.changed
+        if connection is not None and uid == self.uid:
+            with suppress(LinkClosedError):
+                await connection.link.wait_for_room(kind, body)
+                return
+        await changed.wait()
+
+    def _hold(self, message: BufferedMessage) -> None:
+        why = self.why_gone(message.uid)
+        if why is not None:
+            raise LinkClosedError(why)
+        if self._peers.leaving:
+            raise LinkClosedError(f"{self._runtime.node_id} leaves")
+        self.held.check(message.body)
+        if not self.held.fits(message):
+            raise LinkFullError(f"too much waits for a connection to {self.node_id} already (see LinkSettings.queue)")
+        self.held.add(message)
+        if len(self.held) == 1:
+            self.notify()
+
+    def is_gone(self, uid: int) -> bool:
+        """Whether the process ``uid`` at this address is unreachable for good: removed, quarantined or restarted."""
+        return uid != self.uid and self.why_gone(uid) is not None
+
+    def why_gone(self, uid: int) -> str | None:
+        """The reason for which no message can reach a process any more; None if it may still run."""
+        if not self.host:
+            return UNREACHABLE
+        if uid in self._peers.quarantined:
+            return f"{self.node_id} was declared gone: {self._peers.quarantined[uid]}"
+        if uid not in (0, self.uid) and self._peers.cluster.was_removed(uid):  # maybe before this node has joined
+            return f"{self.node_id} was removed from the cluster"
+        if uid in (0, self.uid) or self.connection is None or self._peers.cluster.member_address(uid) is not None:
+            return None  # a new member may start before the connection to its previous process has ended
+        return f"another start of {self.node_id} lives there"
+
+    def _send_held(self, connection: PeerConnection) -> None:
+        """Write the messages that were buffered while there was no connection, in order and before any new one."""
+        for message in self.held.take({0, self.uid}):
+            body = message.body
+            if message.ask:  # the asker has less time left than when it was encoded
+                budget = budget_of(self.asks[message.ask], self._runtime.clock())
+                body = messages.with_fields(message.kind, body, budget=budget)
+            try:
+                connection.link.write_always(message.kind, body)
+            except (LinkClosedError, MessageTooLargeError) as error:
+                self._drop(message, str(error))
+
+    def _drop(self, message: BufferedMessage, reason: str) -> None:
+        """Turn a message that has waited for a connection into a dead letter, and fail its ask, if any."""
+        slot = self.asks.pop(message.ask, None)
+        if slot is not None:
+            slot.fail(AskError(reason))
+        self._peers.dead_letter(self, message, reason)
+
+    # --- Asks ---------------------------------------------------------------------------------------------------------
+
+    def encode_with_ask(self, message: object, slot: ReplySlot | None) -> tuple[int, float | None, str, bytes]:
+        """Encode a message for the other node. If it has a reply ref ``slot``, register it as an open ask.
+
+        Returns the ask's number (0 for a tell), its remaining seconds (None for no limit), the name of the message's type,
+        and its bytes.
+        """
+        if slot is None:
+            return 0, None, *self.encode(message)
+        self._last_ask = number = self._last_ask + 1
+        slot.carrier, slot.wire_number = self, number
+        self._encoding_ask = slot  # for `write_ref`
+        name, body = self.encode(message)
+        self.asks[number] = slot
+        return number, budget_of(slot, self._runtime.clock()), name, body
+
+    def own_ask(self, number: int) -> ActorRef[Any]:
+        """The reply ref of this node's ask with a number; a ref to dead letters if the ask has ended."""
+        slot = self.asks.get(number)
+        return slot if slot is not None else self._peers.ref_without_actor(f"/$asks/{number}")
+
+    def explain_delay(self, slot: ReplySlot) -> Delay:
+        """The reason why an ask has no reply: there is no connection, or the node has reported a delay or is silent."""
+        if self.held.has_ask(slot.wire_number):
+            return Delay(self.node_id, "connection", "the message waited for a connection to this node")
+        return getattr(slot, "reported", None) or silent_node(self.node_id)
+
+    def ask_ended(self, slot: ReplySlot) -> None:
+        """Forget an ask for which nobody waits any more. Drop its message if unsent, or tell the other node to skip it."""
+        number = slot.wire_number
+        if self.asks.pop(number, None) is None:
+            return
+        if self.held.remove_ask(number):
+            self.notify()  # a `send` may wait for the room
+        elif self.connection is not None:
+            with suppress(LinkClosedError, LinkFullError):  # then the ask ends there at its deadline
+                self.connection.link.write(FrameKind.CANCEL, messages.pack(messages.CancelFrame(number)))
+
+    def write_ref(self, ref: ActorRef[Any]) -> tuple[int, bytes]:
+        """Encode a ref in a message to the other node. Returns its MessagePack extension type and payload."""
+        if ref is self._encoding_ask:
+            return refs.REPLY, self._last_ask.to_bytes(8, "big")
+        slot: Any = ref
+        if self.connection is not None and getattr(slot, "connection", None) is self.connection:  # it belongs to that node
+            return refs.pack_receiver_reply(slot.number)
+        return self._peers.write_ref(ref)
+
+    # --- Watches ------------------------------------------------------------------------------------------------------
+
+    def watch(self, target: Target, ref: ActorRef[Any], watcher: Watcher) -> None:
+        if self.watches.watch(target, ref, watcher) and self.connection is None:
+            self.notify()
+
+    # --- Handshakes ---------------------------------------------------------------------------------------------------
+
+    def next_dial(self) -> Dial:
+        """Count a new attempt to connect to the other node, and return its sequence numbers for the handshake.
+
+        They decide which connection is kept if both nodes dial at the same time.
+        """
+        self.dials += 1
+        self._peers.last_dial += 1
+        return self.crossing_dials.dial(self._peers.last_dial)
+
+    def admit_dialled(self, offer: Offer) -> HandshakeError | None:
+        """Decide whether to keep a connection that this node has dialled. Returns the refusal, or None to keep it."""
+        # With two names for one node, there would be two connections that replace each other for ever, and no order.
+        if (offer.host, offer.port) != (self.host, self.port):
+            where = f"{offer.host}:{offer.port}"
+            return HandshakeError("address", f"the node that replies at {self.host}:{self.port} is to be reached at {where}")
+        connected = self.connection is not None and self.uid == offer.uid
+        return self._peers.refusal_of(offer) or self.crossing_dials.confirm(offer.uid, connected=connected)
+
+    def admit_accepted(self, offer: Offer) -> HandshakeError | None:
+        """Decide whether to keep a connection that the other node has opened. Returns the refusal, or None to keep it."""
+        connection = self.connection
+        if connection is not None and connection.link.peer.node_id != offer.node_id:  # with the same id, it is a restart
+            reason = f"{self.node_id} is connected and announces the same address: correct host= or port="
+            return HandshakeError("address", reason)
+        own_dial = connection.link.session.dial.number if connection is not None and self.uid == offer.uid else 0
+        return self.crossing_dials.accept(offer, self._runtime.uid, own_dial)
+
+    # --- Connections --------------------------------------------------------------------------------------------------
+
+    def attach(self, connection: PeerConnection) -> str | None:
+        """Make this the current connection to the other node, and send the buffered messages and the watches on it.
+
+        Returns None on success. Otherwise, it returns the reason, and the caller closes the connection.
+        """
+        peer, session = connection.link.peer, connection.link.session
+        refusal = self._peers.refusal_of(peer)
+        if refusal is not None:
+            return refusal.reason
+        if not session.dial.number and not self.crossing_dials.is_latest(peer.uid, peer.dial):
+            return "a later dial of yours was let in"
+        # The old connection ends first, and its unread frames are ignored, so that the order survives a reconnect.
+        self.disconnect("replaced by a newer connection")
+        if self.uid and self.uid != peer.uid:
+            self._peers.quarantine(self, "it has started anew")
+        self.uid, self.node_id, self.connection = peer.uid, connection.link.peer_name, connection
+        self.problem, self.has_other_secret = "", False
+        for uid in sorted(({message.uid for message in self.held} | self.watches.uids()) - {0, self.uid}):
+            self.process_removed(uid, "another start of it lives there")
+        self.watches.attach(connection.link)
+        self._send_held(connection)
+        self.notify()
+        return None
+
+    def detach(self, connection: PeerConnection, reason: str) -> None:
+        """Handle the end of a connection: buffer its unsent messages for the next one.
+
+        Asks that were already sent fail with `OutcomeUnknownError`, or are repeated if their entity is durable.
+        """
+        if self.connection is not connection:  # it was refused or replaced
+            return
+        unsent, uid = connection.link.take_unsent(), connection.link.peer.uid
+        held = [held for kind, body in unsent if kind in RESENDABLE and (held := self._requeue(kind, bytes(body), uid))]
+        self.connection = None
+        self.held.put_first(held)
+        self.watches.detach()
+        held_asks = {message.ask for message in self.held}
+        for number, slot in list(self.asks.items()):
+            if number not in held_asks:
+                del self.asks[number]
+                if slot.ask_id is None:  # a durable entity knows the ask by the uid that this node had on the connection
+                    slot.given_id = connection.link.session.identity.uid, uid, number
+                link = f"the connection from {self._runtime.node_id} to {self.node_id}"  # the asker may be elsewhere
+                repeat_or_fail(slot, OutcomeUnknownError(f"{link} ended before a reply came: {reason}"))
+        self._runtime.publish(LinkLost, self.node_id, self.host, self.port, connection.link.unconfirmed, reason)
+        self.notify()
+
+    def disconnect(self, reason: str) -> None:
+        """End the connection immediately, if there is one."""
+        connection = self.connection
+        if connection is not None:
+            connection.abandon(reason)
+            self.detach(connection, reason)
+
+    def _requeue(self, kind: int, body: bytes, uid: int) -> BufferedMessage | None:
+        """Prepare an unsent message to the process ``uid`` for the next connection; None if its asker no longer waits.
+
+        Asks that were written already do not pass here: `repeat_or_fail` decides about them.
+        """
+        if kind == FrameKind.DELIVER:
+            confirmed = messages.unpack(messages.Deliver, body).number  # its publisher has stopped waiting for this node
+            return None if confirmed else BufferedMessage(kind, body, uid, 0)
+        frame = messages.unpack_entity(body) if kind == FrameKind.ENTITY else messages.unpack_actor(body)
+        if frame.ask and frame.ask not in self.asks:
+            return None
+        fixed = isinstance(frame, messages.EntityFrame) or frame.incarnation or frame.uid
+        return BufferedMessage(kind, body, uid if fixed else 0, frame.ask)
+
+    # --- Processes that are gone --------------------------------------------------------------------------------------
+
+    def process_removed(self, uid: int | None, reason: str) -> None:
+        """Disconnect from a process that has ended or was removed, and drop the messages and watches for it.
+
+        Messages for entities and singletons are routed again instead. If ``uid`` is None, do all this for all processes at
+        this address.
+        """
+        if uid in (None, self.uid):
+            self.disconnect(reason)
+            self.uid = 0
+            self.watches.forget_incoming()
+        reason = f"{self.node_id}: {reason}"
+        for message in self._peers.cluster.take_back(self, self.held.take(None if uid is None else {uid})):
+            self._drop(message, reason)
+        self.watches.process_removed(uid, reason)
+        self.notify()  # a `send` may wait for the room, or for the process
+
+    def redirect(self, uid: int) -> None:
+        """Route buffered messages for entities and singletons again, because their process ``uid`` is down.
+
+        Other messages stay in the buffer.
+        """
+        self.held.put_first(self._peers.cluster.take_back(self, self.held.take({uid})))
+
+    def close(self, reason: str) -> None:
+        """Turn all messages that wait for a connection into dead letters, because the local node shuts down."""
+        for message in self.held.take():
+            self._drop(message, reason)
+
+    def statistics(self) -> PeerStatistics:
+        link = self.connection.link if self.connection is not None else None
+        return PeerStatistics(
+            node_id=self.node_id,
+            host=self.host,
+            port=self.port,
+            uid=self.uid,
+            connected=link is not None,
+            dials=self.dials,
+            held=len(self.held),
+            held_bytes=self.held.size,
+            queued_bytes=link.pending_bytes if link is not None else 0,
+            asks=len(self.asks),
+            watching=self.watches.watching,
+            watched=self.watches.watched,
+        )
+
+
+# --- All other nodes --------------------------------------------------------------------------------------------------
+
+
+class ClusterHooks(Protocol):
+    """The callbacks by which the network layer notifies and queries membership, sharding and the other services."""
+
+    @property
+    def cluster_id(self) -> int:
+        """The id of the cluster of this node; 0 if it is in none."""
+        ...
+
+    def member_address(self, uid: int) -> tuple[str, int] | None:
+        """The host and port of a member; None if the uid is no member."""
+
+    def refusal_of_clients(self) -> HandshakeError | None:
+        """Return the handshake error for clients if this node lacks the role that accepts clients; otherwise None."""
+
+    def is_exposed(self, address: ActorAddress) -> bool:
+        """Whether the actor at an address, on any node, is registered as a service, so that clients may send to it."""
+        ...
+
+    def write_ref(self, ref: ActorRef[Any]) -> tuple[int, bytes] | None:
+        """Encode the ref of an entity, broadcast or singleton as MessagePack extension type and payload; None for others."""
+
+    def read_ref(self, code: int, payload: memoryview) -> ActorRef[Any]:
+        """Decode the ref of an entity, a broadcast or a singleton from its MessagePack extension type and payload.
+
+        Raises `DecodeError` for another ``code``, or for an unknown sharded type.
+        """
+        ...
+
+    def peer_connected(self, peer: Peer) -> None:
+        """Handle a new connection to another node."""
+
+    def connection_ended(self, connection: PeerConnection) -> None:
+        """Handle the end of a connection to another node or a client."""
+
+    def connections_closing(self) -> None:
+        """Write the last frames, because this node shuts down and closes all its connections next."""
+
+    def connection_refused(self, peer: Peer) -> None:
+        """Handle a dial that has failed because nothing listens at the address of another node."""
+
+    def refused_as_gone(self, peer: Peer) -> None:
+        """Handle the refusal of a dial by another node that has quarantined this one."""
+
+    async def exchange_views(self, link: Link) -> None:
+        """Exchange membership views over ``link``, and close it. Nodes do so when one has quarantined the other."""
+
+    def was_removed(self, uid: int) -> bool:
+        """Whether the cluster has removed a process."""
+        ...
+
+    def take_back(self, peer: Peer, unsent: list[BufferedMessage]) -> list[BufferedMessage]:
+        """Route again the unsent messages for entities and singletons of a lost node, and return the other messages."""
+        ...
+
+
+class Peers:
+    """All other nodes, by their addresses, and the actors of this node that they can reach.
+
+    Parameters:
+        runtime: the actors of this node.
+        codec: encodes messages.
+        throttled_log: logs the end of nodes.
+        clients: the actors of clients.
+        nursery: runs the tasks of the connections.
+        start_dialer: starts the task that connects to a node while that is needed, and calls `forget` at its end.
+
+    Attributes:
+        cluster: the cluster; `Node.attach` sets it.
+        quarantined: the reason for each uid with which this node no longer communicates.
+        leaving: whether this node leaves, so that no message waits for a connection any more.
+        last_dial: the number of the latest dial to any node; see `Offer.dial`.
+    """
+
+    def __init__(
+        self,
+        runtime: ActorRuntime,
+        codec: Codec,
+        throttled_log: ThrottledLogger,
+        clients: ClientGateway,
+        nursery: ServiceNursery,
+        start_dialer: Callable[[Peer], None],
+    ) -> None:
+        self.runtime: ActorRuntime = runtime
+        self.codec: Codec = codec
+        self.cluster: ClusterHooks
+        self.quarantined: dict[int, str] = {}
+        self.leaving: bool = False
+        self.last_dial: int = 0
+        self._throttled_log = throttled_log
+        self._clients = clients
+        self._nursery = nursery
+        self._start_dialer = start_dialer
+        self._by_address: dict[tuple[str, int], Peer] = {}  # those with a dialer
+        self._forgotten: WeakValueDictionary[tuple[str, int], Peer] = WeakValueDictionary()  # refs still contain them
+        self._actors: dict[str, LocalRef[Any]] = {}  # recently used actors of this node, by path
+        self._nowhere = Peer(self, "", 0)  # for refs whose messages become dead letters
+
+    def at(self, host: str, port: int) -> Peer:
+        """Return the `Peer` for the node at an address, and create it if there is none."""
+        peer = self._by_address.get((host, port))
+        if peer is None:
+            peer = self._forgotten.get((host, port)) or Peer(self, host, port)
+            self.use(peer)
+        return peer
+
+    def known(self, host: str, port: int) -> Peer | None:
+        """Return the `Peer` for an address without creating one; None if the address has not been used recently."""
+        return self._by_address.get((host, port))
+
+    def use(self, peer: Peer) -> None:
+        """Register a peer and start its dialer, unless it is registered already."""
+        address = peer.host, peer.port
+        if address not in self._by_address:
+            self._by_address[address] = peer
+            if not self.leaving:
+                self._start_dialer(peer)
+
+    def forget(self, peer: Peer) -> None:
+        """Unregister a peer to which no connection has existed or was needed for a while, to free its memory.
+
+        Refs to its actors stay valid: their next message registers it again.
+        """
+        peer.watches.forget_incoming()
+        address = peer.host, peer.port
+        del self._by_address[address]
+        self._forgotten[address] = peer
+
+    def lives_at(self, host: str, port: int) -> bool:
+        """Whether an address is this node's own."""
+        return (host, port) == (self.runtime.host, self.runtime.port)
+
+    def is_here(self, address: ActorAddress) -> bool:
+        """Whether an address stands for an actor of this process."""
+        if address.uid:
+            return address.uid == self.runtime.uid
+        return address.host is None or self.lives_at(address.host, address.port or 0)
+
+    def connection_to(self, address: tuple[str, int], uid: int) -> PeerConnection | None:
+        """The connection to the process ``uid`` at an address (0: any process there), if there is one."""
+        peer = self._by_address.get(address)
+        connection = peer.connection if peer is not None else None
+        return connection if connection is not None and uid in (0, connection.link.peer.uid) else None
+
+    @property
+    def has_relayed_asks(self) -> bool:
+        """Whether this node has forwarded an ask of a client or another node, and still has to pass the reply back."""
+        asks = [slot for peer in self._by_address.values() for slot in peer.asks.values()]
+        return any(isinstance(slot, RemoteReplyRef) and not slot.closed for slot in asks)
+
+    def leave(self) -> None:
+        """Stop connecting to other nodes, because this node is leaving."""
+        self.leaving = True
+        for peer in self._by_address.values():
+            peer.notify()
+
+    def disconnect(self, reason: str) -> None:
+        """Close the connections to all nodes after writing their queues. Unsent messages wait for a new connection."""
+        for peer in self._by_address.values():
+            if peer.connection is not None:
+                peer.connection.close(reason)
+
+    def close(self) -> None:
+        """Turn all messages that wait for a connection into dead letters, because this node shuts down."""
+        for peer in self._by_address.values():
+            peer.close(f"{self.runtime.node_id} has left")
+
+    def statistics(self) -> tuple[PeerStatistics, ...]:
+        """One entry for each node, sorted by address."""
+        return tuple(peer.statistics() for _, peer in sorted(self._by_address.items()))
+
+    # --- Refs ---------------------------------------------------------------------------------------------------------
+
+    def ref(self, address: ActorAddress, *, dial: bool) -> ActorRef[Any]:
+        """The ref to an actor of another node. With ``dial``, this node may connect to an unknown address for it."""
+        return RemoteRef(self, address, self._peer_of(address, dial=dial))
+
+    def _peer_of(self, address: ActorAddress, *, dial: bool) -> Peer:
+        peer: Peer | None = None
+        host, port = address.host, address.port
+        if host is not None and port is not None and 0 < port <= LAST_PORT and not self.lives_at(host, port):
+            peer = self.at(host, port) if dial else self.known(host, port)
+            if peer is not None and not dial and address.uid not in (0, peer.uid):
+                peer = None  # a client may have invented the address
+        return peer or self._nowhere
+
+    def tell_all(self, addresses: Sequence[ActorAddress], message: object) -> None:
+        """Send a message to several actors of one other node, in as few frames as possible."""
+        if hold(self.tell_all, addresses, message):
+            return
+        peer = self._peer_of(addresses[0], dial=True)
+        for start in range(0, len(addresses), MAX_TARGETS):
+            part = addresses[start : start + MAX_TARGETS]
+            targets = tuple((address.path, address.incarnation) for address in part)
+            try:
+                name, body = peer.encode(message)
+                frame = messages.Deliver(0, targets, name, messages.raw(body))
+                peer.write(FrameKind.DELIVER, messages.pack(frame), part[0].uid)
+            except (LinkFullError, LinkClosedError) as error:
+                for address in part:
+                    self.runtime.dead_letter(message, self.ref(address, dial=False), str(error))
+            except MessageTooLargeError:  # the paths need room, too
+                for address in part:
+                    self.ref(address, dial=True).tell(message)
+
+    def ref_without_actor(self, path: str) -> ActorRef[Any]:
+        """Return a ref with this local path whose messages become dead letters. It stands for an ended actor or ask."""
+        return RemoteRef(self, self.runtime.address_of(path, 0), self._nowhere)
+
+    def write_ref(self, ref: ActorRef[Any]) -> tuple[int, bytes]:
+        """Encode a ref in a form that is valid on any connection. Returns its MessagePack extension type and payload."""
+        written = self.cluster.write_ref(ref)
+        if written is not None:
+            return written
+        if isinstance(ref, AdapterRef):
+            # No path leads to an adapter, so its actor has to keep it.
+            ref.keep_reachable()
+        return refs.pack_address(ref.address)
+
+    def dead_letter(self, peer: Peer, held: BufferedMessage, reason: str) -> None:
+        """Publish a dead letter for each recipient of a message that has waited in vain for a connection to ``peer``."""
+        frame: Any = messages.unpack(messages.ASK_FRAMES.get(held.kind, messages.Deliver), held.body)
+        message = read_undelivered(self.runtime, self.codec, frame)
+        for path, incarnation in messages.recipients_of(frame):
+            address = ActorAddress(self.runtime.name, path, peer.host, peer.port, held.uid, incarnation)
+            self.runtime.dead_letter(message, RemoteRef(self, address, self._nowhere), reason)
+
+    # --- Admission and quarantine -------------------------------------------------------------------------------------
+
+    def refusal_of(self, offer: Offer) -> HandshakeError | None:
+        """The handshake error for a peer whose process is quarantined; None for all others."""
+        why = self.quarantined.get(offer.uid)
+        return None if why is None else HandshakeError("gone", f"uid {offer.uid} was declared gone here: {why}")
+
+    def admit(self, offer: Offer) -> HandshakeError | None:
+        """Decide whether to keep a connection that another node has opened. Returns the refusal, or None to keep it."""
+        if not (offer.host and offer.port):
+            return HandshakeError("protocol", "the peer did not report the address at which others can dial it")
+        if self.lives_at(offer.host, offer.port):
+            return HandshakeError("address", "the peer reported this node's own address")
+        return self.refusal_of(offer) or self.at(offer.host, offer.port).admit_accepted(offer)
+
+    def quarantine(self, peer: Peer, reason: str) -> None:
+        """Refuse all further communication with the process that was last connected as ``peer``, and drop its messages.
+
+        If the node restarts, it has a new uid and may connect again.
+        """
+        where = (peer.host, peer.port)
+        if not peer.member:  # the cluster logs the end of members
+            self._throttled_log.warning(("gone", peer.uid, *where), "%s at %s:%d is gone: %s", peer.node_id, *where, reason)
+        if peer.uid:
+            self._declare_gone(peer, reason)
+
+    def remove(self, member: Member, reason: str, *, left: bool) -> None:
+        """Quarantine a member that the cluster has removed, whether or not this node was ever connected to it.
+
+        ``left`` means that ``member`` has left voluntarily. Its actors may still finish their messages, so the quarantine
+        waits until it has closed its connection.
+        """
+        connection = self.connection_to(member.address, member.uid)
+        if left and connection is not None:
+            wait = partial(self._remove_after_goodbye, member, reason, connection)
+            self._nursery.start_soon(wait, f"goodbye of {member.node_id}")
+        else:
+            self._declare_gone(member, reason)
+
+    async def _remove_after_goodbye(self, member: Member, reason: str, connection: PeerConnection) -> None:
+        """Quarantine a member that has left, once it has closed its connection or its shutdown timeouts have passed."""
+        settings, peer = self.runtime.all_settings, connection.peer
+        with anyio.move_on_after(settings.shutdown.actors + settings.actors.grace + settings.actors.hook_timeout):
+            while peer.connection is connection:
+                await peer.changed.wait()
+        if member.uid not in self.quarantined:  # another start of the node may have replaced it already
+            self._declare_gone(member, reason)
+
+    def _declare_gone(self, node: Peer | Member, reason: str) -> None:
+        """Quarantine the current process of a node, publish `NodeGone`, and drop the messages and watches for it."""
+        self.quarantined[node.uid] = reason
+        if len(self.quarantined) > MAX_QUARANTINED:
+            del self.quarantined[next(iter(self.quarantined))]
+        self.runtime.publish(NodeGone, node.node_id, node.host, node.port, node.uid, reason)
+        peer = self.known(node.host, node.port)
+        if peer is not None:
+            peer.process_removed(node.uid, reason)
+
+    # --- Actors of this node, for other nodes -------------------------------------------------------------------------
+
+    def find_watched(self, path: str, incarnation: int) -> WatchableRef[Any] | None:
+        """The running actor that another node wants to watch: on this node, or of a client that is connected here."""
+        ref: ActorRef[Any] | None = self.find_actor(path, incarnation) or self._clients.at(path, incarnation)
+        if ref is None and not incarnation:
+            parent, _, name = path.rpartition("/")
+            owner = self.find_actor(parent, 0)
+            ref = owner.expected_child(unquote(name)) if isinstance(owner, LocalRef) else None
+        instance = instance_of(ref) if ref is not None else None
+        return instance if isinstance(instance, WatchableRef) and not isinstance(instance, RemoteRef) else None
+
+    def find_actor(self, path: str, incarnation: int) -> LocalRef[Any] | AdapterRef[Any] | None:
+        """Return the local actor or message adapter at a path; None if there is none. Incarnation 0 stands for any."""
+        found = self._actors.get(path)
+        if found is None or found.cell.ended:
+            ref = self.runtime.lookup(path)
+            if not isinstance(ref, LocalRef):
+                return find_adapter(self.runtime.lookup, path, incarnation)
+            if len(self._actors) >= MAX_CACHED_ACTORS:
+                self._actors.clear()
+            self._actors[path] = found = ref
+        return found if incarnation in (0, found.incarnation) else None

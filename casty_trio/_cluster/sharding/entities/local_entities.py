@@ -1,0 +1,796 @@
+"""The entities of one sharded type on this node: how their actors start and stop, and who gets unhandled messages.
+
+`EntityChildren` contains the entities. `ShardRouter` delivers messages to it, and `LocalShards` drains and stops shards.
+
+An entity's actor may stop while messages for it arrive: because it is passivated, or because its shard moves. Then a
+`PausedEntity` keeps these messages, with the reply slots of asks. The actor continues with them if it can: see `use_again`.
+When it has ended, the messages that it has left, followed by those that were kept, go to the next actor of the entity. If
+the whole shard leaves this node, the region forwards them to the new owner.
+
+The states of one entity:
+
+| state | `EntityChildren.targets` | next state |
+| --- | --- | --- |
+| absent | no entry | A message starts the entity. If entities are remembered, messages wait until its id is stored |
+| running | ref of the `HostedEntity` | stopping if it is passivated or its shard leaves; absent if its actor ends itself |
+| stopping | `PausedEntity` with the actor | running if it is used again or its next actor starts; otherwise absent |
+"""
+
+from __future__ import annotations
+
+import contextvars
+import math
+import sys
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, TypeAlias, cast
+
+from casty_trio._actors.behaviors.behavior import STOPPED, Behaviors, Daemons, Sharded
+from casty_trio._actors.cell import ActorCell
+from casty_trio._actors.context import Context
+from casty_trio._actors.hosting.hosted_actor import HostedActor
+from casty_trio._actors.local_refs import LocalRef
+from casty_trio._actors.mailbox.items import MESSAGES_WAITING, MessagesWaiting, PipedResult, StopAfterQueue
+from casty_trio._actors.refs import AdaptedMessage, ReplySlot
+from casty_trio._actors.supervision.children import Children
+from casty_trio._actors.task_behavior import run_task_behavior
+from casty_trio._base.event_loop import current_time
+from casty_trio._base.held_calls import hold
+from casty_trio._base.interfaces.context import Behavior, Mailbox
+from casty_trio._base.interfaces.member import MemberStatus
+from casty_trio._base.refs.address import quote_name
+from casty_trio._base.refs.entity import EntityInfo, EntityStore, Passivation, daemon_id
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._cluster.sharding.entities.mailbox import EntityActorRef, EntityMailbox, entity_bound
+from casty_trio._cluster.sharding.entities.move_preparation import ShardPreparation
+from casty_trio._cluster.sharding.entities.passivation import Passivator
+from casty_trio._cluster.sharding.entities.remembered_entities import RememberedEntities
+from casty_trio._cluster.sharding.entities.watches import EntityWatches
+from casty_trio._cluster.sharding.held_messages import (
+    AcceptedMessage,
+    EntityMessage,
+    OutgoingHandOff,
+    content_of,
+    keep_for,
+    mailbox_item,
+    unwrapped,
+)
+from casty_trio._cluster.sharding.node_context import NodeContext
+from casty_trio._cluster.sharding.routing import ShardRouter
+from casty_trio._wire.serialization.encoded_message import EncodedMessage
+from casty_trio._wire.serialization.memory_limit import MemoryLimit
+from casty_trio._wire.transport.messages import RoomQuery
+from casty_trio.errors import (
+    ActorStoppedError,
+    AskError,
+    AskTimeoutError,
+    DecodeError,
+    HandlerTimeoutError,
+    OutcomeUnknownError,
+    StaleOwnerError,
+    StoreUnavailableError,
+    SystemClosedError,
+    UnknownActorError,
+)
+
+NO_REPLY: Final = (ActorStoppedError, AskTimeoutError, HandlerTimeoutError, OutcomeUnknownError, StoreUnavailableError)
+"""The failures of a method whose nested call gets no reply."""
+
+
+# --- Actors, and their replacement while they stop --------------------------------------------------------------------
+
+
+class HostedEntityContext(Context[Any]):
+    """The context of an entity's handler. `self` is the ref by type and id, which stays valid when the entity moves."""
+
+    __slots__ = ("_entity",)
+
+    def __init__(self, entity: HostedEntity, cell: ActorCell[Any]) -> None:
+        super().__init__(cell)
+        self._entity = entity
+
+    @property
+    def self(self) -> ActorRef[Any]:
+        return self._entity.entities.entity_ref(self._entity.entity_id)
+
+    @property
+    def entity(self) -> EntityInfo:
+        own = self._entity
+        return EntityInfo(own.entities.router.shard_type, own.entity_id, own.shard, own.fencing_token, own.cluster)
+
+    def passivate(self) -> None:
+        cell, entity, request = self._cell, self._entity, self._entity.planned_stop
+        cell.runtime.check_thread()
+        got_stop_message = request is not None and request.end_limit is not None
+        handles_it = request is not None and cell.current.message is request.message
+        if got_stop_message and (handles_it or not entity.work.exists()):  # queued messages do not count
+            # The same as returning `stopped()`, which a durable handler cannot return together with a new state.
+            if not hold(cell.signal, STOPPED):
+                cell.signal(STOPPED)
+            return
+        if hold(self.passivate):
+            return
+        entity.entities.passivate(entity)
+        if entity.paused is not None:
+            entity.paused.requested = True
+
+
+class HostedEntity(HostedActor):
+    """The current actor of one entity.
+
+    Attributes:
+        entities: the entities of the same type on this node.
+        paused: takes the entity's messages while the actor stops; None otherwise.
+        cancelled: whether the actor's task was cancelled.
+    """
+
+    __slots__ = (
+        "_in_use_at",
+        "_lost_changes",
+        "cancelled",
+        "cluster",
+        "entities",
+        "entity_id",
+        "fencing_token",
+        "mailbox",
+        "paused",
+        "ref",
+        "shard",
+    )
+
+    def __init__(self, entities: EntityChildren, entity_id: str, name: str, shard: int) -> None:
+        sharded, cluster = entities.behavior, entities.node.cluster
+        self.entities: EntityChildren = entities
+        self.entity_id: str = entity_id
+        self.shard: int = shard
+        self.fencing_token: tuple[int, int] = entities.router.assignments.fencing_token(shard)
+        self.cluster: int = cluster.state.cluster
+        self.paused: PausedEntity | None = None
+        self.cancelled: bool = False
+        self._lost_changes = False
+        self._in_use_at = -math.inf  # when `has_open_work` has last found messages that may cancel the stop
+        self.mailbox: EntityMailbox = EntityMailbox(
+            self, entities.mailbox, has_burst=sharded.mailbox is None, take_kept=self._take_oldest_kept
+        )
+        behavior = Behaviors.setup(lambda _: sharded.factory(entity_id))  # in its own task, so a failure concerns it alone
+        cell = ActorCell(
+            cluster.runtime,
+            entities,
+            name,
+            behavior,
+            self.mailbox,
+            self,
+            EntityActorRef,
+            partial(HostedEntityContext, self),
+            run_task_behavior,
+        )
+        self.ref: EntityActorRef = cell.ref
+        super().__init__(cell, cluster)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the actor has ended with a failure, or because its changes could not be stored."""
+        return self._lost_changes or self.cell.last_failure is not None
+
+    def take_result(self, message: object) -> None:
+        """Queue a message from one of the entity's own tasks or children.
+
+        Unlike other messages, it is handled even while the shard prepares to move, because the move waits for that work.
+        """
+        if self.deferred is None:
+            self.ref.tell(message)
+        else:
+            self.mailbox.put(PipedResult(message))
+
+    def has_unfinished_messages(self) -> bool:
+        """Whether messages wait in the entity's mailbox or stash, or at its children. Such an entity is not idle.
+
+        This also discards stashed asks whose callers have given up.
+        """
+        stash = self.cell.extras.used_stash
+        if stash:
+            stash.discard_ended_asks()
+        return bool(self.mailbox.items or stash or self.deferred) or self.work.has_busy_children
+
+    def blocks_sender(self) -> bool:
+        return self.mailbox.has_urgent_query
+
+    def _take_oldest_kept(self) -> list[object]:
+        return [] if self.paused is None else self.paused.take_oldest()
+
+    # --- The planned stop ---------------------------------------------------------------------------------------------
+
+    def has_open_work(self, waited: float) -> bool:
+        """Whether this actor, which was asked to stop ``waited`` seconds ago, still has work that delays its stop.
+
+        Pending replies count as work. Tasks and busy children count for a limited time.
+
+        In an automatic passivation, queued and stashed messages count, too. The time limit for tasks and children starts
+        again whenever this method finds such messages.
+        """
+        is_optional = self.paused is not None and self.paused.can_continue and not self.paused.requested
+        now = current_time()
+        if is_optional and self.has_unfinished_messages():
+            self._in_use_at = now
+            return True
+        return self.work.exists(min(waited, now - self._in_use_at))
+
+    def waits_longer(self, request: StopAfterQueue, waited: float) -> bool:
+        """Whether the actor must keep running, although it was asked to stop ``waited`` seconds ago.
+
+        If new messages have arrived during a passivation, this call may cancel the passivation and return True.
+        """
+        waits, cell = super().waits_longer(request, waited), self.cell
+        is_idle = not (self.mailbox.items or cell.extras.is_storing) and cell.busy_since is None  # else it may reply soon
+        if self.paused is not None and self.paused.has_messages and (is_idle or not waits):
+            self.entities.use_again(self.paused)
+        return waits or self.paused is None  # `use_again` sets it to None if the actor continues with these messages
+
+    @property
+    def may_start_work(self) -> bool:
+        return super().may_start_work and not self.entities.is_ending
+
+    @property
+    def stop_setting(self) -> str:
+        is_passivated = self.paused is not None and self.paused.can_continue
+        return "EntitySettings.stop_timeout" if is_passivated else "ShardingSettings.leave_timeout"
+
+    def on_ignored_stop(self) -> None:
+        name = self.entities.router.shard_type
+        text = "entities of %r do not stop soon after their stop message: have them return stopped() when they get it"
+        self.entities.node.throttled_log.warning(("ignored stop", name), text, name)
+        super().on_ignored_stop()
+
+    def stop_without_store(self, abandon: Callable[[HostedActor], None]) -> None:
+        assert self.paused is not None  # its shard is draining
+        later, self.paused.unhandled = self.paused.unhandled, []
+        super().stop_without_store(abandon)
+        self.paused.unhandled += later
+
+    # --- The policy ---------------------------------------------------------------------------------------------------
+
+    @property
+    def handler_timeout(self) -> float:
+        return self.entities.behavior.handler_timeout
+
+    async def load(self, load_state: Callable[[], Awaitable[Behavior[Any]]]) -> Behavior[Any]:
+        """Load the stored state under the shard's fencing token, and retry with a higher token if the store refuses it."""
+
+        async def attempt(token: tuple[int, int]) -> Behavior[Any]:
+            self.fencing_token = token
+            return await load_state()
+
+        self.entities.has_durable = True
+        self.entities.node.add_durable_type(self.entities.router.shard_type)
+        if self.cell.is_durable:  # a restart claims nothing
+            return await load_state()
+        return await self.entities.router.claim(self.shard, self.fencing_token, attempt)
+
+    def check_start(self) -> Awaitable[None] | None:
+        """Return an awaitable that raises if the store has a state for this entity, which the entity would ignore.
+
+        That can happen in a rolling upgrade, when the type is durable on other nodes but not on this node. In all other
+        situations, no check is needed, and the result is None.
+        """
+        persistence = self.entities.node.runtime.persistence
+        if persistence is None or not self.entities.only_others_are_durable:
+            return None
+        return persistence.check_not_stored(self.cell)
+
+    def screen(self, item: object) -> object | None:
+        """Decode a mailbox item that was kept encoded because the mailbox was full. Returns None to skip the item."""
+        if type(item) is not EncodedMessage:
+            return super().screen(item)
+        try:
+            return AdaptedMessage(lambda message: message, item.decode())
+        except DecodeError as error:
+            text = "a message for %s is refused: %s"
+            self.entities.node.throttled_log.warning(("message", self.entities.path), text, self.cell.path, error)
+            self.ref.discard(error, str(error))
+            return None
+
+    def recovers_lost_changes(self, error: AskError) -> bool:
+        self._lost_changes = True
+        return False
+
+    def on_erased(self) -> None:
+        """Passivate the entity after its stored state was deleted.
+
+        It gets no stop message, which could store a new state.
+        """
+        if self.paused is None and not (self.cell.has_to_stop or isinstance(self.entities.behavior, Daemons)):
+            self.entities.pause(self).requested = True
+            self.stop_after_queue(None, self.cell.runtime.all_settings.entities.stop_timeout)
+            self.leave_queued_messages()
+
+    async def before_close(self, failure: Exception | None) -> None:
+        self.cancelled = sys.exception() is not None
+        has_timed_out = isinstance(failure, HandlerTimeoutError) and self.has_unfinished_messages()
+        if self.paused is None and (has_timed_out or (self.deferred and not self.told_to_stop)):
+            self.entities.pause(self)  # the next actor gets the messages that wait behind a slow one, or for a move
+        if isinstance(failure, StaleOwnerError) and not self.cell.is_durable:  # the program has a store of its own
+            self.entities.router.request_higher_token(self.shard, self.fencing_token)
+        if not self.cell.extras.is_storing:  # so the message of a cancelled handler has had no effect
+            self._leave_to_next_owner(self.cell.current.slot, failure)
+
+    def blames_owner_change(self, failure: Exception) -> bool:
+        """Whether a handler has failed because a shard changes its owner, so that its message is not at fault.
+
+        True if the store has fenced this node off, or if a nested call got no reply while a member is unreachable or down.
+        """
+        if not isinstance(failure, NO_REPLY) or not self.cell.is_durable:
+            return isinstance(failure, StaleOwnerError)
+        cluster = self.entities.node.cluster
+        has_down = any(member.status == MemberStatus.DOWN for member in cluster.members)
+        return has_down or bool(cluster.state.unreachable) or not cluster.members or cluster.is_unconfirmed()
+
+    def _leave_to_next_owner(self, slot: ReplySlot | None, failure: Exception | None) -> None:
+        """Allow an unhandled ask to be sent again, if the actor was told to stop or its shard has a newer owner."""
+        if slot is not None and (self.told_to_stop or isinstance(failure, StaleOwnerError)):
+            slot.allow_repetition()
+
+    def takes_over(self, item: object, failure: Exception | None) -> bool:
+        """Take a mailbox item that the ending actor has not handled, and keep it for the entity's next actor.
+
+        Returns False if the caller has to discard ``item``. ``failure`` is the error that has ended the actor, if any.
+
+        Nothing is kept if the actor has stopped itself or failed before its first message.
+        """
+        message, slot = content_of(item)
+        self._leave_to_next_owner(slot, failure)
+        if not (self.cell.handled or self.told_to_stop or self.cancelled or self.entities.is_draining(self.shard)):
+            if failure is not None or not self.cell.life.is_stopping:
+                return False
+            self.ref.discard(item, "its factory has stopped it immediately", UnknownActorError)
+            return True
+        if self.paused is None or type(message) is AdaptedMessage:  # an adapter ends with its actor
+            return False
+        self.mailbox.sent -= 1  # the next actor counts the message
+        self.paused.unhandled.append((self.entity_id, message, slot))
+        return True
+
+
+class PausedEntity:
+    """Keeps the messages of an entity whose actor stops.
+
+    Attributes:
+        entity: the actor.
+        unhandled: messages that the actor has left in its mailbox when it ended.
+        refusal: the reason for which the messages become dead letters, if they do.
+        shard_stays: whether the actor stops only because its shard was to leave, which was then cancelled.
+        requested: whether the actor has called `passivate`.
+    """
+
+    __slots__ = ("_queued", "entity", "refusal", "requested", "shard_stays", "unhandled")
+
+    def __init__(self, entity: HostedEntity) -> None:
+        self.entity: HostedEntity = entity
+        self.unhandled: list[EntityMessage] = []
+        self.refusal: str | None = None
+        self.shard_stays: bool = False
+        self.requested: bool = False
+        self._queued: list[EntityMessage] = []
+
+    @property
+    def has_messages(self) -> bool:
+        """Whether messages have come for the entity since its actor started to stop."""
+        return bool(self._queued)
+
+    @property
+    def can_continue(self) -> bool:
+        """Whether the entity may stay on this node: its shard does not leave, and its messages are not refused."""
+        return self.refusal is None and not self.entity.entities.is_draining(self.entity.shard)
+
+    def tell(self, message: object) -> None:
+        self.deliver(message, None)
+
+    def deliver(self, message: object, slot: ReplySlot | None) -> None:
+        if slot is not None:
+            self.entity.ref.refuse_circular_ask()
+            slot.held_by = self.entity.ref
+        elif self.entity.work.includes_caller:
+            self.entity.take_result(message)
+            return
+        self.entity.ref.admit(message, slot, self._keep)
+
+    def _keep(self, item: object) -> None:
+        self.entity.mailbox.sent -= 1  # the actor that gets the message counts it
+        self.entity.mailbox.reserve(item)
+        self._queued.append((self.entity.entity_id, *content_of(item)))
+        if self.entity.waits_for_work:
+            self.entity.entities.use_again(self)
+
+    def take(self) -> list[EntityMessage]:
+        """Remove and return all messages, in order."""
+        messages = self.unhandled + self._queued
+        self.unhandled, self._queued = [], []
+        for _, message, _ in messages:
+            self.entity.mailbox.load.remove(message)
+        return messages
+
+    def take_oldest(self) -> list[object]:
+        """Remove the oldest kept message, for ``drop_oldest``. Returns a list with its mailbox item, or an empty list."""
+        messages = self.unhandled or self._queued
+        if not messages:
+            return []
+        _, message, slot = messages.pop(0)
+        self.entity.mailbox.sent += 1  # as for any message that the mailbox drops
+        return [mailbox_item(message, slot)]
+
+
+EntityTarget: TypeAlias = LocalRef[Any] | PausedEntity
+"""Takes the messages of an entity: the ref of its actor, or the `PausedEntity` while the actor stops."""
+
+
+# --- All entities of a type -------------------------------------------------------------------------------------------
+
+
+class EntityChildren(Children[ActorCell[Any]]):
+    """Starts and stops the entities of one type on this node, and delivers messages to them.
+
+    Parameters:
+        cell: the region's actor, which is the parent of the entities.
+        node: members and connections.
+        behavior: the spawned behaviour.
+        store: remembers the ids of the entities, if they are to be remembered.
+        entity_ref: creates a ref from an entity id.
+        on_shard_stopped: called when the last entity of a shard has stopped.
+
+    Attributes:
+        mailbox: the bound for each entity.
+        memory_limit: the limit for one message from another process.
+        router: finds the owners of shards.
+        outgoing: the messages that leave with shards.
+        targets: the target of messages for each entity that has an actor, even if the actor is stopping.
+        direct: the targets in shards that this node owns, and that do not move.
+        by_shard: the actors, by shard and entity id.
+        find: returns the target of an entity if messages may go to it without the router; otherwise None.
+        remembering: stores the ids, if the entities are remembered.
+        is_ending: whether the node leaves, and no other member takes the remaining entities.
+        has_durable: whether a durable entity has started here.
+        preparations: the shards that are to move, until their entities have stopped.
+        draining: the shards that leave, each with the entities that stop only because of the move.
+        finishing: whether the type is ending on this node, so that no entity may start.
+        watches: finds the actors of entities for watches and subscriptions.
+    """
+
+    def __init__(
+        self,
+        cell: ActorCell[Any],
+        node: NodeContext,
+        behavior: Sharded[Any],
+        store: EntityStore | None,
+        *,
+        entity_ref: Callable[[str], ActorRef[Any]],
+        on_shard_stopped: Callable[[int], None],
+    ) -> None:
+        super().__init__(cell.path, meter=cell.meter.type)
+        # Entities run in the context of the code that spawns the type, whoever sends the first message.
+        self.context: contextvars.Context | None = contextvars.copy_context()
+        self.node: NodeContext = node
+        self.behavior: Sharded[Any] = behavior
+        self.mailbox: Mailbox = entity_bound(behavior.mailbox)
+        self.memory_limit: MemoryLimit = node.remote.codec.memory_limit.for_mailbox(self.mailbox.max_bytes)
+        self.entity_ref: Callable[[str], ActorRef[Any]] = entity_ref
+        self.on_shard_stopped: Callable[[int], None] = on_shard_stopped
+        self.router: ShardRouter = ShardRouter(node, self, cell.name, behavior)
+        self.outgoing: OutgoingHandOff = OutgoingHandOff(node.cluster, cell.name, self.lose)
+        self.is_ending: bool = False
+        self.targets: dict[str, EntityTarget] = {}
+        self.direct: dict[str, EntityTarget] = {}
+        self._unstored: dict[str, list[EntityMessage]] = {}  # for entities that may start when their ids are stored
+        self.by_shard: dict[int, dict[str, HostedEntity]] = {}
+        self.preparations: dict[int, ShardPreparation] = {}
+        self.draining: dict[int, list[PausedEntity]] = {}
+        self.watches: EntityWatches = EntityWatches(self.router, self.path, self.running, self._unstored)
+        self._unread: set[str] = set()  # entities that read their messages from the store first when they start
+        self.finishing: bool = False
+        self.has_durable: bool = False
+        passivation = behavior.passivation if behavior.passivation is not None else Passivation(math.inf)
+        self._passivator: Passivator[HostedEntity] = Passivator(passivation, self.all_actors, self.passivate)
+        self.find: Callable[[str], EntityTarget | None] = self._find if self._passivator.has_limit else self.direct.get
+        self.remembering: RememberedEntities | None = None
+        if store is not None:
+            keep_alive = behavior.keep_alive if isinstance(behavior, Daemons) else None
+            self.remembering = RememberedEntities(node, self.router, store, keep_alive)
+
+    # --- Messages -----------------------------------------------------------------------------------------------------
+
+    def waits_for_store(self, entity_id: str) -> bool:
+        if self.remembering is None or entity_id in self.targets or self.stopping:
+            return False
+        shard = self.router.shard_of(entity_id)
+        return not (self.is_draining(shard) or self.remembering.is_stored(shard, entity_id))
+
+    def running(self, entity_id: str) -> HostedEntity | None:
+        """The actor of an entity on this node, even if it is stopping; None if there is none."""
+        target = self.targets.get(entity_id)
+        if isinstance(target, PausedEntity):
+            return target.entity
+        return None if target is None else cast("HostedEntity", target.cell.policy)  # there are no other children
+
+    def _find(self, entity_id: str) -> EntityTarget | None:
+        target = self.direct.get(entity_id)
+        if target is not None:
+            self._passivator.touch(entity_id)
+        return target
+
+    def bind_watches(self) -> None:
+        self.watches.bind()
+
+    def has_room(self, entity_id: str) -> bool:
+        """Whether the entity runs on this node, and a `send` to it would not have to wait for room in its mailbox."""
+        entity = self.running(entity_id)
+        return entity is not None and entity.mailbox.has_room
+
+    def deliver(self, entity_id: str, message: object, slot: ReplySlot | None) -> None:
+        target = self.targets.get(entity_id)
+        if target is None:
+            self._deliver_first(entity_id, message, slot)
+            return
+        if self._passivator.has_limit:
+            self._passivator.touch(entity_id)
+        if slot is not None and self.preparations:
+            slot.may_call = False  # the ask passes the mailbox, because the actor may have to defer it
+        target.deliver(message, slot)
+
+    def deliver_accepted(self, entity_id: str, message: object, slot: ReplySlot | None, *, has_moved: bool = True) -> None:
+        """Deliver a message that the entity's previous actor has not handled. A full mailbox does not refuse it.
+
+        ``has_moved`` is True if the message has waited for a move of the shard. Such a message is not counted when the
+        mailbox decides whether new messages fit.
+        """
+        is_exempt = isinstance(message, MessagesWaiting | RoomQuery)
+        self.deliver(entity_id, message if is_exempt else AcceptedMessage(unwrapped(message), has_moved), slot)
+
+    def _deliver_first(self, entity_id: str, message: object, slot: ReplySlot | None) -> None:
+        """Start an entity that is not running, and deliver a message to it.
+
+        The message waits if the id of a remembered entity must be stored first. It goes to the new owner if the shard is
+        leaving, and is refused if the type is stopping.
+        """
+        shard = self.router.shard_of(entity_id)
+        if self.stopping:
+            self._refuse(entity_id, message, slot)
+        elif self.is_draining(shard):
+            self.outgoing.add(shard, (entity_id, message, slot))
+        elif type(message) is MessagesWaiting and not message.may_start:
+            self._unread.add(entity_id)
+        elif isinstance(self.behavior, Daemons) and entity_id != daemon_id(shard, self.behavior.num_shards):
+            ids = f"daemon_id(index, {self.behavior.num_shards}) gives the ids of all workers"
+            why = f"{self.router.shard_type!r} has no worker {entity_id!r:.100}: {ids}"
+            self.lose(entity_id, message, slot, UnknownActorError(why))
+        elif self.remembering is not None and not self.remembering.is_stored(shard, entity_id):
+            if entity_id not in self._unstored:
+                self.remembering.remember(shard, entity_id)  # `on_stored` follows
+            self._unstored.setdefault(entity_id, []).append((entity_id, message, slot))
+            self.router.held.load.add(self._unstored[entity_id][-1])
+            keep_for(self._unstored[entity_id][-1], lambda: ("store", "the message waited until the entity's id is stored"))
+        else:
+            try:
+                self.start(entity_id)
+            except SystemClosedError:  # the block was cancelled, and connections outlive its actors
+                self._refuse(entity_id, message, slot)
+            else:
+                self.deliver(entity_id, message, slot)
+
+    def lose(self, entity_id: str, message: object, slot: ReplySlot | None, error: Exception) -> None:
+        if slot is not None:
+            slot.fail(cast("AskError", error))  # or a `ShardCountError`, which says more
+        self.node.runtime.dead_letter(unwrapped(message), self.entity_ref(entity_id), str(error))
+
+    def _refuse(self, entity_id: str, message: object, slot: ReplySlot | None, reason: str | None = None) -> None:
+        """Turn an unhandled message into a dead letter, unless it is an ask that can be sent again."""
+        if slot is not None:
+            slot.allow_repetition()
+        self.router.repeat_or_lose((entity_id, message, slot), ActorStoppedError(reason or self.why_stopping))
+
+    @property
+    def why_stopping(self) -> str:
+        return f"{self.router.shard_type} is stopping on {self.node.runtime.node_id}"
+
+    # --- Single entities ----------------------------------------------------------------------------------------------
+
+    @property
+    def stopping(self) -> bool:
+        return self.finishing or self.closing
+
+    def all_actors(self) -> list[HostedEntity]:
+        return [entity for actors in self.by_shard.values() for entity in actors.values()]
+
+    @property
+    def empty(self) -> bool:
+        return not self.targets and not self._unstored
+
+    def start(self, entity_id: str) -> None:
+        """Start an entity.
+
+        Raises:
+            SystemClosedError: the system has been cancelled.
+        """
+        shard = self.router.shard_of(entity_id)
+        if shard not in self.by_shard:
+            self.router.assignments.mark_used(shard)
+            self.node.timer.wake()
+        entity = HostedEntity(self, entity_id, quote_name(entity_id), shard)
+        self.add(entity.cell)
+        self.targets[entity_id] = entity.ref
+        if shard in self.preparations:
+            self.preparations[shard].add(entity)
+        elif self.router.assignments.is_here(shard):
+            self.direct[entity_id] = entity.ref
+        self.by_shard.setdefault(shard, {})[entity_id] = entity
+        if entity_id in self._unread:
+            self._unread.remove(entity_id)
+            entity.ref.accept(MESSAGES_WAITING)
+        self._passivator.add(entity)
+        if self._passivator.needs_idle_checks:
+            self._passivator.start_idle_checks(self.node.nursery, self.router.shard_type)
+        expected = self.watches.expected.pop(entity_id, None)
+        if expected is not None:
+            expected.found([entity.ref])
+
+    def start_absent(self, entity_id: str) -> bool:
+        if self.stopping or entity_id in self.targets or self.is_draining(self.router.shard_of(entity_id)):
+            return False
+        with suppress(SystemClosedError):
+            self.start(entity_id)
+        return True
+
+    def on_stored(self, entity_ids: Iterable[str]) -> None:
+        for message in self.take_unstored(entity_ids):
+            self.deliver(*message)
+
+    def refuse_unstored(self, reason: str, shard: int | None = None) -> None:
+        """Refuse the messages for remembered entities that have not started, because their ids are not stored yet.
+
+        ``reason`` is the error message. If ``shard`` is None, this applies to all shards.
+        """
+        for message in self.take_unstored(self.unstored_ids(shard)):
+            self._refuse(*message, reason)
+        self.bind_watches()
+
+    def unstored_ids(self, shard: int | None) -> list[str]:
+        """The ids of the remembered entities of ``shard`` that have messages, but cannot start until their ids are stored.
+
+        If ``shard`` is None, the result covers all shards.
+        """
+        return [entity_id for entity_id in self._unstored if shard in (None, self.router.shard_of(entity_id))]
+
+    def take_unstored(self, entity_ids: Iterable[str]) -> list[EntityMessage]:
+        messages = [message for entity_id in entity_ids for message in self._unstored.pop(entity_id, ())]
+        for message in messages:
+            self.router.held.load.remove(message)
+            keep_for(message, None)
+        return messages
+
+    def passivate(self, entity: HostedEntity, *, leave_queued: bool = False) -> None:
+        """Tell the actor of ``entity`` to stop when it has handled its queued messages.
+
+        With ``leave_queued``, it stops after the current message. An actor that is stopping already gets no second request.
+        It only checks again whether its open work still delays the stop.
+        """
+        if entity.paused is not None or entity.cell.has_to_stop:
+            entity.review_stop()  # there may be another reason now, which does not wait for stashed messages
+            return
+        self.pause(entity)
+        entity.stop_after_queue(self.behavior.stop_message, entity.cell.runtime.all_settings.entities.stop_timeout)
+        if leave_queued:
+            entity.leave_queued_messages()
+
+    def forget_deleted(self, entity_id: str, has_new_state: bool) -> None:
+        """Stop and forget an entity that an operator has deleted.
+
+        ``has_new_state`` means that the entity has stored a state again since the deletion. Such an entity keeps running.
+        """
+        shard, target = self.router.shard_of(entity_id), self.targets.get(entity_id)
+        if isinstance(self.behavior, Daemons) or entity_id in self._unstored:
+            return
+        if self.remembering is not None:
+            (self.remembering.remember if has_new_state else self.remembering.stopped)(shard, entity_id)
+        if target is not None and not has_new_state:
+            entity = self.by_shard[shard][entity_id]
+            if entity.paused is None:
+                self.pause(entity)  # the next actor gets its messages
+            entity.cell.stop(self.node.runtime.settings.grace)
+
+    def pause(self, entity: HostedEntity) -> PausedEntity:
+        """Divert new messages for a stopping actor into a `PausedEntity`, which keeps them for the next actor."""
+        entity.paused = paused = PausedEntity(entity)
+        self._set_target(entity, paused)
+        self._passivator.remove(entity)
+        return paused
+
+    def _set_target(self, entity: HostedEntity, target: EntityTarget) -> None:
+        self.targets[entity.entity_id] = target
+        if entity.entity_id in self.direct:
+            self.direct[entity.entity_id] = target
+
+    def use_again(self, paused: PausedEntity) -> None:
+        """Try to cancel the passivation of an entity, because new messages have arrived for it.
+
+        An automatic passivation is cancelled. A passivation that the entity has requested is cancelled only if the entity
+        may need the messages to reply to an open ask. An entity that has to leave this node always stops.
+        """
+        if paused.can_continue and (paused.entity.work.needs_messages or not paused.requested):
+            self.resume(paused)
+
+    def resume(self, paused: PausedEntity) -> None:
+        """Cancel the stop of an actor, unless it is too late, and give it the messages that have arrived meanwhile."""
+        entity = paused.entity
+        if not entity.cancel_stop():
+            paused.shard_stays = entity.planned_stop is not None
+            return
+        entity.paused = None
+        self._set_target(entity, entity.ref)
+        for _, message, slot in paused.take():
+            entity.ref.accept(mailbox_item(message, slot))  # not `deliver`: the caller may be another task than the asker
+        self._passivator.add(entity)
+        if paused.requested:
+            entity.cell.context.passivate()  # which remembers that the actor has requested it
+
+    def forget(self, cell: ActorCell[Any]) -> None:
+        """Remove an actor that has ended. Messages kept for it go to the next actor, or to the new owner of the shard."""
+        super().forget(cell)
+        entity = cell.policy
+        assert isinstance(entity, HostedEntity)  # there are no other children
+        entity_id, shard, paused = entity.entity_id, entity.shard, entity.paused
+        del self.targets[entity_id]
+        self.direct.pop(entity_id, None)
+        self._passivator.remove(entity)
+        running = self.by_shard[shard]
+        del running[entity_id]
+        if shard in self.preparations:
+            self.preparations[shard].remove(entity)
+        if paused is not None:
+            for message in paused.take():
+                if paused.refusal is not None:
+                    self._refuse(*message, paused.refusal)
+                elif self.is_draining(shard):
+                    self.outgoing.add(shard, message)
+                else:
+                    self.deliver_accepted(*message, has_moved=False)  # which starts the next actor
+        entity.mailbox.dismiss_senders()
+        if self.remembering is not None and entity_id not in self.targets and entity_id not in self._unstored:
+            self._update_remembered(entity, self.remembering)
+        if not running:
+            if self.is_draining(shard):
+                self.end_drain(shard)
+            del self.by_shard[shard]
+            self.on_shard_stopped(shard)
+
+    def _update_remembered(self, entity: HostedEntity, remembering: RememberedEntities) -> None:
+        """Forget the id of a remembered entity that has ended, or start the entity again, depending on why it ended."""
+        # The reason for the end is known only now: a stopping actor may fail, and its shard may stay after all.
+        if self.is_draining(entity.shard) or self.stopping:
+            return
+        was_passivated = entity.planned_stop is not None and entity.paused is not None and entity.paused.refusal is None
+        if entity.paused is not None and entity.paused.shard_stays:
+            remembering.revive(entity.entity_id)
+        elif entity.cancelled or (entity.has_failed and not was_passivated):  # cancelled: it has not stopped in time
+            remembering.failed(entity.entity_id)
+        elif was_passivated or not entity.told_to_stop:
+            remembering.stopped(entity.shard, entity.entity_id)
+
+    # --- Shards -------------------------------------------------------------------------------------------------------
+
+    @property
+    def only_others_are_durable(self) -> bool:
+        """Whether the type is durable on other nodes, but no durable entity has started here, as in a rolling upgrade."""
+        return self.router.shard_type in self.node.durable_types and not self.has_durable
+
+    def is_draining(self, shard: int) -> bool:
+        """Whether the entities of a shard are stopping because the shard moves to another node."""
+        return shard in self.draining
+
+    def end_drain(self, shard: int) -> list[PausedEntity]:
+        """Stop treating a shard as leaving, because its entities have ended or its move was cancelled.
+
+        Returns the entities that were told to stop only because of the move, so that the caller can resume them.
+        """
+        stopping = self.draining.pop(shard, [])
+        if shard in self.preparations:
+            self.preparations.pop(shard).end()
+        self.bind_watches()
+        return stopping

@@ -1,0 +1,202 @@
+"""Operations on all entities of a shard, or of a type: prepare a move, drain, resume and stop.
+
+`Region` decides when they are due. `EntityChildren` starts and stops the single entities.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from casty_trio._actors.hosting.deferred_messages import Mode
+from casty_trio._base.event_loop import current_time
+from casty_trio._cluster.sharding.entities.local_entities import EntityChildren, PausedEntity
+from casty_trio._cluster.sharding.entities.move_preparation import ShardPreparation
+
+MOVED: Final = "its shard has moved to another node"
+
+
+class LocalShards:
+    """Prepares, stops or resumes all entities of a shard together, for one type on this node."""
+
+    def __init__(self, entities: EntityChildren) -> None:
+        self._entities = entities
+        self._router = entities.router
+        self._node = entities.node
+
+    def ids(self, shard: int) -> tuple[str, ...]:
+        """The ids of the running entities of a shard, sorted."""
+        return tuple(sorted(self._entities.by_shard.get(shard, ())))
+
+    @property
+    def has_lost_store(self) -> bool:
+        """Whether the type needs the store, and this node cannot reach it while other possible hosts can."""
+        name, node = self._router.shard_type, self._node
+        is_stored = name in node.durable_types or name in node.remembered_types
+        return is_stored and node.cluster.store.has_lost_store(self._router.role)
+
+    def allow_direct_delivery(self, shard: int) -> None:
+        """Let messages reach the entities of a shard without the router. The shard runs here."""
+        for entity_id in () if shard in self._entities.preparations else self._entities.by_shard.get(shard, ()):
+            self._entities.direct[entity_id] = self._entities.targets[entity_id]
+
+    def stop_direct_delivery(self, shard: int) -> None:
+        """Let all messages for a shard pass through the router, which may hold them."""
+        for entity_id in self._entities.by_shard.get(shard, ()):
+            self._entities.direct.pop(entity_id, None)
+
+    def claim_shard(self, shard: int) -> None:
+        """Load the ids of a new shard's remembered entities, and start them in the background, if the type remembers any."""
+        if self._entities.remembering is not None:
+            self._entities.remembering.claim(shard)
+
+    def release_remembered_ids(self, shard: int) -> None:
+        """Stop tracking and restarting the remembered entities of a shard. Their ids stay stored for its next owner."""
+        if self._entities.remembering is not None:
+            self._entities.remembering.release(shard)
+
+    # --- Moves --------------------------------------------------------------------------------------------------------
+
+    def prepare_shard(self, shard: int) -> None:
+        """Let the entities of a shard finish their work before it moves; see `ShardPreparation`."""
+        self.stop_direct_delivery(shard)  # `EntityDelivery` has to find the results of their tasks among the messages
+        actors = self._entities.by_shard.get(shard, {}).values()
+        self._entities.preparations[shard] = ShardPreparation(actors, self._node.remote.circular_asks.hurry)
+
+    def drain_shard(self, shard: int) -> None:
+        """Stop the entities of a leaving shard, and collect their queued messages for the new owner.
+
+        `EntityChildren.on_shard_stopped` is called after the last entity, perhaps before this method returns.
+        """
+        if self._entities.is_draining(shard):
+            return
+        if shard in self._entities.preparations:
+            self._entities.preparations[shard].rules.mode = Mode.STOPPING
+        stopping = self._entities.draining[shard] = list[PausedEntity]()
+        for message in self._entities.take_unstored(self._entities.unstored_ids(shard)):
+            self._entities.outgoing.add(shard, message)
+        for entity in self._entities.by_shard.get(shard, {}).values():
+            if entity.paused is None:
+                self._entities.passivate(entity, leave_queued=True)
+                stopping.append(entity.paused or self._entities.pause(entity))  # None if it is stopping by itself
+            else:
+                entity.review_stop()
+        if shard not in self._entities.by_shard:
+            self._entities.end_drain(shard)
+            self._entities.on_shard_stopped(shard)
+
+    def resume_shard(self, shard: int) -> None:
+        """Continue with the entities of a shard whose move was cancelled, and with their remaining messages."""
+        for paused in self._entities.end_drain(shard):
+            self._entities.resume(paused)
+        if self._router.assignments.is_here(shard):
+            self.allow_direct_delivery(shard)
+        for entity in self._entities.by_shard.get(shard, {}).values():
+            entity.review_stop()  # of those that were stopping before
+        if self._entities.finishing:
+            self._passivate_all()
+        for message in self._entities.outgoing.take_back(shard):
+            self._entities.deliver_accepted(*message)
+        if self._entities.remembering is not None:
+            self._entities.remembering.revive_shard(shard)
+
+    def is_busy(self, shard: int) -> bool:
+        """Whether a stopping entity of a shard has open work, or waits for a reply or for room to send."""
+        actors = self._entities.by_shard.get(shard, {}).values()
+        tasks = frozenset([entity.cell.task for entity in actors]).union(*(entity.work.tasks for entity in actors))
+        waiting = [*(slot.asker for slot in self._node.runtime.asks), *self._node.senders.values()]
+        return any(entity.waits_for_work for entity in actors) or any(task is not None and task in tasks for task in waiting)
+
+    def end_work(self, shard: int) -> None:
+        """Let the stopping entities of a shard give up their open work. They still get their stop message."""
+        for entity in self._entities.by_shard.get(shard, {}).values():
+            entity.hurry_stop()
+
+    def stop_shard(self, shard: int, grace: float) -> None:
+        """Stop the entities of a shard after the current message, whose handler is cancelled after ``grace`` seconds."""
+        if not self._entities.is_draining(shard):
+            self._entities.refuse_unstored(MOVED, shard)
+        for entity in list(self._entities.by_shard.get(shard, {}).values()):
+            if entity.paused is not None and not self._entities.is_draining(shard):
+                entity.paused.refusal = MOVED
+            entity.cell.stop(grace)
+
+    def stop_without_store(self, shard: int) -> None:
+        """Stop the entities of a draining shard without waiting for their commits."""
+        for entity in list(self._entities.by_shard.get(shard, {}).values()):
+            entity.stop_without_store(self._node.runtime.abandon_changes)
+
+    def abort_shard(self, shard: int) -> None:
+        """Stop the entities of a shard that another node owns now, and release its remembered ids."""
+        self._entities.end_drain(shard)
+        self.stop_shard(shard, self._node.runtime.settings.grace)
+        self.release_remembered_ids(shard)
+
+    # --- The end of the type ------------------------------------------------------------------------------------------
+
+    def has_tasks(self, before: float) -> bool:
+        """Whether an entity still runs a background task that delays its stop, and that started by the time ``before``."""
+        tasks = (
+            task
+            for entity in self._entities.all_actors()
+            if entity.cell.children is not None
+            for task in entity.cell.children.open_work()
+        )
+        return any(task.started_at <= before for task in tasks)
+
+    async def finish(self, until: float) -> None:
+        """Stop all entities with the type's stop message, and wait for them up to the time ``until``.
+
+        Does nothing if the type has no stop message. Halfway between now and ``until``, entities start to skip their queued
+        messages. The caller has to stop the entities that still run at ``until``.
+        """
+        if self._entities.behavior.stop_message is None or self._entities.empty:
+            return
+        self._passivate_all()
+        await self._node.wait_until(lambda: self._entities.empty, part_way(0.5, until))
+        for entity in self._entities.all_actors():
+            entity.hurry_stop()
+        await self._node.wait_until(lambda: self._entities.empty, until)
+
+    def _passivate_all(self) -> None:
+        """Let all entities handle their queued messages and stop. Later messages become dead letters.
+
+        Entities of draining shards are stopping already, and their messages go to the new owner.
+        """
+        self._entities.finishing = True
+        self._entities.refuse_unstored(self._entities.why_stopping)
+        for shard, actors in self._entities.by_shard.items():
+            for entity in () if self._entities.is_draining(shard) else list(actors.values()):
+                self._entities.passivate(entity)
+                if entity.paused is not None:
+                    entity.paused.refusal = self._entities.why_stopping
+
+    def stop_entities(self, reason: str, *, immediately: bool = False) -> None:
+        """Stop all entities after the current message. Messages that wait for them become dead letters with ``reason``.
+
+        Pass ``immediately`` if another node is about to start the entities. It shortens the grace period of their handlers,
+        and limits the time for their clean-up.
+        """
+        grace = self._node.runtime.settings.grace
+        self._entities.direct.clear()
+        self._entities.preparations.clear()
+        self._entities.refuse_unstored(reason)
+        for entity in [
+            each for entity_id in self._entities.targets if (each := self._entities.running(entity_id)) is not None
+        ]:
+            if entity.paused is not None:
+                entity.paused.refusal = reason
+            if immediately:
+                entity.stop_before_successor()
+            else:
+                entity.cell.stop(grace)
+
+    def stop_for_good(self) -> None:
+        """Stop all entities for good, because this node is about to leave. Messages that still come are dead letters."""
+        self._entities.finishing = True
+        self.stop_entities(f"{self._node.runtime.node_id} is leaving the cluster")
+
+
+def part_way(part: float, until: float) -> float:
+    """Return the time at which the fraction ``part`` (0 to 1) of the period from now to ``until`` has passed."""
+    now = current_time()
+    return now + (until - now) * part

@@ -1,0 +1,279 @@
+"""The mailbox of an entity. It is bounded, and it lets senders on any node or client wait for room.
+
+| Message | If the mailbox is full |
+| --- | --- |
+| `tell`, ask | the overflow rule decides, unless the message may exceed the bound |
+| `AcceptedMessage` | it may exceed the bound |
+| `RoomQuery` | it gets its reply when there is room; see `_cluster.sharding.send_windows` |
+| timer, result of `pipe_to_self`, stored message, stop message | it is taken, and needs no room |
+
+A message may exceed the bound, up to a hard limit, if it does not show that the entity is too slow; see
+`EntityMailbox._may_exceed`. The hard limit stops peers that ignore their credit. Messages of senders with credit stay
+encoded while they exceed the bound, so they take only their size on the wire.
+
+While the actor stops, `PausedEntity` keeps new messages. They count towards the same bound.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final
+
+from casty_trio._actors.actor_task import running_task
+from casty_trio._actors.hosting.hosted_actor import HostedActor
+from casty_trio._actors.local_refs import LocalRef
+from casty_trio._actors.mailbox.channel import MailboxChannel
+from casty_trio._actors.mailbox.items import UNCOUNTED, MessagesWaiting
+from casty_trio._actors.mailbox.message_size import MessageLoad
+from casty_trio._actors.refs import AskedMessage, ReplySlot
+from casty_trio._base.interfaces.context import Mailbox
+from casty_trio._cluster.sharding.held_messages import AcceptedMessage, mailbox_item
+from casty_trio._cluster.sharding.send_windows import MAX_CREDIT
+from casty_trio._wire.transport.messages import RoomQuery
+from casty_trio.errors import MailboxFullError
+
+DEFAULT_CAPACITY: Final = 10_000
+DEFAULT_BYTES: Final = 32 * 1024 * 1024
+
+DEFAULT_BURST: Final = 100_000
+"""The number of messages up to which tells and asks may fill an entity's default mailbox, beyond its capacity.
+
+Unlike `send`, they cannot wait for room. The mailbox's ``max_bytes`` still applies.
+"""
+
+RESERVE_COUNT: Final = 100_000
+"""How many messages beyond its capacity an entity's mailbox takes if they bypass the overflow rule, as after a move."""
+
+RESERVE_BYTES: Final = 128 * 1024 * 1024
+"""Like `RESERVE_COUNT`, in bytes beyond ``max_bytes``. It covers the room granted to about 500 callers of `send`."""
+
+
+def entity_bound(mailbox: Mailbox | None) -> Mailbox:
+    """The argument ``mailbox`` of a sharded type, completed with the defaults for entities."""
+    mailbox = mailbox or Mailbox(DEFAULT_CAPACITY)
+    return replace(mailbox, max_bytes=DEFAULT_BYTES) if mailbox.max_bytes is None and mailbox.is_bounded else mailbox
+
+
+class EntityActorRef(LocalRef[Any]):
+    """The ref to the current actor of an entity. The router passes the entity's messages to it."""
+
+    __slots__ = ()
+    _mailbox: EntityMailbox  # pyright: ignore[reportIncompatibleVariableOverride] # only the constructor sets it
+    sent: int
+
+    def deliver(self, message: Any, slot: ReplySlot | None) -> None:
+        """Put a tell, or an ask with its reply ``slot``, into the mailbox.
+
+        A tell to a full mailbox raises nothing here, because the caller may be the task that reads a connection.
+        """
+        kind: object = type(message)  # pyright: ignore[reportUnknownVariableType] # a message may be anything
+        if slot is None or kind is AcceptedMessage or kind is RoomQuery:
+            self.admit(message, slot, self._mailbox.put)
+        else:
+            super().deliver(message, slot)
+
+    def admit(self, message: object, slot: ReplySlot | None, put: Callable[[object], None]) -> None:
+        """Queue a message by calling ``put`` if the mailbox has room, and otherwise apply its overflow rule.
+
+        A `RoomQuery`, with which a sender waits for room, is not queued: the mailbox replies to it.
+        """
+        if slot is not None:
+            slot.held_by = self
+        if type(message) is RoomQuery:
+            self._mailbox.add_query(slot)
+            return
+        self._mailbox.admit(message, slot, put)
+        if not self._mailbox.sent & self.mask:
+            self.check_queue()
+
+    def hurry(self, slot: ReplySlot) -> None:
+        self._mailbox.hurry(slot)
+
+    def put_next(self, items: Sequence[object]) -> None:
+        self._mailbox.protect(items)
+        super().put_next(items)
+
+
+class EntityMailbox(MailboxChannel[Any]):
+    """The mailbox of the current actor of an entity.
+
+    Parameters:
+        entity: the actor.
+        bound: the limits and the overflow rule.
+        has_burst: whether tells and asks may exceed the capacity, up to `DEFAULT_BURST` messages. True for the default
+            mailbox.
+        take_kept: removes and returns the oldest message that is kept for the next actor, if there is one.
+    """
+
+    __slots__ = ("_burst", "_delayed", "_entity", "_extra_asks", "_queries", "_stored", "_take_kept")
+    load: MessageLoad  # pyright: ignore[reportIncompatibleVariableOverride] # only the constructor sets it
+    sent: int
+
+    def __init__(
+        self, entity: HostedActor, bound: Mailbox, *, has_burst: bool, take_kept: Callable[[], list[object]]
+    ) -> None:
+        super().__init__(MessageLoad(bound.capacity, bound.max_bytes or math.inf), bound.overflow)
+        self._entity = entity
+        self._take_kept = take_kept
+        self._burst = DEFAULT_BURST if has_burst else 0
+        self._delayed = 0  # how many of the oldest messages have waited for a move
+        self._queries: dict[int, ReplySlot] = {}  # by `id`, the oldest first
+        self._extra_asks = 0  # so that a sender can ask for a confirmation after its last message
+        self._stored: set[int] | None = None  # the `id` of each waiting message that was taken out of the store
+
+    # --- Messages -----------------------------------------------------------------------------------------------------
+
+    def admit(self, message: object, slot: ReplySlot | None, put: Callable[[object], None]) -> None:
+        """Call ``put`` with a message if there is room, and otherwise apply the overflow rule. Raises nothing."""
+        self.sent += 1
+        if type(message) is not AcceptedMessage:
+            item = message if slot is None else AskedMessage(message, slot)
+            if self._admits(item):
+                put(item)
+                return
+            with suppress(MailboxFullError):
+                self._overflow(item, put)
+        elif self._has_reserve:
+            self._delayed += message.has_moved
+            put(mailbox_item(message.message, slot))
+            is_filled = self.load.is_full and self.overflow != "reject"
+            self._extra_asks = min(self._extra_asks + 1, MAX_CREDIT) if is_filled else 0
+        else:
+            self._entity.cell.runtime.slow_actors.log_full_queue(self._entity.cell)
+            self.owner.drop(mailbox_item(message.message, slot), "the mailbox is at its hard limit", MailboxFullError)
+
+    def _admits(self, item: object) -> bool:
+        load = self.load
+        if load.bytes < load.max_bytes and (load.count < load.capacity or load.count < self._burst):
+            return True
+        return self.make_room() or (self._has_reserve and self._may_exceed(item))
+
+    @property
+    def _has_reserve(self) -> bool:
+        load = self.load
+        return load.count < load.capacity + RESERVE_COUNT and load.bytes < load.max_bytes + RESERVE_BYTES
+
+    def _may_exceed(self, item: object) -> bool:
+        """Whether the mailbox takes ``item`` although it is full. It does so in four cases:
+
+        - The sender is the entity itself or its open work, which could not wait for room.
+        - ``item`` is `MessagesWaiting`, the notice that messages wait in the store.
+        - The mailbox is full only because a move of the shard has delayed messages (not with the rule ``drop_oldest``).
+        - ``item`` is an ask after a `send`. Each `send` that leaves the mailbox full allows one ask (not with ``reject``).
+        """
+        entity, task = self._entity, self._entity.cell.task
+        is_own = entity.work.includes_caller or (task is not None and running_task() is task)
+        if is_own or type(item) is MessagesWaiting:
+            return True
+        self._delayed = max(self._delayed, len(entity.deferred or ()))
+        if self._delayed and self.load.count - self._delayed < self.load.capacity and self.overflow != "drop_oldest":
+            return True
+        if type(item) is AskedMessage and self._extra_asks:
+            self._extra_asks -= 1
+            return True
+        return False
+
+    def _overflow(self, item: Any, put: Callable[[Any], None]) -> None:
+        self._entity.cell.runtime.slow_actors.log_full_queue(self._entity.cell)
+        super()._overflow(item, put)
+
+    def hurry(self, slot: ReplySlot) -> None:
+        """Move the queued ask with this reply slot forward, because the move of a shard waits for its reply.
+
+        The ask overtakes only ordinary asks. It stays behind tells, and behind other asks for which a move waits.
+        """
+        # The senders of the overtaken asks wait for their replies, so the order of each sender's messages stays.
+        queue, place = self._items, 0
+        for index, item in enumerate(queue):
+            if type(item) is AskedMessage and item.slot is slot:
+                del queue[index]
+                queue.insert(place, item)
+                return
+            if type(item) is not AskedMessage or item.slot.is_urgent:
+                place = index + 1
+
+    def put_front(self, items: Sequence[Any]) -> None:
+        if self._entity.deferred is not None:
+            self._entity.deferred.put_back()  # the new items come before these, too
+        super().put_front(items)
+
+    def protect(self, stored: Iterable[object]) -> None:
+        """Keep ``drop_oldest`` from dropping messages that come from the store."""
+        if self.overflow == "drop_oldest":
+            self._stored = {*(self._stored or ()), *(id(item) for item in stored if self._may_drop(item))}
+
+    def _may_drop(self, item: object) -> bool:
+        return super()._may_drop(item) and id(item) not in (self._stored or ())
+
+    def _take_oldest(self) -> list[object]:
+        """Remove the oldest message, for ``drop_oldest``. Returns a list with that message, or an empty list.
+
+        It looks first among the messages that are held back for a move of the shard, next in the queue, and last among the
+        messages that are kept for the entity's next actor.
+        """
+        deferred = self._entity.deferred
+        oldest: list[object] = [] if deferred is None else deferred.take_oldest(self._may_drop)
+        if not oldest and (queued := super()._take_oldest()):
+            return queued
+        oldest = oldest or self._take_kept()
+        for item in oldest:
+            self.load.remove(item)
+        return oldest
+
+    # --- Senders that wait --------------------------------------------------------------------------------------------
+
+    @property
+    def has_room(self) -> bool:
+        """Whether the mailbox has room for a message, and no other sender is waiting for room."""
+        return not self._queries and self.make_room()
+
+    @property
+    def has_urgent_query(self) -> bool:
+        """Whether a sender that waits for room in this mailbox delays the move of a shard."""
+        return any(slot.is_urgent for slot in self._queries.values())
+
+    def add_query(self, slot: ReplySlot | None) -> None:
+        """Reply to a `RoomQuery` with the number of messages that its sender may send, now or when there is room."""
+        if slot is None or slot.closed:
+            return
+        if self.has_room:
+            slot.tell(self._credit())
+        else:
+            slot.carrier = self
+            self._queries[id(slot)] = slot
+
+    def ask_ended(self, slot: ReplySlot) -> None:
+        """Forget a `RoomQuery` whose sender does not wait any more."""
+        self._queries.pop(id(slot), None)
+
+    def release(self, item: object) -> None:
+        """Free the room of an item that has left the mailbox, and let the sender that has waited longest continue.
+
+        If the mailbox is empty now, all waiting senders continue.
+        """
+        if type(item) in UNCOUNTED:
+            return
+        super().release(item)
+        if not self.load.count:
+            self._extra_asks = 0
+        if self._delayed:
+            self._delayed = min(self._delayed - 1, self.load.count)
+        if self._stored:
+            self._stored.discard(id(item))
+        if self._queries and not self.load.is_full:
+            credit = self._credit()
+            for _ in range(1 if self.load.count else len(self._queries)):
+                self._queries.pop(next(iter(self._queries))).tell(credit)
+
+    def _credit(self) -> int:
+        """The number of messages that one waiting sender may send: its share of the free room, up to `MAX_CREDIT`."""
+        share = (self.load.capacity - self.load.count) / max(1, len(self._queries))
+        return math.ceil(min(share, MAX_CREDIT))
+
+    def dismiss_senders(self) -> None:
+        """Wake all senders that wait for room without granting any, so that they ask the entity's next actor."""
+        for slot in list(self._queries.values()):
+            slot.tell(0)

@@ -1,0 +1,109 @@
+"""Chooses the entities to passivate: idle ones, and the least recently used one if too many are running.
+
+`EntityChildren.passivate` stops them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any, Final, Generic, Protocol, TypeVar
+
+import anyio
+from anyio.lowlevel import checkpoint
+
+from casty_trio._actors.cell import ActorCell
+from casty_trio._actors.service_nursery import ServiceNursery
+from casty_trio._base.refs.entity import Passivation
+
+CHECKS: Final = 4
+"""How often entities are checked per idle timeout. With 4, an entity is passivated up to a quarter of the timeout late."""
+
+MIN_INTERVAL: Final = 0.01
+"""Shortest time between two checks for idle entities, in seconds."""
+
+CHECKED_TOGETHER: Final = 200
+"""How many entities are checked for idleness before other tasks get a turn."""
+
+
+class PassivationCandidate(Protocol):
+    """The facts that show whether an entity is in use; implemented by `HostedEntity`."""
+
+    entity_id: str
+    cell: ActorCell[Any]
+
+    @property
+    def paused(self) -> object | None: ...
+
+    def has_unfinished_messages(self) -> bool: ...
+
+
+E = TypeVar("E", bound=PassivationCandidate)
+
+
+class Passivator(Generic[E]):
+    """Applies the `Passivation` of one type to its entities on this node.
+
+    Parameters:
+        passivation: the idle time, and the maximum number of running entities.
+        entities: returns all entities that have an actor.
+        passivate: stops an entity.
+
+    Attributes:
+        has_limit: whether the number of running entities is limited. Only then is `touch` needed.
+        needs_idle_checks: whether idle entities are to stop, and no task looks for them yet.
+    """
+
+    def __init__(self, passivation: Passivation, entities: Callable[[], list[E]], passivate: Callable[[E], None]) -> None:
+        self._idle_time = passivation.idle
+        self._limit = passivation.limit
+        self._entities = entities
+        self._passivate = passivate
+        self._recent: OrderedDict[str, E] = OrderedDict()  # the least recently used one first
+        self.has_limit: bool = passivation.limit < math.inf
+        self.needs_idle_checks: bool = passivation.idle < math.inf
+
+    def start_idle_checks(self, nursery: ServiceNursery, shard_type: str) -> None:
+        """Start the task that passivates idle entities. It ends when no entity is left."""
+        self.needs_idle_checks = False
+        nursery.start_soon(self._passivate_idle, f"passivates idle entities of {shard_type}")
+
+    async def _passivate_idle(self) -> None:
+        """Regularly passivate the entities that have got no message within the idle timeout. Ends when no entity is left."""
+        # Messages cost nothing extra: every actor counts them in any case, and each check compares the counts.
+        unchanged: dict[E, tuple[int, int]] = {}  # number of messages, and for how many checks it has been the same
+        while self._entities():
+            await anyio.sleep(max(self._idle_time / CHECKS, MIN_INTERVAL))
+            before, unchanged = unchanged, {}
+            for position, entity in enumerate(self._entities()):
+                if position % CHECKED_TOGETHER == 0:
+                    await checkpoint()
+                if entity.cell.ended or entity.paused is not None:
+                    continue
+                last_count, checks = before.get(entity, (-1, 0))
+                count = entity.cell.mailbox.sent - entity.cell.dispatcher.own_messages
+                is_used = count != last_count or entity.cell.busy_since is not None or entity.has_unfinished_messages()
+                if is_used or checks + 1 < CHECKS:
+                    unchanged[entity] = count, 0 if is_used else checks + 1
+                else:
+                    self._passivate(entity)
+        self.needs_idle_checks = True
+
+    def add(self, entity: E) -> None:
+        """Count an entity that starts or resumes. If there are too many, passivate the least recently used one."""
+        if self.has_limit:
+            self._recent[entity.entity_id] = entity
+            if len(self._recent) > self._limit:
+                oldest = next(iter(self._recent.values()))
+                self._passivate(oldest)
+                self.remove(oldest)  # even if it was stopping already, so that the next one is another actor
+
+    def remove(self, entity: E) -> None:
+        if self._recent.get(entity.entity_id) is entity:
+            del self._recent[entity.entity_id]
+
+    def touch(self, entity_id: str) -> None:
+        """Mark an entity as the most recently used one."""
+        if entity_id in self._recent:
+            self._recent.move_to_end(entity_id)

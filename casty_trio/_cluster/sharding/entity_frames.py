@@ -1,0 +1,117 @@
+"""Receives the frames with messages for entities, from nodes and clients, and the frames of a hand-off."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from casty_trio._cluster.remote.connection import PeerConnection, RemoteReplyRef
+from casty_trio._cluster.remote.incoming import REFUSED
+from casty_trio._cluster.remote.node import Node
+from casty_trio._cluster.remote.peers import Peer
+from casty_trio._cluster.sharding.held_messages import AcceptedMessage, EntityMessage
+from casty_trio._cluster.sharding.messages import FlushMarker, ForwardedMessage, HandOffComplete
+from casty_trio._cluster.sharding.region import Region
+from casty_trio._cluster.sharding.routing import unknown_type_error
+from casty_trio._wire.transport import messages as wire
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._wire.transport.message_buffer import BufferedMessage
+from casty_trio.errors import UnknownActorError
+
+
+class EntityFrameReceiver:
+    """Decodes frames, and passes their content to the region of their type.
+
+    Parameters:
+        remote: the connections of this node.
+        regions: the regions of this node, by the name of their type.
+        region_for: finds the region of a type, or creates one that forwards or holds the messages of clients.
+    """
+
+    def __init__(self, remote: Node, regions: Mapping[str, Region], region_for: Callable[[str], Region | None]) -> None:
+        self._remote = remote
+        self._regions = regions
+        self._region_for = region_for
+        remote.handlers |= {
+            FrameKind.ENTITY: self._on_entity_message,
+            FrameKind.FLUSH_MARKER: partial(self._on_hand_off_frame, FlushMarker),
+            FrameKind.FORWARDED_MESSAGE: self._on_forwarded_message,
+            FrameKind.HAND_OFF_COMPLETE: partial(self._on_hand_off_frame, HandOffComplete),
+        }
+
+    def _on_entity_message(self, connection: PeerConnection, body: memoryview) -> None:
+        """Decode a message for an entity from another node or a client, and pass it to the region of its type."""
+        frame = wire.unpack_entity(body)
+        slot = _slot_of(connection, frame)
+        from_client = connection.peer is None
+        region = self._region_for(frame.shard_type) if from_client else self._regions.get(frame.shard_type)
+        problem = self._problem(region, frame)
+        if problem is not None:
+            self._remote.incoming.refuse_message(connection, frame, slot, problem)
+            return
+        assert region is not None  # that would be a problem
+        is_forwarded = from_client and not region.delivery.is_here(frame.entity_id)
+        is_accepted = slot is None and frame.is_accepted
+        has_to_wait = is_accepted and not region.entities.has_room(frame.entity_id)
+        limit = region.entities.memory_limit
+        message = self._remote.incoming.decode(connection, frame, slot, forward=is_forwarded or has_to_wait, limit=limit)
+        if message is not REFUSED:
+            message = AcceptedMessage(message) if is_accepted else message
+            region.delivery.deliver_remote(frame.entity_id, message, slot, from_client=from_client)
+
+    def _problem(self, region: Region | None, frame: wire.EntityFrame) -> Exception | None:
+        if not frame.entity_id:
+            return UnknownActorError("an entity id is a string that is not empty")
+        if region is None:
+            return unknown_type_error(self._remote.runtime.node_id, frame.shard_type)
+        return region.problem(frame.num_shards)
+
+    def _on_forwarded_message(self, connection: PeerConnection, body: memoryview) -> None:
+        frame = wire.unpack(ForwardedMessage, body)
+        slot = _slot_of(connection, frame)
+        region = self._regions.get(frame.shard_type)
+        message = self._remote.incoming.decode(connection, frame, slot, forward=frame.encoded and slot is None)
+        if region is not None:
+            decoded = (frame.entity_id, message, slot) if message is not REFUSED else None
+            region.incoming.add(frame, decoded)
+
+    def _on_hand_off_frame(
+        self, kind: type[FlushMarker | HandOffComplete], connection: PeerConnection, body: memoryview
+    ) -> None:
+        frame = wire.unpack(kind, body)
+        region = self._regions.get(frame.shard_type)
+        if region is not None:
+            region.receive(connection.link.peer.uid, frame)
+
+    def take_back(self, peer: Peer, lost: list[BufferedMessage]) -> list[BufferedMessage]:
+        """Route again the messages for entities that were still queued for ``peer`` when that node was removed.
+
+        ``lost`` has all unsent messages for ``peer``. Returns the rest of ``lost``, which the caller has to handle.
+        """
+        rest, returned = list[BufferedMessage](), dict[str, list[tuple[int, EntityMessage]]]()
+        running = {name: region for name, region in self._regions.items() if not region.router.has_ended}
+        for unsent in lost:
+            frame = wire.unpack_entity(unsent.body) if unsent.kind == FrameKind.ENTITY else None
+            read = self._remote.refs.read_back(peer, frame) if frame is not None and frame.shard_type in running else None
+            if frame is None or read is None:
+                rest.append(unsent)
+            else:
+                message = frame.entity_id, AcceptedMessage(read[0]) if frame.is_accepted else read[0], read[1]
+                returned.setdefault(frame.shard_type, []).append((unsent.uid, message))
+        for name, messages in returned.items():
+            running[name].router.hold_returned(messages)
+        return rest
+
+
+def _slot_of(connection: PeerConnection, frame: ForwardedMessage | wire.EntityFrame) -> RemoteReplyRef | None:
+    """Register a received ask on its connection, and return the ref for its reply. Returns None for a tell."""
+    if not frame.ask:
+        return None
+    is_query = frame.name.startswith(wire.QUERY_PREFIX)
+    slot = connection.accept_ask(frame, "", frame.shard_type, frame.entity_id, is_query=is_query)
+    if frame.ask_id and connection.peer is not None:  # a client could ask for the replies of others
+        slot.given_id = frame.ask_id
+    slot.repeated = int(frame.repeated)
+    slot.nested = frame.nested and connection.peer is not None
+    slot.returnable = type(frame) is wire.EntityFrame and connection.peer is not None
+    return slot

@@ -1,0 +1,96 @@
+"""Hands the shards of a leaving node over to other members, and stops the entities that no other member takes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import anyio
+
+from casty_trio._base.event_loop import current_time, open_nursery
+from casty_trio._cluster.sharding.node_context import NodeContext
+from casty_trio._cluster.sharding.region import Region, wait_shards_moved
+
+ABANDONED_INTERVAL: Final = 0.1
+"""Seconds between two searches of a leaving node for asks that no node can serve."""
+
+MOVE_RESERVE: Final = 5.0
+"""The most seconds at the end of `leave_timeout` that are reserved for stopping entities and moving their shards."""
+
+
+class ShardHandOver:
+    """Moves the shards of all types away from a leaving node, and stops the entities that remain.
+
+    Parameters:
+        node: members and connections.
+        running: returns the regions that have not ended.
+    """
+
+    def __init__(self, node: NodeContext, running: Callable[[], list[Region]]) -> None:
+        self._node = node
+        self._running = running
+
+    @property
+    def holds_messages(self) -> bool:
+        """Whether messages wait here for shards that other members have, or will get."""
+        return any(region.router.held.count and region.must_hand_off for region in self._running())
+
+    def stop_hosting(self, until: float) -> None:
+        """Start to move all shards to other members, without waiting. ``until`` is the deadline, on the loop's clock."""
+        left = until - current_time()
+        reserve = _reserve(left)
+        for region in self._running():
+            region.stop_hosting(work_for=left - reserve, cancel_after=left - reserve / 2)
+
+    async def hand_over(self, until: float) -> None:
+        """Move this node's shards to other members, and stop the entities that remain. Called when the node leaves.
+
+        ``until`` is the deadline for the moves, on the loop's clock.
+        """
+        self.stop_hosting(until)
+        started = current_time()
+        await wait_shards_moved(self._node, self._running(), until)
+        if late := [repr(region.shard_type) for region in self._running() if region.must_hand_off]:
+            text = "the shards of %s have not moved in time, so messages to them may be lost: raise %s"
+            self._node.cluster_log.warning(text, ", ".join(late), "ShardingSettings.leave_timeout")
+        for region in self._running():  # a step that started now would be cancelled in a moment
+            region.entities.is_ending = True
+        async with open_nursery() as nursery:
+            nursery.start_soon(self._fail_abandoned_asks)
+            await self._wait_for_tasks(started, until - _reserve(until - started))
+            await self._finish_entities()
+            await self._stop_entities()
+            nursery.cancel_scope.cancel()
+
+    async def _wait_for_tasks(self, started: float, until: float) -> None:
+        """Wait for the entities' background tasks that were running at the time ``started``, up to the time ``until``."""
+        with anyio.CancelScope(deadline=until):
+            while any(region.shards.has_tasks(started) for region in self._running()):  # noqa: ASYNC110 - there is no event
+                await anyio.sleep(ABANDONED_INTERVAL)
+
+    async def _fail_abandoned_asks(self) -> None:
+        """Keep failing asks for shards that no node can take. Otherwise, the asking handlers would delay the leave."""
+        while True:
+            for region in self._running():
+                region.router.fail_abandoned_asks()
+            await anyio.sleep(ABANDONED_INTERVAL)
+
+    async def _finish_entities(self) -> None:
+        """Stop the entities that no other member will take, with their stop message. Waits up to `drain_timeout` seconds."""
+        until = current_time() + self._node.settings.drain_timeout
+        async with open_nursery() as nursery:
+            for region in self._running():
+                if not region.must_hand_off:
+                    nursery.start_soon(region.shards.finish, until)
+
+    async def _stop_entities(self) -> None:
+        """Stop entities that other members will start when this node is removed, and wait until the last one has ended."""
+        regions = [region for region in self._running() if not self._node.is_only_host(region.router.role)]
+        for region in regions:
+            region.shards.stop_for_good()
+        await self._node.wait_until(lambda: all(region.entities.empty or region.cell.ended for region in regions))
+
+
+def _reserve(seconds: float) -> float:
+    """How many of the ``seconds`` that a node has for leaving are kept for stopping entities and moving their shards."""
+    return min(seconds / 5, MOVE_RESERVE)

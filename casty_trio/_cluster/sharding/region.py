@@ -1,0 +1,525 @@
+"""The region of a sharded type on one node: what `spawn` creates for `Behaviors.sharded`.
+
+| Object | Task |
+| --- | --- |
+| `RegionPolicy` | the policy of the actor that is the parent of the entities |
+| `Region` | starts, moves and stops the shards on this node |
+| `EntityDelivery` | takes messages from refs and connections |
+| `EntityChildren` | starts and stops single entities |
+| `LocalShards` | drains and stops the entities of whole shards |
+| `ShardRouter` | sends messages to the owners of shards, or holds them |
+| `RegionAssignments` | the owner of each shard |
+| `MoveSchedule` | how long a moving shard waits for its entities |
+
+No move of a shard loses a message while the nodes stay connected and their buffers have room. New messages wait on the nodes
+of their senders (`ShardRouter.held`). Messages that the entities have not handled go from the old owner to the new one
+(`OutgoingHandOff`, `IncomingHandOff`). Only a node that leaves cancels work, when its time is over, and a node that has
+lost the store. `region_assignments` describes the steps of a move.
+
+When the type is stopped on this node, the region hands its shards off to other members, and only then ends (`RegionPolicy`).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any, ClassVar, Final, cast
+
+from casty_trio._actors.behaviors.behavior import Daemons, Sharded
+from casty_trio._actors.cell import ActorCell
+from casty_trio._actors.hosting.deferred_messages import Mode
+from casty_trio._actors.metrics.statistics import ActorKind, RegionState
+from casty_trio._actors.policy import ActorPolicy
+from casty_trio._base.event_loop import current_time
+from casty_trio._base.interfaces.events import HandOffAdvanced, ShardHomeChanged
+from casty_trio._base.refs.entity import EntityStore
+from casty_trio._cluster.membership.machine_driver import EffectQueue
+from casty_trio._cluster.sharding.coordinator import describe_config
+from casty_trio._cluster.sharding.delivery import EntityDelivery
+from casty_trio._cluster.sharding.entities.local_entities import EntityChildren
+from casty_trio._cluster.sharding.entities.local_shards import LocalShards, part_way
+from casty_trio._cluster.sharding.entity_refs import EntityRef
+from casty_trio._cluster.sharding.held_messages import IncomingHandOff
+from casty_trio._cluster.sharding.messages import (
+    Epoch,
+    FlushMarker,
+    HandOffComplete,
+    RegionMessage,
+    SendToNode,
+)
+from casty_trio._cluster.sharding.move_timeouts import MoveSchedule
+from casty_trio._cluster.sharding.node_context import NodeContext
+from casty_trio._cluster.sharding.region_assignments import (
+    DrainShard,
+    ForgetShard,
+    MessageSource,
+    PrepareShard,
+    RegionAssignments,
+    RegionEffect,
+    RegionRejected,
+    ResumeShard,
+    RouteTo,
+    SendFlushMarker,
+    SendRemaining,
+    StartShard,
+)
+from casty_trio._cluster.sharding.routing import ShardRouter
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._wire.transport.messages import pack
+from casty_trio.errors import ActorStoppedError, AskError, OutcomeUnknownError, ShardCountError
+
+TYPE_END_TIMEOUT: Final = 1.0
+"""Seconds for which a stopped type waits until other members have the messages of its entities."""
+
+RETRY_REJECTED: Final = 2.0
+"""Seconds after which a rejected type registers again, because the nodes with the other configuration may have left."""
+
+MAY_HAVE_RUN: Final = "it was sent to a removed node, and may have been handled there"
+FORWARDED: Final = "it was on its way to another node when the type stopped here, and may be handled there"
+
+
+# --- The parent of the entities ---------------------------------------------------------------------------------------
+
+
+class RegionPolicy(ActorPolicy):
+    """The life-cycle hooks of the parent actor of a type's entities. They hand the shards off before it ends."""
+
+    __slots__ = ("region",)
+    type_kind: ClassVar[ActorKind] = "sharded"
+    region: Region
+
+    async def before_close(self, failure: Exception | None) -> None:
+        cell = self.region.cell
+        stop_at = cell.supervision.stop_at
+        with cell.supervision.open_scope():  # a second stop may move its deadline
+            await self._hand_off(stop_at if stop_at < math.inf else current_time() + cell.runtime.settings.grace)
+
+    async def _hand_off(self, until: float) -> None:
+        """Move the shards to other members, and stop the entities that remain. ``until`` is the deadline for both.
+
+        Entities get half of the time from now to ``until`` to finish their open work.
+        """
+        left = until - current_time()
+        self.region.stop_hosting(work_for=left / 2, cancel_after=left)
+        await wait_shards_moved(self.region.node, [self.region], part_way(0.75, until))
+        await self.region.shards.finish(until)
+
+    async def after_close(self) -> None:
+        """Wait briefly until the new owners have the entities' unhandled messages, and report the type's end on this node.
+
+        The report goes to the coordinator. This method also waits briefly for its confirmation.
+        """
+        await wait_shards_moved(self.region.node, [self.region], current_time() + TYPE_END_TIMEOUT)
+        self.region.close()
+        await self.region.node.wait_until(
+            lambda: self.region.router.assignments.is_reported, current_time() + TYPE_END_TIMEOUT
+        )
+
+    def on_ended(self) -> None:
+        self.region.on_end()
+
+
+# --- The region -------------------------------------------------------------------------------------------------------
+
+
+class Region:
+    """One sharded type on this node.
+
+    It runs the state machine `RegionAssignments`: it passes in messages of the coordinator and events of this node, and
+    performs the effects immediately, without a checkpoint. The docstring of `region_assignments` has the steps of a move.
+
+    Parameters:
+        node: members and connections.
+        behavior: the spawned behaviour.
+        cell: the parent of the entities, with a `RegionRef` and a `RegionPolicy`.
+        store: remembers the ids of the entities, if they are to be remembered.
+        find_delivery: returns the `EntityDelivery` of a type's current region, which it may have to create.
+
+    Attributes:
+        shard_type: the name of the type.
+        entities: the entities on this node.
+        router: sends messages to the owners of shards.
+        incoming: messages that old owners forward for shards which start here soon.
+        shards: drains and stops the entities of whole shards.
+        delivery: takes the messages for entities.
+    """
+
+    def __init__(
+        self,
+        node: NodeContext,
+        behavior: Sharded[Any],
+        cell: ActorCell[Any],
+        store: EntityStore | None,
+        find_delivery: Callable[[str], EntityDelivery | None],
+    ) -> None:
+        cast("RegionPolicy", cell.policy).region = self
+        self.node: NodeContext = node
+        self.shard_type: str = cell.name
+        self.cell: ActorCell[Any] = cell
+        self.entities: EntityChildren = EntityChildren(
+            cell,
+            node,
+            behavior,
+            store,
+            entity_ref=lambda entity_id: EntityRef(self.delivery, entity_id),
+            on_shard_stopped=self._on_shard_stopped,
+        )
+        self.router: ShardRouter = self.entities.router
+        self.shards: LocalShards = LocalShards(self.entities)
+        self.delivery: EntityDelivery = EntityDelivery(self.entities, partial(find_delivery, cell.name))
+        cell.ref.delivery = self.delivery
+        has_role = not behavior.role or behavior.role in node.cluster.self_node.roles
+        self._can_host = has_role and not behavior.proxy
+        self._leaving = False
+        self._waits_for_store = False  # whether this node has stopped hosting, because it has lost the store
+        self.incoming: IncomingHandOff = IncomingHandOff()
+        self._moves = MoveSchedule(node.settings)
+        self._retry_at = math.inf  # when to register again after a rejection
+        self._effects = EffectQueue(self._perform_one)
+        self._published_owners: list[int] = [0] * behavior.num_shards
+        self._published_steps: dict[tuple[int, str], Epoch] = {}
+        cell.children = self.entities
+        self.entities.start_beside(cell.parent)
+
+    # --- Members and coordinator --------------------------------------------------------------------------------------
+
+    def members_changed(self) -> None:
+        """Pass the current members and coordinator to the state machine. Call it only while this node is a member.
+
+        If the region was rejected for its number of shards or its role, it tries to register again.
+        """
+        node, router, now = self.node, self.router, self.node.now()
+        self._retry_at = math.inf
+        if isinstance(router.rejection, ShardCountError):
+            router.rejection, router.assignments = None, RegionAssignments(0, *self.config)
+        if router.assignments.me != node.runtime.uid:  # it is a new member, perhaps of another cluster than before
+            hosts = self._may_host and self.entities.empty  # entities of the previous member end first
+            retry = node.settings.retry
+            router.assignments = RegionAssignments(node.runtime.uid, *self.config, hosts=hosts, retry=retry)
+            if self.router.has_ended or router.forwards:
+                self._perform(router.assignments.close(now))
+        # Without a member that has the role, ask the oldest member: it may coordinate the type with another role.
+        coordinator = node.oldest_host(router.role) or node.oldest_host("")
+        owners = node.possible_owners(router.shard_type)
+        router.lost_owners = node.members.keys() - owners.keys()
+        for uid in router.lost_owners:
+            peer = node.cluster.connections.peer_of(uid)
+            if peer is not None:
+                peer.redirect(uid)
+        self._perform(router.assignments.set_members(now, owners, coordinator))
+        self.review_hosting()
+
+    def take_over(self, previous: Region) -> None:
+        """Take over the assignments and held messages of the type's previous region, after the type was spawned again."""
+        previous.router.has_ended = True
+        router, last = self.router, previous.router
+        is_current = last.assignments.me == self.node.runtime.uid and not last.assignments.is_rejected
+        if is_current and previous.config == self.config:
+            router.assignments, self._published_owners = last.assignments, previous._published_owners
+            if not router.forwards:
+                self._perform(router.assignments.reopen(self.node.now(), hosts=self._may_host))
+        last.successor = router
+        router.hold_again(last.held.take_all())
+        self.entities.watches.take_over(previous.entities.watches)
+
+    def receive(self, sender: int, message: RegionMessage | FlushMarker | HandOffComplete) -> None:
+        """Handle a message of a coordinator or another region."""
+        if not isinstance(message, HandOffComplete) or self.incoming.is_complete(message):
+            self._perform(self.router.assignments.receive(self.node.now(), sender, message))
+
+    def is_settled(self, youngest: int) -> bool:
+        """Whether rebalancing is finished, and has included all members whose `Member.up_number` is at most ``youngest``."""
+        ended = self.router.forwards or self.router.rejection is not None
+        return ended or not self.node.oldest_host(self.router.role) or self.router.assignments.is_settled(youngest)
+
+    @property
+    def next_wakeup(self) -> float:
+        """The time at which `tick` is due."""
+        router = self.router
+        return min(router.assignments.next_wakeup, router.check_hosts_at, self._moves.next_wakeup, self._retry_at)
+
+    def tick(self, now: float) -> None:
+        """Repeat unacknowledged messages, and check moving shards and held messages."""
+        for shard in self._moves.due(now):
+            if self.entities.is_draining(shard):
+                self._check_drain(now, shard)
+            elif shard in self.entities.preparations:
+                self._check_preparation(now, shard)
+            else:  # all entities have been told to stop
+                self._moves.end(shard)
+        if now >= self.router.check_hosts_at:
+            self.router.check_hosts(now)
+        if now >= self._retry_at:
+            self.members_changed()
+        self._perform(self.router.assignments.tick(now))
+
+    def _check_preparation(self, now: float, shard: int) -> None:
+        """Report ``shard`` as ready to move if its entities have finished their work.
+
+        If they work for too long, a rebalance postpones the move. A leaving node reports the shard as ready anyway.
+        """
+        preparation, moves = self.entities.preparations[shard], self._moves
+        preparation.rules.is_short_of_time = moves.is_short_of_time(now)
+        preparation.check(must_move=self._leaving)
+        if moves.is_work_over(now) or self._cannot_commit:
+            preparation.rules.mode = Mode.READY
+        if preparation.rules.mode is Mode.READY:
+            self._perform(self.router.assignments.on_prepared(now, shard))
+        elif preparation.rules.mode is Mode.SERVING and moves.has_waited(now, shard) and not self._leaving:
+            if moves.is_retry(shard):
+                text = "shard %d of %r stays here, because its entities still work after drain_timeout; it moves later"
+                self.node.cluster_log.info(text, shard, self.shard_type)
+            self._perform(self.router.assignments.postpone_move(now, shard))
+
+    def _check_drain(self, now: float, shard: int) -> None:
+        """Enforce the time limits for the stopping entities of a shard: cancel their work, or postpone the move."""
+        if self._cannot_commit:
+            self.shards.stop_without_store(shard)
+        elif self._moves.must_cancel(now):
+            self.shards.stop_shard(shard, grace=0.0)
+        elif self._moves.is_work_over(now):
+            self.shards.end_work(shard)
+        elif self._moves.has_drained_long(now, shard) and self.shards.is_busy(shard):
+            # The handler of a stop message may ask an entity whose messages this move holds.
+            self._perform(self.router.assignments.postpone_move(now, shard))
+
+    # --- Effects ------------------------------------------------------------------------------------------------------
+
+    def _perform(self, new: Iterable[RegionEffect]) -> None:
+        if self._effects.run(new):
+            self.node.notify()
+
+    def _perform_one(self, effect: RegionEffect) -> None:  # noqa: C901 - one case for each effect
+        entities, shard_type = self.entities, self.shard_type
+        match effect:
+            case SendToNode(uid, message):
+                self.node.send(uid, shard_type, message)
+            case SendFlushMarker(uid, shard, epoch):
+                marker = pack(FlushMarker(shard_type, shard, epoch))
+                self.node.cluster.connections.write(uid, FrameKind.FLUSH_MARKER, marker, f"a flush marker of {shard_type!r}")
+                self._publish_step(shard, "held", epoch)
+            case RouteTo(shard, 0):
+                self.shards.stop_direct_delivery(shard)
+            case RouteTo(shard, uid):
+                self._open_route(shard, uid)
+            case StartShard(shard, epoch, source):
+                self._start_shard(shard, source)
+                if source == MessageSource.RECEIVED:
+                    self._publish_step(shard, "started", epoch)
+            case PrepareShard(shard):
+                self._moves.start_preparation(self.node.now(), shard)
+                self.shards.prepare_shard(shard)
+                self._check_preparation(self.node.now(), shard)
+            case DrainShard(shard):
+                self.node.runtime.publish(HandOffAdvanced, shard_type, shard, "flushed")
+                self._moves.start_drain(self.node.now(), shard)
+                self.shards.drain_shard(shard)
+            case ResumeShard(shard):
+                self._moves.end(shard)
+                self.shards.resume_shard(shard)
+            case SendRemaining(shard, uid, epoch):
+                self._publish_step(shard, "stopped", epoch)
+                entities.outgoing.send(uid, shard, epoch)
+            case ForgetShard(shard, is_handed_off):
+                self.cell.meter.type.moves += is_handed_off
+                self._moves.end(shard)
+                self.shards.abort_shard(shard)
+                for left in entities.outgoing.take_back(shard):
+                    if not is_handed_off:
+                        self.router.repeat_or_lose(left, OutcomeUnknownError(MAY_HAVE_RUN))
+            case RegionRejected(reason):
+                self._reject(reason)
+
+    def _publish_step(self, shard: int, step: str, epoch: Epoch) -> None:
+        """Publish `HandOffAdvanced` for a step of a move, such as "stopped", but only once.
+
+        ``epoch`` identifies the move.
+        """
+        if self._published_steps.get((shard, step)) != epoch:
+            self._published_steps[shard, step] = epoch
+            self.node.runtime.publish(HandOffAdvanced, self.shard_type, shard, step)
+
+    def _open_route(self, shard: int, uid: int) -> None:
+        if uid == self.node.runtime.uid:
+            self.shards.allow_direct_delivery(shard)
+            if self.node.runtime.persistence is not None:
+                self.node.runtime.persistence.search_messages()
+        if self._published_owners[shard] != uid:
+            self._published_owners[shard] = uid
+            self.node.runtime.publish(ShardHomeChanged, self.shard_type, shard, self.node.members.get(uid))
+        self.incoming.take(shard)  # drops messages of a cancelled move: the old owner has kept them
+        self.router.send_held(shard)
+        self.node.routes_changed = True
+
+    def _start_shard(self, shard: int, source: MessageSource) -> None:
+        kept = self.entities.outgoing.take_back(shard)
+        self.shards.claim_shard(shard)
+        if source == MessageSource.RECEIVED:
+            for message in self.incoming.take(shard):
+                self.entities.deliver_accepted(*message)
+        for message in kept:
+            if source == MessageSource.KEPT_HERE:
+                self.entities.deliver_accepted(*message)
+            else:
+                self.router.repeat_or_lose(message, OutcomeUnknownError(MAY_HAVE_RUN))
+
+    def _on_shard_stopped(self, shard: int) -> None:
+        """Tell the state machine that the last entity of a shard has stopped, so that a hand-off can continue."""
+        if shard not in self.entities.preparations:  # else the shard is not draining yet
+            self._moves.stopped(shard)
+        self._perform(self.router.assignments.on_drained(self.node.now(), shard))
+        self.review_hosting()  # the entities of the removed membership may have ended: see `members_changed`
+
+    @property
+    def _may_host(self) -> bool:
+        return self._can_host and not self._leaving and not self.shards.has_lost_store
+
+    @property
+    def _cannot_commit(self) -> bool:
+        return self.entities.has_durable and self.shards.has_lost_store
+
+    def review_hosting(self) -> None:
+        """Tell the coordinator if this node can take shards again, or no longer, for example after it has lost the store."""
+        may_host, assignments = self._may_host, self.router.assignments
+        if may_host == assignments.hosts or (may_host and not self.entities.empty and not self._waits_for_store):
+            return
+        if self.shards.has_lost_store:
+            self.node.cluster_log.warning("the shards of %r move to nodes that reach the store", self.shard_type)
+        elif self._waits_for_store:
+            self.node.cluster_log.info("this node takes shards of %r again", self.shard_type)
+        self._waits_for_store = self.shards.has_lost_store
+        self._perform(assignments.set_hosts(self.node.now(), hosts=may_host))
+
+    # --- Rejection ----------------------------------------------------------------------------------------------------
+
+    def _reject(self, reason: str) -> None:
+        """Refuse all messages, because other nodes have another number of shards or another role. Register again later."""
+        if self.router.rejection is None:
+            shard_type, units = self.shard_type, "workers" if isinstance(self.entities.behavior, Daemons) else "shards"
+            config, reason = (each.replace("shards", units, 1) for each in (describe_config(*self.config), reason))
+            text = "this node cannot host %r with %s: %s; its %s start here when the last of the others has left"
+            self.node.throttled_log.warning(("rejected", shard_type), text, shard_type, config, reason, units)
+            self._refuse_all(ShardCountError(f"{shard_type!r} has {config} on {self.node.runtime.node_id}; {reason}"))
+            self._retry_at = self.node.now() + RETRY_REJECTED
+
+    # --- State --------------------------------------------------------------------------------------------------------
+
+    @property
+    def config(self) -> tuple[int, str]:
+        """The number of shards and the role of the hosts, which must be the same on all nodes."""
+        return self.router.num_shards, self.router.role
+
+    @property
+    def is_unknown(self) -> bool:
+        """Whether the type is unknown: this node has not spawned it, and no coordinator has announced it.
+
+        Such a region only buffers messages.
+        """
+        return self.router.forwards and self.router.assignments.term == (0, 0)
+
+    @property
+    def has_routes(self) -> bool:
+        """Whether this node tracks the owners of the shards. It may do so after the type has ended here."""
+        return not (self.router.has_ended or self.is_unknown) or any(self.router.assignments.routes)
+
+    @property
+    def forgets(self) -> bool:
+        """Whether this node can host the type, but has spawned it without ``remember_entities=True``."""
+        return self._can_host and self.entities.remembering is None
+
+    def problem(self, num_shards: int) -> Exception | None:
+        """The error with which to refuse a received message; None to accept it.
+
+        ``num_shards`` is the sender's number of shards for the type, which must match the one here.
+        """
+        router = self.router
+        if num_shards != router.num_shards and not self.is_unknown:
+            here = f"{router.shard_type!r} has {router.num_shards} shards on {self.node.runtime.node_id}"
+            return ShardCountError(f"{here}, and {num_shards} at the sender")
+        return router.rejection
+
+    def state(self) -> RegionState:
+        """The ids of the entities on this node, by shard."""
+        owned = sorted(self.router.assignments.owned)
+        return RegionState(self.shard_type, {shard: self.shards.ids(shard) for shard in owned})
+
+    # --- The end of the type on this node -----------------------------------------------------------------------------
+
+    def stop_hosting(self, *, work_for: float, cancel_after: float) -> None:
+        """Start to move all shards to other nodes, and take no new ones.
+
+        Entities get ``work_for`` seconds for their open work. Handlers are cancelled after ``cancel_after`` seconds.
+        """
+        now, self._leaving = self.node.now(), True
+        self._moves.leave(now, work_for, cancel_after)
+        self._perform(self.router.assignments.set_hosts(now, hosts=False))
+
+    @property
+    def must_hand_off(self) -> bool:
+        """Whether this node still has, or may get, shards or messages that another member can take."""
+        router, assignments = self.router, self.router.assignments
+        is_alone = not assignments.me or self.node.is_only_host(router.role) or assignments.has_no_hosts
+        if self.router.has_ended or router.rejection is not None or is_alone:
+            return False
+        return router.held.count > 0 or (self._can_host and not assignments.can_leave)
+
+    def close(self) -> None:
+        """End the type on this node: report it to the coordinator, and refuse held and later messages."""
+        if not self.router.has_ended:
+            self.router.has_ended = True
+            self._perform(self.router.assignments.close(self.node.now()))
+            self._refuse_all(ActorStoppedError(f"{self.shard_type} is stopping on {self.node.runtime.node_id}"))
+
+    def on_end(self) -> None:
+        """Close the region, and wake the tasks and watches that wait for it. Called when the region's actor has ended."""
+        self.close()
+        self.node.routes_changed = True
+        self.node.notify()
+        self.entities.bind_watches()
+        if self.entities.remembering is not None:
+            self.entities.remembering.close()
+
+    def _refuse_all(self, error: AskError | ShardCountError) -> None:
+        """Refuse all messages with an error, and stop the entities."""
+        self.router.rejection = error
+        self.shards.stop_entities(str(error))
+        self.router.lose_held(error)
+        self._lose_remaining(error)
+
+    def _lose_remaining(self, error: Exception) -> None:
+        """Fail the unhandled messages of leaving shards with ``error``, except asks that can be repeated.
+
+        A message that was already forwarded fails with `OutcomeUnknownError`, because the new owner may handle it.
+        """
+        for message, was_sent in self.entities.outgoing.take_all():
+            self.router.repeat_or_lose(message, OutcomeUnknownError(FORWARDED) if was_sent else error)
+
+    def node_left(self, reason: str) -> None:
+        """Stop the entities and refuse all messages, because this node has left the cluster for good."""
+        self._refuse_all(ActorStoppedError(reason))
+        self._can_host = False
+        self._forget_members()
+
+    def node_downed(self) -> None:
+        """Stop the entities immediately and forget the shards, because this node was removed. It will join again."""
+        reason = f"{self.node.runtime.node_id} is no member of the cluster any more"
+        self.shards.stop_entities(reason, immediately=True)
+        self._lose_remaining(ActorStoppedError(reason))
+        self._forget_members()
+
+    def _forget_members(self) -> None:
+        for shard in range(self.router.num_shards):
+            self.shards.release_remembered_ids(shard)
+        self.router.assignments = RegionAssignments(0, self.router.num_shards, hosts=False)
+        self._moves, self._waits_for_store = MoveSchedule(self.node.settings), False
+        self.incoming = IncomingHandOff()
+        self._retry_at = math.inf
+
+
+async def wait_shards_moved(node: NodeContext, regions: Sequence[Region], until: float) -> None:
+    """Wait until ``regions`` have no shards or messages left that another member can take.
+
+    It returns at the time ``until``, on the loop's clock, at the latest.
+    """
+    await node.wait_until(lambda: not any(region.must_hand_off for region in regions), until)

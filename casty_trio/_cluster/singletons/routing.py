@@ -1,0 +1,303 @@
+"""Sends the messages for a singleton to its actor, on any node, or holds them while the actor moves."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from casty_trio._actors.hosting.expected_instance import ExpectedInstance
+from casty_trio._actors.hosting.hosted_actor import HostedActor
+from casty_trio._actors.local_refs import LocalRef
+from casty_trio._actors.refs import AdaptedMessage, ReplySlot, WatchableRef
+from casty_trio._actors.service_nursery import ServiceNursery
+from casty_trio._base.event_loop import current_time
+from casty_trio._cluster.membership.service import ClusterService
+from casty_trio._cluster.sharding.held_messages import ShardMessageBuffer, fail_if_not_joined, mailbox_item
+from casty_trio._cluster.singletons.placement import SingletonPhase, SingletonState
+from casty_trio._wire.serialization.encoded_message import EncodedMessage
+from casty_trio._wire.transport import messages as wire
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio.errors import (
+    ActorStoppedError,
+    AskError,
+    DecodeError,
+    LinkClosedError,
+    LinkFullError,
+    MailboxFullError,
+    WaitedFor,
+)
+
+REMAINING: Final = "left"
+"""The last part of the path to which a singleton's old host sends its unhandled messages. It is part of the protocol."""
+
+NO_HOST: Final[tuple[WaitedFor, str]] = "host", "the message waited for a node that runs the singleton"
+
+
+class SingletonRouter:
+    """Routes the messages of this node for one singleton, and keeps their order across moves.
+
+    Parameters:
+        cluster: the members, and the connections to them.
+        nursery: runs the task that waits for room on a connection.
+        ref: the ref of the singleton.
+        state: returns the state machine, which is replaced when this node joins again.
+        on_room: called when a full connection has room again.
+
+    Attributes:
+        actor: the last actor that has started on this node, even if it has ended.
+        host: the uid of the node that gets the messages; 0 while they are held.
+    """
+
+    def __init__(
+        self,
+        cluster: ClusterService,
+        nursery: ServiceNursery,
+        ref: LocalRef[Any],
+        state: Callable[[], SingletonState],
+        on_room: Callable[[], None],
+    ) -> None:
+        self._cluster = cluster
+        self._runtime = cluster.runtime
+        self._node = cluster.node
+        self._nursery = nursery
+        self._ref = ref
+        self._path = ref.cell.path
+        self._state = state
+        self._on_room = on_room
+        self.actor: HostedActor | None = None
+        self._expected: ExpectedInstance | None = None  # a watch that waits for the actor
+
+        self.host: int = 0
+        self._refusal: str | None = None  # the reason for which all messages are dead letters, if they are
+        self._remaining = self._new_buffer(0)  # the messages that an actor has left, without a limit
+        self._held = self._new_buffer(self._runtime.all_settings.singletons.buffer)  # those that were sent since
+        self._waits_for_room = False  # whether a connection has no room for the next message of a buffer
+
+    def _new_buffer(self, capacity: int) -> ShardMessageBuffer:
+        """Create a buffer for held messages. A singleton has no shards, so all its messages use shard 0."""
+        return ShardMessageBuffer(
+            capacity, current_time, lambda each, reason: self._refuse(*each[1:], reason), {}, lambda shard: NO_HOST
+        )
+
+    # --- Messages -----------------------------------------------------------------------------------------------------
+
+    @property
+    def _is_routed(self) -> bool:
+        """Whether messages go to the singleton's host immediately: the host is known, and no messages are buffered."""
+        return self.host != 0 and not self._remaining.count and not self._held.count
+
+    @property
+    def _direct_target(self) -> LocalRef[Any] | None:
+        """The ref of the singleton's actor if it runs on this node, and no earlier messages are buffered; otherwise None."""
+        is_here = self._is_routed and self.host == self._runtime.uid
+        return self.actor.cell.ref if self.actor is not None and is_here else None
+
+    def deliver(self, message: object, slot: ReplySlot | None) -> None:
+        """Send a message of this node to the actor, or hold it.
+
+        Raises:
+            EncodeError: the actor is on another node, and the message cannot be encoded.
+        """
+        instance = self.actor
+        if slot is not None and instance is not None:  # even if the actor moves: the next one waits for its end
+            instance.cell.ref.refuse_circular_ask()
+        self._runtime.check_thread()
+        message = self._node.check.copy(message)
+        target = self._direct_target
+        if target is None and slot is None and instance is not None and instance.work.includes_caller:
+            target = instance.cell.ref  # the actor waits for the result of this task before it moves
+        if target is not None:
+            target.deliver(message, slot)
+        elif not self._is_routed:
+            self._hold(message, slot)
+        elif unsent := self._write(self.host, self._path, message, slot):
+            self._hold(message, slot)
+            self._continue_later(self.host, unsent)
+
+    async def send(self, message: object) -> None:
+        """Like `deliver`, but wait for room in the buffer of this node, or in the mailbox of an actor on this node."""
+        self._runtime.check_thread()
+        if not self._takes_messages:
+            await self._held.wait_for_room(lambda: self._takes_messages)
+        target = self._direct_target
+        if target is not None:
+            await target.send(self._node.check.copy(message))
+        else:
+            self.deliver(message, None)
+
+    def keep(self, message: object, slot: ReplySlot | None) -> None:
+        """Keep a message that the singleton's stopped actor has not handled. The next actor gets it before newer ones."""
+        if self._refusal is not None:
+            self._refuse(message, slot, self._refusal)
+        elif type(message) is AdaptedMessage:  # only the actor that has created the adapter can use it
+            self._refuse(message.message, slot, "it came through an adapter, and has moved")
+        else:
+            self._remaining.put(0, ("", message, slot))
+            self.send_held()
+
+    def find_host(self) -> None:
+        """Update `host` from the state machine. It becomes 0, so that messages are held, if the host's process has ended."""
+        host = self._state().host
+        peer = self._cluster.connections.peer_of(host)
+        is_gone = host not in self._cluster.by_uid or (peer is not None and peer.is_gone(host))
+        self.host = 0 if is_gone or self._refusal is not None else host
+
+    def take_back(self, uid: int, encoded: EncodedMessage, slot: ReplySlot | None) -> None:
+        """Queue a message for the next host, ahead of newer ones. It was still unsent when the host ``uid`` was removed."""
+        if self.host == uid:
+            self.host = 0
+        try:
+            self.keep(encoded.decode(), slot)
+        except DecodeError as error:
+            self._refuse(encoded, slot, str(error))
+
+    def _refuse(
+        self, message: object, slot: ReplySlot | None, reason: str, error: type[AskError] = ActorStoppedError
+    ) -> None:
+        if slot is not None:
+            slot.fail(error(reason))
+        self._runtime.dead_letter(message, self._ref, reason)
+
+    def refuse_all(self, reason: str) -> None:
+        """Refuse the held messages, and all later ones."""
+        self._refusal, self.host = reason, 0
+        for _, message, slot in (*self._remaining.take(0), *self._held.take(0)):
+            self._refuse(message, slot, reason)
+
+    # --- Held messages ------------------------------------------------------------------------------------------------
+
+    @property
+    def waits_since(self) -> float:
+        """The time since when the oldest message is held; infinity if there is none."""
+        return min(self._remaining.waits_since, self._held.waits_since)
+
+    @property
+    def _takes_messages(self) -> bool:
+        """Whether `send` can continue even if the buffer is full. It can in three cases:
+
+        - Messages go straight to the host.
+        - All messages are refused.
+        - The actor is stopping on this node.
+        """
+        # A stopping actor may send to itself, and must not wait for its own end.
+        return self._state().phase is SingletonPhase.STOPPING or self._is_routed or self._refusal is not None
+
+    def _hold(self, message: object, slot: ReplySlot | None) -> None:
+        """Hold a message until the host can get it, if there is room."""
+        if fail_if_not_joined(self._cluster, ("", message, slot)):
+            return
+        if self._refusal is not None:
+            self._refuse(message, slot, self._refusal)
+        elif self._takes_messages or self._held.has_room:
+            self._held.put(0, ("", message, slot))
+        else:
+            reason = f"{self._held.count} messages wait for {self._ref.cell.name}: there is no room"
+            self._refuse(message, slot, reason, MailboxFullError)
+
+    def fail_asks_if_not_joined(self) -> None:
+        """Fail the held asks with `NotJoinedError` if this node cannot join a cluster."""
+        for message in (*self._remaining.messages(), *self._held.messages()):
+            fail_if_not_joined(self._cluster, message)
+
+    def discard_ended_asks(self) -> None:
+        self._remaining.discard_ended_asks()
+        self._held.discard_ended_asks()
+
+    def is_holding(self) -> bool:
+        """Whether any messages wait here. Asks that have ended are discarded."""
+        self.discard_ended_asks()
+        return self._remaining.count + self._held.count > 0
+
+    def send_held(self) -> None:
+        """Send the held messages to the host, in order. If there is no room on the connection, the rest waits."""
+        if self.host and self._send_all(self.host, self._path, self._remaining):
+            self._send_all(self.host, self._path, self._held)
+
+    def send_remaining(self, successor: int) -> bool:
+        """Forward all buffered messages to the next host, whose uid is ``successor``.
+
+        If ``successor`` is 0, the messages stay on this node. Returns False if some have to wait because the connection is
+        full.
+        """
+        for message in self._held.take(0):  # all earlier messages of other nodes have arrived
+            self._remaining.put(0, message)
+        return not successor or self._send_all(successor, f"{self._path}/{REMAINING}", self._remaining)
+
+    def _send_all(self, uid: int, path: str, buffer: ShardMessageBuffer) -> bool:
+        """Send the messages of a buffer to an actor. Returns False if some have to wait for room on a connection."""
+        if not self._waits_for_room:
+            unsent = buffer.send_all(0, lambda message: self._write(uid, path, message[1], message[2]))
+            if unsent:
+                self._continue_later(uid, unsent)
+        return not self._waits_for_room
+
+    def _write(self, uid: int, path: str, message: object, slot: ReplySlot | None) -> bytes:
+        """Send a message to the actor at ``path`` on the node ``uid``, which may be this one.
+
+        Returns the encoded frame if the connection is full, so that the caller can wait for room; otherwise empty bytes.
+
+        Raises:
+            EncodeError: the message cannot be encoded.
+        """
+        if uid == self._runtime.uid and self.actor is not None:
+            self.actor.cell.ref.accept(mailbox_item(message, slot))
+            return b""
+        peer = self._cluster.connections.peer_of(uid)
+        if peer is None:
+            self._refuse(message, slot, "its node is no member any more")
+            return b""
+        number, budget, name, body = peer.encode_with_ask(message, slot)
+        frame = wire.pack_actor(number, budget, (path, 0), name, body, uid)
+        if slot is not None and slot.watched:
+            frame = wire.with_fields(FrameKind.ACTOR, frame, watch=True)
+        try:
+            peer.write(FrameKind.ACTOR, frame, uid, number)
+        except LinkFullError:
+            return frame
+        except LinkClosedError as error:
+            self._refuse(message, slot, str(error))
+        return b""
+
+    def _continue_later(self, uid: int, unsent: bytes) -> None:
+        self._waits_for_room = True
+        self._nursery.start_soon(partial(self._wait_for_room, uid, unsent), "held messages")
+
+    async def _wait_for_room(self, uid: int, unsent: bytes) -> None:
+        """Wait until the connection has room for the frame ``unsent``, and then resume sending held messages."""
+        peer = self._cluster.connections.peer_of(uid)
+        if peer is not None:
+            await peer.wait_for_room(FrameKind.ACTOR, unsent, uid)
+        self._waits_for_room = False
+        self._on_room()
+
+    # --- Watches ------------------------------------------------------------------------------------------------------
+
+    def instance(self) -> WatchableRef[Any]:
+        """A ref for watching the singleton's current actor, on this or another node.
+
+        While the host is unknown, it is a placeholder that attaches to the next actor.
+        """
+        if self._expected is None:
+            instance = self._running_instance()
+            if instance is not None:
+                return instance
+            self._expected = ExpectedInstance(self._runtime, self._path)
+        return self._expected
+
+    def _running_instance(self) -> WatchableRef[Any] | None:
+        instance = self.actor
+        if instance is not None and (not instance.cell.ended or self.host == self._runtime.uid):
+            ref: WatchableRef[Any] = instance.cell.ref
+            return ref
+        if self._refusal is not None:
+            return ExpectedInstance(self._runtime, self._path, [])
+        return self._cluster.connections.ref_at(self.host, self._path) if self._is_routed else None
+
+    def bind_watch(self) -> None:
+        """Attach the watch that waits for the singleton's actor, if the actor runs now."""
+        if self._expected is not None:
+            instance = self._running_instance()
+            if instance is not None:
+                expected, self._expected = self._expected, None
+                expected.found([instance])

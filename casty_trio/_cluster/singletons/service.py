@@ -1,0 +1,160 @@
+"""Spawns the singletons of a node, and passes frames and changes of the members to their `SingletonManager`s."""
+
+from __future__ import annotations
+
+from contextlib import AbstractAsyncContextManager
+from typing import Any, cast
+
+import anyio
+
+from casty_trio._actors.behaviors.behavior import Behaviors, Singleton, check_initial_behavior, collect_wrappers
+from casty_trio._actors.service_nursery import ServiceNursery
+from casty_trio._base.event_loop import current_time, open_nursery
+from casty_trio._base.interfaces.context import Mailbox
+from casty_trio._base.interfaces.lease import check_ttl
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._base.validation import check_instance
+from casty_trio._cluster.membership.service import ClusterService
+from casty_trio._cluster.membership.split_brain_strategies import removal_margin
+from casty_trio._cluster.remote.connection import PeerConnection
+from casty_trio._cluster.remote.peers import Peer
+from casty_trio._cluster.singletons.lease import LEASE_MARGIN
+from casty_trio._cluster.singletons.placement import SingletonMessage, reply_without_singleton, unpack
+from casty_trio._cluster.singletons.routing import REMAINING
+from casty_trio._cluster.singletons.singleton import SingletonManager, SingletonParentPolicy, SingletonRef
+from casty_trio._wire.serialization import refs
+from casty_trio._wire.transport import messages as wire
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._wire.transport.message_buffer import BufferedMessage
+from casty_trio.errors import UsageError
+
+
+class SingletonService:
+    """The singletons that one node has spawned, whether it hosts them or only sends messages to them.
+
+    Attributes:
+        cluster: the membership of the node.
+        nursery: runs the tasks of all singletons, such as the renewal of their leases.
+    """
+
+    def __init__(self, cluster: ClusterService) -> None:
+        self.nursery: ServiceNursery = ServiceNursery(cluster.runtime.name)
+        self.cluster: ClusterService = cluster
+        self._managers: dict[str, SingletonManager] = {}
+        cluster.hosts.append(self)
+        cluster.node.handlers[FrameKind.SINGLETON] = self._on_frame
+
+    def open(self) -> AbstractAsyncContextManager[None]:
+        """Run the tasks of the singletons."""
+        return self.nursery.open()
+
+    def spawn(
+        self, singleton: Singleton[Any], name: str | None, mailbox: Mailbox | None, *, needs_store: bool = False
+    ) -> ActorRef[Any]:
+        if name is None:
+            raise UsageError("a singleton needs a name: the other nodes spawn it under the same")
+        # Check now what the actor needs: it may start much later, when an error would end the node.
+        check_initial_behavior(collect_wrappers(singleton.behavior)[0])
+        check_instance("mailbox", mailbox, Mailbox)
+        if singleton.lease is not None:
+            min_ttl = self.cluster.runtime.all_settings.singletons.lease_lost_after + LEASE_MARGIN
+            reason = f"its previous holder may run the actor for lease_lost_after + {LEASE_MARGIN:g} s"
+            check_ttl(repr(name), singleton.lease, min_ttl, reason)
+        self.cluster.node.codec.register_handled(singleton.message_types, f"the behaviour of {name!r}")
+        cell = self.cluster.runtime.spawn_cell(
+            Behaviors.ignore(), name, policy=SingletonParentPolicy(), new_ref=SingletonRef
+        )
+        manager = self._managers[name] = SingletonManager(
+            self.cluster, self.nursery, cell, singleton, mailbox, send=self.send, on_ended=self.forget
+        )
+        if needs_store:
+            manager.require_store()
+        if not self.cluster.gossip.ended:  # else the members are those of a cluster that this node has left
+            self._update_members(manager)
+        return cell.ref
+
+    def resolve_singleton(self, path: str) -> ActorRef[Any] | None:
+        ref = self.cluster.runtime.lookup(path)
+        return cast("ActorRef[Any]", ref) if type(ref) is SingletonRef else None
+
+    def write_ref(self, ref: ActorRef[Any]) -> tuple[int, bytes] | None:
+        return refs.pack_singleton(ref.address) if type(ref) is SingletonRef else None
+
+    def forget(self, manager: SingletonManager) -> None:
+        if self._managers.get(manager.name) is manager:  # else the singleton was spawned again
+            del self._managers[manager.name]
+
+    # --- Members ------------------------------------------------------------------------------------------------------
+
+    def cluster_changed(self) -> None:
+        for manager in list(self._managers.values()):
+            self._update_members(manager)
+            if self.cluster.join_problem:
+                manager.router.fail_asks_if_not_joined()
+
+    def _update_members(self, manager: SingletonManager) -> None:
+        state, settings = self.cluster.state, self.cluster.runtime.all_settings.cluster
+        unreachable = [member.uid for member in state.unreachable]
+        manager.set_members(state.members, unreachable, removal_margin(settings, len(state.members)))
+
+    def node_downed(self) -> None:
+        for manager in self._managers.values():
+            manager.node_removed()
+
+    def node_left(self) -> None:
+        for manager in self._managers.values():
+            manager.node_removed(f"{self.cluster.runtime.node_id} has left the cluster")
+
+    @property
+    def hosts_nothing(self) -> bool:
+        return all(manager.is_empty for manager in self._managers.values())
+
+    async def hand_over(self) -> None:
+        async with open_nursery() as nursery:
+            for manager in self._managers.values():
+                nursery.start_soon(manager.hand_over)
+
+    async def release_leases(self) -> None:
+        """Release the leases of all singletons at shutdown, even if cancelled. Otherwise, the next hosts would wait."""
+        timeout = self.cluster.runtime.all_settings.singletons.lease_timeout
+        # Shielded, because the next host would otherwise wait until the lease expires. The deadline limits the delay.
+        with anyio.CancelScope(shield=True, deadline=current_time() + timeout):
+            async with open_nursery() as nursery:
+                for manager in self._managers.values():
+                    nursery.start_soon(manager.release_lease)
+
+    # --- Other nodes --------------------------------------------------------------------------------------------------
+
+    def send(self, uid: int, message: SingletonMessage) -> None:
+        """Send a message to another node, behind all earlier ones. Without a connection it is lost, and repeated later."""
+        self.cluster.connections.write(
+            uid, FrameKind.SINGLETON, wire.pack(message), "a message about a singleton", reserved=True
+        )
+
+    def take_back(self, peer: Peer, lost: list[BufferedMessage]) -> list[BufferedMessage]:
+        """Route again the messages for singletons that were still queued for ``peer`` when that node was removed.
+
+        ``lost`` has all unsent messages for ``peer``. Returns the rest of ``lost``, which the caller has to handle.
+        """
+        for each in self._managers.values():
+            each.router.find_host()
+        rest = list[BufferedMessage]()
+        for unsent in lost:
+            frame = wire.unpack(wire.ActorFrame, unsent.body) if unsent.kind == FrameKind.ACTOR else None
+            path = frame.path.removeprefix("/").removesuffix(f"/{REMAINING}") if frame is not None else ""
+            manager = self._managers.get(path)
+            read = self.cluster.node.refs.read_back(peer, frame) if frame is not None and manager is not None else None
+            if manager is None or read is None:
+                rest.append(unsent)
+            else:
+                manager.router.take_back(unsent.uid, *read)
+        return rest
+
+    def _on_frame(self, connection: PeerConnection, body: memoryview) -> None:
+        message, sender = unpack(body), connection.link.peer.uid
+        manager = self._managers.get(message.name)
+        if manager is not None:
+            manager.receive(sender, message)
+        else:
+            for reply in reply_without_singleton(self.cluster.runtime.uid, self.cluster.members, sender, message):
+                self.send(reply.uid, reply.message)

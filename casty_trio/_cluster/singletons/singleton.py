@@ -1,0 +1,532 @@
+"""Singletons on one cluster node: what `spawn` creates for `Behaviors.singleton`.
+
+Every node that spawns a singleton has a parent actor under the name of the singleton. The ref of the parent passes
+messages to the `SingletonRouter`. The router sends them to the actor, on any node, or holds them while the actor moves.
+
+The parent has these children:
+
+- `SingletonInstance` is the actor. Only the host has it.
+- The actor of a `RemainingMessagesRef`, on every node, receives the messages that the actor has left on another node
+  when it moved. They go ahead of the messages that are held on this node.
+
+`SingletonState` decides which node runs the actor. `SingletonManager` passes in events, and does what its phase requires.
+`LeaseHolder` holds the lease that a singleton may need.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Iterable
+from contextvars import copy_context
+from functools import partial
+from typing import Any, ClassVar, Final, TypeVar, cast
+
+import anyio
+from anyio.lowlevel import checkpoint
+
+from casty_trio._actors.actor_task import running_task
+from casty_trio._actors.behaviors.behavior import Behaviors, Singleton
+from casty_trio._actors.cell import ActorCell
+from casty_trio._actors.context import Context, new_cell
+from casty_trio._actors.hosting.hosted_actor import HostedActor
+from casty_trio._actors.local_refs import LocalRef
+from casty_trio._actors.metrics.statistics import ActorKind
+from casty_trio._actors.policy import ActorPolicy
+from casty_trio._actors.refs import LastingRef, ReplySlot, WatchableRef, bound_to
+from casty_trio._actors.service_nursery import ServiceNursery
+from casty_trio._actors.supervision.signals import RestartOrder
+from casty_trio._base.deadlines import ScheduledCall
+from casty_trio._base.event_loop import current_time
+from casty_trio._base.interfaces.context import Behavior, Mailbox
+from casty_trio._base.interfaces.member import Member
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._cluster.membership.service import ClusterService
+from casty_trio._cluster.sharding.held_messages import content_of
+from casty_trio._cluster.singletons.lease import LeaseHolder
+from casty_trio._cluster.singletons.placement import (
+    SendToMember,
+    SingletonMessage,
+    SingletonPhase,
+    SingletonState,
+)
+from casty_trio._cluster.singletons.routing import REMAINING, SingletonRouter
+from casty_trio.errors import (
+    AskError,
+    UsageError,
+)
+
+FORWARD_TIMEOUT: Final = 10.0
+"""Seconds for which a leaving node waits for another host to take the messages that it holds."""
+
+RELOAD_DELAY: Final = 1.0
+"""Seconds after a failed commit until a durable singleton restarts from its stored state.
+
+The delay keeps two clusters with the same store from taking the state from each other in a tight loop.
+"""
+
+
+WARN_AFTER: Final = 5.0
+"""Seconds for which messages wait for the singleton's host before a warning is logged."""
+
+M = TypeVar("M", contravariant=True)
+
+
+# --- Refs and actors --------------------------------------------------------------------------------------------------
+
+
+class SingletonRef(LocalRef[M], LastingRef[M]):
+    """The ref that `spawn` returns for a singleton. It reaches the actor on any node, also after it has moved."""
+
+    __slots__ = ("manager",)
+    forwards_messages: ClassVar[bool] = True
+    manager: SingletonManager
+
+    @property
+    def max_bytes(self) -> float:
+        return self.manager.max_bytes
+
+    def instance(self) -> WatchableRef[Any]:
+        return self.manager.router.instance()
+
+    def subscriber(self) -> ActorRef[Any]:
+        """The ref that receives the messages when the singleton is subscribed to something.
+
+        If the actor runs on this node, the result reaches only its current incarnation. Otherwise, it is this ref.
+        """
+        instance = self.instance()
+        return bound_to(instance) if isinstance(instance, LocalRef) else self
+
+    def registered(self) -> ActorRef[Any]:
+        if not self.manager.runs_current_task:
+            raise UsageError(f"{self.path} is a singleton, which may move: subscribe or register ctx.self in its setup")
+        return self.instance()
+
+    def _tell_now(self, message: M) -> None:
+        self.deliver(message, None)
+
+    def deliver(self, message: M, slot: ReplySlot | None) -> None:
+        self.manager.router.deliver(message, slot)
+
+    async def send(self, message: M) -> None:
+        await checkpoint()
+        await self.manager.router.send(self._traced(message))
+
+
+class SingletonParentPolicy(ActorPolicy):
+    """The life-cycle hooks of a singleton's parent actor. Before the parent ends, they move the singleton away.
+
+    Every node that has spawned the singleton has such a parent. It handles no messages.
+    """
+
+    __slots__ = ("manager",)
+    type_kind: ClassVar[ActorKind] = "singleton"
+    manager: SingletonManager
+
+    async def before_close(self, failure: Exception | None) -> None:
+        self.manager.retire()
+        with self.manager.cell.supervision.open_scope():  # a second stop may move its deadline
+            await self.manager.wait_released()
+
+    def on_ended(self) -> None:
+        self.manager.on_parent_ended()
+
+
+class RemainingMessagesRef(SingletonRef[M]):
+    """The ref to which the previous host of a singleton forwards unhandled messages. They go ahead of newer ones."""
+
+    __slots__ = ()
+
+    def deliver(self, message: M, slot: ReplySlot | None) -> None:
+        self.manager.router.keep(message, slot)
+
+
+class SingletonContext(Context[Any]):
+    """The context of the singleton's handler. `self` is the ref that stays valid when the actor moves."""
+
+    __slots__ = ("_lasting_ref",)
+
+    def __init__(self, lasting_ref: ActorRef[Any], cell: ActorCell[Any]) -> None:
+        super().__init__(cell)
+        self._lasting_ref = lasting_ref
+
+    @property
+    def self(self) -> ActorRef[Any]:
+        return self._lasting_ref
+
+
+class SingletonInstanceRef(LocalRef[M]):
+    """The ref to one incarnation of a singleton. Messages that arrive after it has moved go to the next one."""
+
+    __slots__ = ()
+
+    def drop(self, item: object, reason: str, error: type[AskError]) -> None:
+        instance = cast("SingletonInstance", self.cell.policy)
+        if self.cell.ended and instance.keeps_messages:  # the sender has found this actor before it ended
+            instance.manager.router.keep(*content_of(item))
+        else:
+            super().drop(item, reason, error)
+
+
+class SingletonInstance(HostedActor):
+    """The actor of a singleton.
+
+    Attributes:
+        keeps_messages: whether unhandled messages go to the next actor, instead of becoming dead letters.
+    """
+
+    __slots__ = ("keeps_messages", "manager", "ref")
+
+    def __init__(self, manager: SingletonManager, behavior: Behavior[Any], mailbox: Mailbox | None) -> None:
+        parent = manager.cell
+        self.manager: SingletonManager = manager
+        self.keeps_messages: bool = False
+        cell = new_cell(
+            parent.runtime,
+            parent.ensure_children(),
+            "instance",
+            behavior,
+            mailbox,
+            policy=self,
+            new_ref=SingletonInstanceRef,
+            new_context=partial(SingletonContext, parent.ref),
+        )
+        self.ref: LocalRef[Any] = cell.ref
+        super().__init__(cell, manager)
+
+    def load(self, load_state: Callable[[], Awaitable[Behavior[Any]]]) -> Awaitable[Behavior[Any]]:
+        self.manager.require_store()
+        return load_state()
+
+    def recovers_lost_changes(self, error: AskError) -> bool:
+        """Restart the actor from its stored state after a failed commit. Always returns True: the actor need not stop."""
+        # A stopped entity would start again with its next message, but a singleton would not.
+        self.cell.signal(RestartOrder(error, RELOAD_DELAY))
+        return True
+
+    def takes_over(self, item: object, failure: Exception | None) -> bool:
+        if not self.keeps_messages:
+            return False
+        self.cell.mailbox.release(item)
+        self.cell.mailbox.sent -= 1  # the next actor counts the message
+        self.manager.router.keep(*content_of(item))
+        return True
+
+    def on_ended(self) -> None:
+        super().on_ended()
+        self.manager.on_actor_ended()
+
+
+async def stop_in_steps(instance: SingletonInstance, patience: float) -> None:
+    """Enforce the time limits for a singleton's actor that was asked to stop.
+
+    1. The actor has ``patience`` seconds to handle its queued messages.
+    2. After that, it skips the rest of the queue. It still handles the current message and the stop message, if any.
+    3. A handler that does not return within the grace period is cancelled.
+
+    Parameters:
+        instance: the actor.
+        patience: the seconds for the queued messages.
+    """
+    with anyio.move_on_after(patience):
+        await instance.ref.wait_stopped()
+    instance.hurry_stop()
+    with anyio.move_on_after(instance.cell.runtime.settings.grace):
+        await instance.ref.wait_stopped()
+    if not instance.cell.has_to_stop:
+        instance.cell.stop(0.0)  # the current message has had the grace period already
+
+
+# --- One singleton on this node ---------------------------------------------------------------------------------------
+
+
+class SingletonManager:
+    """Starts and stops the actor of one singleton on this node, as its `SingletonState` and its lease require.
+
+    It also tells the actor whether it may run (`MembershipStatusView`).
+
+    Parameters:
+        cluster: the membership of this node.
+        nursery: runs the tasks that renew the lease and limit a stop.
+        cell: the parent of the actor.
+        behavior: the spawned behaviour.
+        mailbox: the mailbox of the actor.
+        send: sends a control message to the node with a uid.
+        on_ended: called when the singleton was stopped on this node, and its lease is released.
+
+    Attributes:
+        name: the name of the singleton.
+        max_bytes: the memory limit of the mailbox.
+        router: sends messages to the actor, or holds them.
+    """
+
+    def __init__(
+        self,
+        cluster: ClusterService,
+        nursery: ServiceNursery,
+        cell: ActorCell[Any],
+        behavior: Singleton[Any],
+        mailbox: Mailbox | None,
+        *,
+        send: Callable[[int, SingletonMessage], None],
+        on_ended: Callable[[SingletonManager], None],
+    ) -> None:
+        self.cell: ActorCell[Any] = cell
+        self.name: str = cell.name
+        self._behavior = behavior
+        self._mailbox = mailbox
+        self.max_bytes: float = math.inf if mailbox is None else mailbox.max_bytes or math.inf
+        self._nursery = nursery
+        self._send = send
+        self._on_ended = on_ended
+        self.cluster: ClusterService = cluster
+        self._runtime = cluster.runtime
+        self._node = cluster.node
+        self._state = self._new_state()
+        self._alarm = ScheduledCall(math.inf, self._on_alarm)
+        self._changed = anyio.Event()
+        self._needs_store = False
+
+        self._instance: SingletonInstance | None = None
+        self._lease: LeaseHolder | None = None
+        self.router: SingletonRouter = SingletonRouter(cluster, nursery, cell.ref, lambda: self._state, self.update)
+
+        children = cell.ensure_children()
+        children.context = copy_context()  # of the code that spawns the singleton, whenever the actor starts
+        remaining = new_cell(self._runtime, children, REMAINING, Behaviors.ignore(), new_ref=RemainingMessagesRef)
+        cell.ref.manager = remaining.ref.manager = cast("SingletonParentPolicy", cell.policy).manager = self
+        children.add(remaining)
+
+    def _new_state(self) -> SingletonState:
+        number = self._runtime.next_incarnation() << 20
+        retry = self._runtime.all_settings.singletons.retry
+        return SingletonState(self.name, self._runtime.uid, self._behavior.role, retry, number)
+
+    @property
+    def runs_current_task(self) -> bool:
+        """Whether the calling code runs in the singleton's actor, or in one of its tasks or children."""
+        return (task := running_task()) is not None and self.cell.ensure_children().does_open_work(task)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the actor does not run on this node."""
+        return self._instance is None or self._instance.cell.ended
+
+    # --- Events -------------------------------------------------------------------------------------------------------
+
+    def on_parent_ended(self) -> None:
+        """Refuse all messages and give up hosting, after the singleton was stopped on this node."""
+        self.router.refuse_all(f"{self.name} was stopped on {self._runtime.node_id}")
+        # Forget the claims that wait for a reply, and never reply to them later: the singleton may be spawned here again.
+        self._state = self._new_state()
+        self.retire()
+        self._end_if_unused()
+
+    def _end_if_unused(self) -> None:
+        """Remove this manager from the service, once the singleton was stopped here and its lease is released."""
+        if self.cell.ended and self._lease is None:
+            self._alarm.close()
+            self._on_ended(self)
+
+    def retire(self) -> None:
+        """Give up hosting for good. If the actor runs on this node, it moves to another one."""
+        self._perform(self._state.retire(current_time()))
+
+    @property
+    def _is_released(self) -> bool:
+        return self._state.phase in (SingletonPhase.IDLE, SingletonPhase.CLAIMING)
+
+    async def wait_released(self) -> None:
+        """Wait until this node does not host the singleton, and its successor has the remaining messages."""
+        while not self._is_released:
+            await self._changed.wait()
+
+    async def hand_over(self) -> None:
+        """The node leaves: stop the actor, release the lease, and wait until the next host has its messages."""
+        self.retire()
+        while not self.is_empty:
+            await self._changed.wait()
+        with anyio.move_on_after(FORWARD_TIMEOUT):
+            while not self._is_released or self._lease is not None or (self._state.has_others and self.router.is_holding()):
+                await self._changed.wait()
+
+    def set_members(self, members: Iterable[Member], unreachable: Iterable[int], margin: float) -> None:
+        """Pass the current members to the state machine. If this node has joined again, it gets a new state machine.
+
+        ``unreachable`` has uids. ``margin`` is the seconds for which a member that has left may still run the actor.
+        """
+        if self._runtime.uid != self._state.me:
+            self._state = self._new_state()
+        self._review_store()
+        self._perform(self._state.set_members(current_time(), members, unreachable, margin))
+
+    def require_store(self) -> None:
+        """Record that the actor uses the store, so that it moves if this node loses the store."""
+        self._needs_store = True
+        self._review_store()
+
+    @property
+    def _lacks_store(self) -> bool:
+        return self._needs_store and self.cluster.store.has_lost_store(self._behavior.role or "")
+
+    def _review_store(self) -> None:
+        self._perform(self._state.set_lacks_store(current_time(), lacks_store=self._lacks_store))
+
+    def receive(self, sender: int, message: SingletonMessage) -> None:
+        self._perform(self._state.receive(current_time(), sender, message))
+
+    def node_removed(self, reason: str | None = None) -> None:
+        """Stop hosting the singleton, because this node is no member any more.
+
+        If ``reason`` is given, all held and later messages are refused with that text.
+        """
+        if reason is not None:
+            self.router.refuse_all(reason)
+        self._perform(self._state.set_members(current_time(), ()))
+
+    def _on_alarm(self) -> None:
+        if self._runtime.running:
+            self._perform(self._state.tick(current_time()))
+            self._warn_if_waiting()
+            self.router.discard_ended_asks()  # after the warning, which is due when asks with the default timeout end
+
+    def _warn_if_waiting(self) -> None:
+        if self.router.host or self._lease is not None or current_time() < self.router.waits_since + WARN_AFTER:
+            return
+        why = "no node runs it. Is it spawned on every node, or on each with its role, and is its lease free?"
+        if self._state.awaited:
+            names = ", ".join(self._state.members[uid].node_id for uid in self._state.awaited)
+            why = f"it can start here after replies from {names}, or their removal from the cluster"
+        self._node.throttled_log.warning(("waiting", self.name), "messages for the singleton %r wait: %s", self.name, why)
+
+    # --- Phases -------------------------------------------------------------------------------------------------------
+
+    def _perform(self, messages: Iterable[SendToMember]) -> None:
+        """Send the control messages that the state machine has returned. Then start or stop the actor if necessary."""
+        for each in messages:
+            self._send(each.uid, each.message)
+        self.update()
+
+    def update(self) -> None:
+        """Start the actor, stop it, or pass the singleton on, as the state machine has decided. Send buffered messages.
+
+        Called after each event of the state machine, the actor or the lease.
+        """
+        self.router.find_host()
+        if self._state.phase is SingletonPhase.STARTING:
+            self._start()
+        elif self._instance is not None and not self._instance.cell.ended:
+            if self._state.phase is SingletonPhase.STOPPING:
+                self._stop(self._instance)
+        elif self._lease is not None:
+            self._lease.release()  # `_on_lease_changed` follows
+        elif self._state.may_release:
+            self._release()
+        self.router.send_held()
+        self._alarm.close()
+        self._alarm = ScheduledCall(self._state.next_wakeup, self._on_alarm)
+        self._runtime.watch_deadline(self._alarm)
+        self._notify()
+
+    def _notify(self) -> None:
+        self.router.bind_watch()
+        self._changed.set()
+        self._changed = anyio.Event()
+
+    # --- The actor ----------------------------------------------------------------------------------------------------
+
+    def _start(self) -> None:
+        """Start the singleton's actor on this node, unless an actor of the singleton still runs here.
+
+        If the singleton needs a lease that this node lacks, only start to acquire the lease.
+        """
+        if not self.is_empty or self.cell.stopping:
+            return
+        if self._behavior.lease is not None:
+            if self._lease is None and self._runtime.running:
+                self._lease = LeaseHolder(self._node, self._nursery, self.name, self._behavior.lease, self._on_lease_changed)
+            if self._lease is None or not self._lease.is_held:
+                return
+        self._instance = self.router.actor = instance = SingletonInstance(self, self._behavior.behavior, self._mailbox)
+        instance.cell.parent.add(instance.cell)
+        self._node.cluster_log.info("the singleton %r starts on this node", self.name)
+        self._perform(self._state.started(current_time()))
+
+    def _stop(self, instance: SingletonInstance) -> None:
+        """Let the actor finish its work, and keep its unhandled messages. If this node was removed, stop it immediately."""
+        if self._state.me not in self._state.members:
+            instance.keeps_messages = False
+            instance.stop_before_successor()
+        elif self._lacks_store:
+            if not instance.cell.stopping:
+                self._node.cluster_log.warning("the singleton %r moves to a node that reaches the store", self.name)
+            instance.keeps_messages = True
+            instance.stop_without_store(self._runtime.abandon_changes)
+        elif not instance.keeps_messages:
+            instance.keeps_messages = True
+            timeout = self._runtime.all_settings.singletons.stop_timeout
+            instance.stop_after_queue(self._behavior.stop_message, timeout)
+            patience = 0.0 if self.cell.stopping else timeout  # like any stopped actor, it leaves its queued messages
+            self._nursery.start_soon(partial(stop_in_steps, instance, patience), f"stops {self.name}")
+
+    def _release(self) -> None:
+        """Send the unhandled messages of the stopped actor to the next host, and then allow that node to start it."""
+        if self.router.send_remaining(self._state.successor):
+            self._perform(self._state.stopped(current_time()))
+
+    # --- Suspension and lease -----------------------------------------------------------------------------------------
+
+    def is_unconfirmed(self) -> bool:
+        """Whether the actor must pause: this node may have been removed from the cluster, or may have lost the lease."""
+        return self.cluster.is_unconfirmed() or (self._lease is not None and not self._lease.is_held)
+
+    async def wait_confirmed(self) -> None:
+        """Wait until this node is sure again that it is a member and has the lease, or until the actor has to stop."""
+        await self.cluster.wait_confirmed()
+        while self.is_unconfirmed() and self._instance is not None and not self._instance.cell.stopping:
+            if not self.cluster.is_unconfirmed():  # else a second check has started: `_changed` does not announce its end
+                await self._changed.wait()
+            await self.cluster.wait_confirmed()
+
+    async def release_lease(self) -> None:
+        """The system ends, and its actors have ended: release the lease if there is one."""
+        while self._lease is not None:
+            self._lease.release()
+            await self._changed.wait()
+
+    def on_actor_ended(self) -> None:
+        """React to the end of the singleton's actor on this node.
+
+        If the lease was lost, release it. If the singleton is moving, pass it to the next host. If the actor has failed and
+        will not start again, log a warning.
+        """
+        if self._lease is not None and not self._lease.is_held:
+            self._lease.release()
+        self.update()
+        has_failed = self._instance is not None and self._instance.cell.last_failure is not None
+        if has_failed and self._state.phase is SingletonPhase.HOSTING and self._runtime.running:
+            self._node.cluster_log.warning(
+                "the singleton %r has failed, and no node runs it until it moves; to restart it after a failure, spawn "
+                "Behaviors.singleton(Behaviors.supervise(behavior, strategy))",
+                self.name,
+            )
+
+    def _on_lease_changed(self) -> None:
+        """Start the actor if the lease was acquired, stop it if the lease was lost, and forget a released lease."""
+        assert self._lease is not None  # it calls this method
+        if self._lease.closed:
+            self._lease = None
+        elif not self._lease.is_held:
+            self._stop_without_lease()
+        self.update()
+        self._end_if_unused()
+
+    def _stop_without_lease(self) -> None:
+        """Stop the actor immediately, because the lease is lost.
+
+        The singleton restarts on another node. If no other node can host it, it restarts on this node.
+        """
+        assert self._instance is not None  # the lease was lost while it ran
+        if not self._instance.cell.has_to_stop:  # else it ends by itself, or the singleton moves already
+            self._instance.keeps_messages = True
+            self._perform(self._state.give_up(current_time()))
+        self._instance.stop_before_successor()

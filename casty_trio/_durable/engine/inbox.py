@@ -1,0 +1,283 @@
+"""The stored messages and timers of one durable actor, and the back-off of those whose handlers fail."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from casty_trio._actors.mailbox.items import MESSAGES_WAITING, StoredItem
+from casty_trio._actors.mailbox.message_size import MessageLoad
+from casty_trio._base.failures import describe_error, shortened
+from casty_trio._base.refs.traced_message import bare_message, split_context
+from casty_trio._durable.engine.actor_handle import ActorHandle
+from casty_trio._durable.engine.store_calls import BatchedCalls
+from casty_trio._durable.engine.transactions.outcome import Outcome
+from casty_trio._stores.records import FailedMessage, StoredMessage
+from casty_trio._stores.state_store import MAX_RETRY_DELAY
+from casty_trio.errors import (
+    CastyError,
+    DecodeError,
+    StateVersionError,
+    UnknownTypeNameError,
+)
+
+MAX_MESSAGES: Final = 100
+"""The largest number of messages that an actor reads in one query."""
+
+MAX_MEMORY: Final = 32 * 1024 * 1024
+"""The bytes of decoded messages at which a read ends, unless the mailbox has a lower limit."""
+
+RETRY_DELAYS: Final = tuple(min(2.0**number, MAX_RETRY_DELAY) for number in range(19))
+"""Seconds between the attempts to handle a stored message, together about an hour. Then the message is set aside."""
+
+RECURRING: Final = " (recurring)"
+"""The suffix in the name of the internal timer that drives a recurring timer; see `_durable.entities.recurring_timers`.
+
+This timer only sets other timers, and runs no code of the program. So it does not wait behind a message that has failed, and
+is never suspected of a crash.
+"""
+
+RETRY_ADVICE: Final = "After a correction, send it again with 'python -m casty_trio state retry STORE %d'"
+
+WAITING_ADVICE: Final = "The dashboard and 'python -m casty_trio state messages STORE' show it with the number %d"
+
+
+def storable_error(error: str) -> str:
+    """Make an error message fit into `StoredMessage.error`."""
+    return shortened(error.replace("\0", "\\0"))
+
+
+class ActorInbox:
+    """Reads the messages of an actor from the store.
+
+    A message stays in the store until the actor has handled it, so the next read returns it again. The inbox remembers which
+    messages are already in the mailbox or the stash.
+
+    Parameters:
+        actor: the actor.
+        decode: decodes a message.
+        read: reads the actor's messages, up to the limit in its argument; see `StateStore.messages`.
+        on_newer: called with the position of a stored message that only a newer version of the program can read.
+        suspects: records an attempt for the messages at the given positions; see `_durable.engine.poison_messages`.
+
+    Attributes:
+        current: the message that the actor handles now, if it comes from the store.
+        timers: the actor's stored timers by name, including uncommitted changes. Of the timers that were set before the
+            actor started, it has only the next ones. The value is the encoded message for a recurring timer, and otherwise
+            empty.
+        knows_all_timers: whether ``timers`` is complete.
+    """
+
+    def __init__(
+        self,
+        actor: ActorHandle,
+        decode: Callable[[bytes], object],
+        read: Callable[[int], Awaitable[list[StoredMessage]]],
+        on_newer: Callable[[int, CastyError], None],
+        suspects: BatchedCalls[int, None],
+    ) -> None:
+        self.current: StoredItem | None = None
+        self.timers: dict[str, bytes] = {}
+        self.knows_all_timers: bool = True
+        self._actor = actor
+        self._decode_message = decode
+        self._read = read
+        self._on_newer = on_newer
+        self._suspects = suspects
+        self._is_closed = False
+        self._unhandled: dict[int, StoredItem] = {}  # in the mailbox or the stash, or unreadable here; by position
+        self._repeated: set[int] = set()  # positions of messages that this owner has recorded as suspects
+        self._repeats_left = 0  # how many more messages the previous owner may have handled without a commit
+
+    def close(self) -> None:
+        """Stop delivering the messages that were read.
+
+        After the actor has lost its changes, they belong to the next owner.
+        """
+        self._is_closed = True
+        self.timers.clear()
+
+    def expect_repeats(self) -> None:
+        """Mark the first batch of stored messages as suspects, because the previous owner has crashed.
+
+        One of them may have caused the crash. So `read` records an attempt for them in the store.
+        """
+        # That owner can have started only as many messages as an actor reads in one query.
+        self._repeats_left = MAX_MESSAGES
+
+    @property
+    def has_repeats(self) -> bool:
+        """Whether the previous owner has crashed, and not all its messages are recorded as suspects yet."""
+        return self._repeats_left > 0
+
+    def has_to_run_alone(self, item: StoredItem, *, all_suspects: bool) -> bool:
+        """Whether a previous owner has left a recorded attempt of this message. With ``all_suspects``, any owner counts."""
+        stored: StoredMessage = item.stored
+        if stored.position in self._repeated:
+            return all_suspects
+        return stored.attempts > 0 and not stored.name.endswith(RECURRING)
+
+    def has(self, position: int) -> bool:
+        """Whether the actor has read the stored message at ``position``, and has not handled it yet."""
+        return position in self._unhandled
+
+    def waiting(self) -> list[object]:
+        """The messages that the actor has read, and has not handled."""
+        return [bare_message(item.message) for item in self._unhandled.values()]
+
+    async def read(self) -> None:
+        """Read the actor's due messages from the store, and put them at the front of the mailbox.
+
+        Each stored timer that is not due yet gets a timer in memory.
+        """
+        self._actor.drop_read_requests()
+        limit = MAX_MESSAGES + len(self._unhandled)
+        found = await self._read(limit)
+        if self._repeats_left:
+            await self._record_suspects(found)
+        self._restore_timers(found, is_complete=len(found) < limit)
+        ready: list[StoredMessage] = []
+        is_blocked, due = False, 0
+        for stored in found:
+            if stored.is_future:
+                continue
+            due += 1
+            if stored.position in self._unhandled:
+                continue
+            is_blocked = is_blocked or stored.is_blocking
+            if is_blocked and (stored.is_blocking or not stored.name.endswith(RECURRING)):
+                continue
+            ready.append(stored)
+        items = self._decode_first(ready)
+        if due < limit:
+            self._repeats_left = 0
+        # If a failed message blocks the others, a search wakes the actor when it is due.
+        if len(items) < len(ready) or (due >= limit and not is_blocked):
+            items.append(MESSAGES_WAITING)
+        self._actor.put_stored_messages(items)
+
+    async def _record_suspects(self, found: list[StoredMessage]) -> None:
+        positions = [
+            each.position for each in found if not (each.is_future or each.attempts or each.name.endswith(RECURRING))
+        ]
+        await self._suspects.get_all(positions)
+        self._repeated.update(positions)
+
+    def _decode_first(self, messages: list[StoredMessage]) -> list[object]:
+        """Decode and return as many of the first messages as the mailbox's memory limit allows.
+
+        The remaining messages stay in the store for the next read.
+        """
+        items: list[object] = []
+        load = MessageLoad(math.inf, min(self._actor.max_bytes, MAX_MEMORY))
+        for stored in messages:
+            if load.is_full:
+                break
+            items.append(item := self._decode(stored))
+            load.add(item.message)
+        return items
+
+    def _restore_timers(self, found: list[StoredMessage], *, is_complete: bool) -> None:
+        if is_complete:  # an operator may have discarded a timer that has failed
+            self.timers = {stored.name: _kept_message(stored) for stored in found if stored.name in self.timers}
+            self.knows_all_timers = True
+        for stored in found:
+            if stored.name and stored.position not in self._unhandled:
+                self.timers[stored.name] = _kept_message(stored)
+            if stored.name and stored.delay:
+                self._actor.restore_timer(stored.name, stored.delay)
+
+    def _decode(self, stored: StoredMessage) -> StoredItem:
+        """Decode a stored message into an item for the mailbox, and remember it as unhandled.
+
+        If decoding fails, the item contains the error. So the message fails only when its turn comes.
+        """
+        try:
+            cause, message = split_context(self._decode_message(stored.message))
+        except CastyError as error:
+            cause, message = None, error
+        except Exception as error:  # noqa: BLE001 - otherwise, one row would make every read of this actor fail
+            cause = None
+            message = DecodeError(f"a stored message cannot be read: {describe_error(error)}")
+        item = self._unhandled[stored.position] = StoredItem(self._start_handling, stored, message, cause)
+        return item
+
+    def _start_handling(self, item: StoredItem) -> bool:
+        """Make a stored message the `current` one, just before its handler. Returns False if it has to be skipped."""
+        if self._is_closed:
+            return False  # the actor has lost its changes, and may have loaded its state and its messages again
+        if self._unhandled.get(item.stored.position) is not item:
+            return False  # its timer was cancelled, or it is read again after a failure
+        if isinstance(item.message, StateVersionError | UnknownTypeNameError):  # it stays until this node is updated
+            self._on_newer(item.stored.position, item.message)
+            return False
+        if item.stored.name:  # the timer has fired
+            self.timers.pop(item.stored.name, None)
+            self._actor.cancel_timers([item.stored.name])
+        self.current = item
+        return True
+
+    # --- Results of the handler ---------------------------------------------------------------------------------------
+
+    def succeeded(self, item: StoredItem, outcome: Outcome) -> None:
+        """Mark a stored message as handled, so that the commit of ``outcome`` deletes it from the store."""
+        if self._unhandled.pop(item.stored.position, None) is None:
+            return  # the handler has cancelled the timer of this message, or has set it again
+        outcome.handled.append(item.stored.position)
+        self._repeated.discard(item.stored.position)
+        self._repeats_left = max(0, self._repeats_left - 1)
+
+    def skip(self, item: StoredItem) -> None:
+        """Forget the current message, which was set aside instead of being handled."""
+        self.current = None
+        self._unhandled.pop(item.stored.position, None)
+        self._repeated.discard(item.stored.position)
+
+    def forget_unhandled(self) -> None:
+        """Forget all messages that were read and not handled, including the current one.
+
+        The next read returns them again.
+        """
+        self.current = None
+        self._unhandled.clear()
+
+    def failed(self, item: StoredItem, outcome: Outcome, failure: BaseException) -> None:
+        """Record in ``outcome`` that the handler of the stored message ``item`` has failed.
+
+        The commit schedules a retry. When `RETRY_DELAYS` is used up, it sets the message aside instead. The first and the
+        last failure are logged. All unhandled messages are dropped from memory, and the next read returns them again.
+        """
+        # The delay is stored, so the back-off survives a move of the entity.
+        stored: StoredMessage = item.stored
+        retry_in = RETRY_DELAYS[stored.failures] if stored.failures < len(RETRY_DELAYS) else None
+        self.forget_unhandled()
+        outcome.failed.append(FailedMessage(stored.position, retry_in, storable_error(describe_error(failure))))
+        name = f"the timer {stored.name!r}" if stored.name else "a stored message"
+        path, failures = self._actor.path, stored.failures + 1
+        if retry_in is None:
+            advice = RETRY_ADVICE % stored.position
+            self._actor.log_set_aside(f"{path} has failed {failures} times on {name}, which is set aside. {advice}")
+            self._actor.dead_letter(item.message, f"set aside after {failures} failures")
+        elif failures == 1:
+            waiting, advice = "" if stored.name else ", while later messages of its sender wait", WAITING_ADVICE
+            text = f"{path} has failed on {name}, and tries it again for about an hour{waiting}. {advice % stored.position}"
+            self._actor.log_retry(text)
+
+    def update_timers(self, outcome: Outcome) -> None:
+        """Update `timers` with the timers that a handler has set or cancelled.
+
+        Messages that were read already, and that the handler has cancelled or erased, are marked as handled.
+        """
+        cancelled = [item for item in self._unhandled.values() if outcome.removes(item.stored)]
+        for item in cancelled:
+            self.succeeded(item, outcome)
+        for name, stored in outcome.timers.items():
+            if stored is None:
+                self.timers.pop(name, None)
+            else:
+                self.timers[name] = _kept_message(stored)
+
+
+def _kept_message(timer: StoredMessage) -> bytes:
+    return timer.message if timer.name.endswith(RECURRING) else b""

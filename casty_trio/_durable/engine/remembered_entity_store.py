@@ -1,0 +1,86 @@
+"""Keeps the ids of remembered entities in the store of the system."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from functools import partial
+from itertools import filterfalse
+
+import anyio
+from msgspec.structs import replace
+
+from casty_trio._base.logs import PrefixedLog
+from casty_trio._base.refs.entity import EntityStore, ShardClaim
+from casty_trio._durable.engine.store_calls import BatchedCalls, StoreCalls, checked_list
+from casty_trio._stores.records import StateClaim, StateCommit
+from casty_trio._stores.state_store import MAX_KEY_BYTES, is_storable
+from casty_trio.errors import StaleOwnerError, StoreUnavailableError
+
+
+def _storable_ids(ids: Collection[str], shard_type: str, log: PrefixedLog) -> list[str]:
+    """Return the ids that a store can keep. Each rejected id, such as an id that is too long, is logged as a warning."""
+    for each in filterfalse(is_storable, ids):
+        text = "%s: the entity %.200a is not remembered: ids have at most %d bytes, and no NUL characters"
+        log.warning(text, shard_type, each, MAX_KEY_BYTES)
+    return list(filter(is_storable, ids))
+
+
+class DurableEntityStore(EntityStore):
+    """Keeps the ids of one type's remembered entities, so that they survive a restart of the whole cluster.
+
+    The owner of a shard claims them in the same way as the state of an actor.
+
+    Parameters:
+        log: log of the system.
+        calls: calls the store.
+        shard_type: name of the type.
+        num_shards: number of its shards.
+    """
+
+    def __init__(self, log: PrefixedLog, calls: StoreCalls, shard_type: str, num_shards: int) -> None:
+        self.unremembered: int = 0
+        self._log = log
+        self._calls = calls
+        self._shard_type = shard_type
+        self._kind = f"{shard_type}/running"  # a type's name has no slash, so the kind differs from that of its entities
+        self._num_shards = num_shards
+        self._owned: dict[int, tuple[ShardClaim, StateClaim]] = {}
+        self._running = BatchedCalls(self._read_running, int)  # one call reads the whole type, so it serves many shards
+        self._turn = anyio.Lock()  # one shard commits at a time, so that durable actors do not wait for all shards
+
+    async def claim(self, claim: ShardClaim) -> Collection[str]:
+        await self._claim(claim)
+        return await self._running.get(claim.shard)
+
+    async def _read_running(self, shards: list[int]) -> list[list[str]]:
+        running = self._calls.store.running
+        return await self._calls.retry(
+            partial(checked_list, running, self._kind, shards, self._num_shards, of=list, rows=shards)
+        )
+
+    async def _claim(self, claim: ShardClaim, previous: int = 0) -> StateClaim:
+        key = f"{claim.shard}/{self._num_shards}"
+        row = StateClaim(self._kind, key, self._calls.new_number(), claim.cluster, claim.token, previous, claim.member)
+        await self._calls.claim(f"shard {claim.shard} of {self._shard_type}", row)
+        self._owned[claim.shard] = claim, row
+        return row
+
+    async def update(self, claim: ShardClaim, started: Collection[str], stopped: Collection[str]) -> None:
+        owner, row = self._owned.get(claim.shard, (None, None))
+        if row is None or owner != claim:
+            row = await self._claim(claim)
+        storable = _storable_ids(started, self._shard_type, self._log)
+        self.unremembered += len(started) - len(storable)
+        commit = StateCommit(row, 0, started=tuple(storable), stopped=tuple(filter(is_storable, stopped)))
+        accepted = None
+        while accepted is None:
+            try:
+                async with self._turn:
+                    accepted = await self._calls.attempt_commit([commit])
+            except StoreUnavailableError:
+                commit = replace(commit, claim=await self._claim(claim, commit.claim.number))
+        if not all(accepted):
+            raise StaleOwnerError(f"shard {claim.shard} of {self._shard_type} belongs to a later owner than {claim.token}")
+
+    def release(self, shard: int) -> None:
+        self._owned.pop(shard, None)

@@ -1,0 +1,384 @@
+"""Starts the durable actors of one system, and runs the tasks that call its store.
+
+Actors claim and load their state in their own tasks. `Committer` stores their changes, `StoredMessageDelivery` brings them
+their stored messages, `EventService` reads their events, and `Cleanup` removes old rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import anyio
+
+from casty_trio._actors.behaviors.behavior import Behaviors, Durable, DurableHandler
+from casty_trio._actors.hosting.hosted_actor import HostedActor
+from casty_trio._actors.mailbox.items import MESSAGES_WAITING
+from casty_trio._actors.service_nursery import ServiceNursery
+from casty_trio._base.event_loop import current_time
+from casty_trio._base.failures import UnstorableIdError
+from casty_trio._base.interfaces.context import Behavior
+from casty_trio._base.interfaces.events import StateRecovered, StateRecoveryFailed
+from casty_trio._base.logs import ThrottledLogger
+from casty_trio._base.refs.entity import EntityInfo
+from casty_trio._durable.engine.actor_handle import ActorHandle
+from casty_trio._durable.engine.behavior_runner import BehaviorRunner
+from casty_trio._durable.engine.claim_release import EndedClaims
+from casty_trio._durable.engine.committer import Committer
+from casty_trio._durable.engine.deduplicating_handler import MessageHandler
+from casty_trio._durable.engine.durable_actor import DurableActor
+from casty_trio._durable.engine.events.service import EventService
+from casty_trio._durable.engine.expiry import Cleanup
+from casty_trio._durable.engine.inbox import ActorInbox
+from casty_trio._durable.engine.index_backfill import IndexBackfill
+from casty_trio._durable.engine.poison_messages import Attempts
+from casty_trio._durable.engine.recovery import StateRecovery
+from casty_trio._durable.engine.store_calls import (
+    REPLY_BATCH,
+    BatchedCalls,
+    StoreCalls,
+    checked_list,
+)
+from casty_trio._durable.engine.store_outage import fail_asks_during_outages
+from casty_trio._durable.engine.stored_message_delivery import StoredMessageDelivery
+from casty_trio._durable.engine.transactions.pending_commits import PendingCommits
+from casty_trio._durable.engine.transactions.runner import DurableMethods, Runner
+from casty_trio._durable.engine.transactions.state import DurableState
+from casty_trio._durable.engine.transactions.transaction import ActorStorage, Key
+from casty_trio._stores.age import count_age
+from casty_trio._stores.records import (
+    StateClaim,
+    StoredState,
+)
+from casty_trio._stores.state_index import IndexValues, StatePage, StateQuery, UnindexedState
+from casty_trio._stores.state_store import check_key, is_storable
+from casty_trio.errors import (
+    StaleOwnerError,
+    UsageError,
+)
+
+if TYPE_CHECKING:
+    from casty_trio._actors.cell import ActorCell
+    from casty_trio._actors.local_refs import LocalRef
+    from casty_trio._actors.runtime import ActorRuntime
+    from casty_trio._wire.serialization.stored.state_codec import StateCodec
+
+RELEASE_INTERVAL: Final = 1.0
+"""Seconds between two releases of the claims of stopped actors. They are released in batches, to hardly delay commits.
+
+The search for actors that an operator has deleted follows each release.
+"""
+
+
+class PersistenceService:
+    """Starts the durable actors of one system, and owns the tasks that commit their changes and deliver their messages.
+
+    Parameters:
+        runtime: the actors of the system.
+        calls: calls the store.
+        codec: encodes states and events.
+        message_codec: encodes messages. They may contain refs to any actors.
+        wake_entity: called with kind and id of an entity for which messages wait. Returns whether it belongs to this node.
+        forget_entity: called with kind and id of an entity that an operator has deleted, and whether it has stored a new
+            state since. Returns whether the entity belongs to this node.
+
+    Attributes:
+        attempts: finds poison messages.
+        committer: commits the changes.
+        events: reads events, and runs projections.
+        messages: delivers stored messages and timers.
+    """
+
+    def __init__(
+        self,
+        runtime: ActorRuntime,
+        calls: StoreCalls,
+        codec: StateCodec,
+        message_codec: StateCodec,
+        wake_entity: Callable[[str, str], bool] = lambda kind, entity_id: False,
+        forget_entity: Callable[[str, str, bool], bool] = lambda kind, entity_id, has_new_state: False,
+    ) -> None:
+        self._nursery = ServiceNursery(runtime.name)
+        self.attempts: Attempts = Attempts(runtime, self._nursery, calls)
+        self._store = calls.store
+        self.calls: StoreCalls = calls
+        self._runtime = runtime
+        self._throttled_log = log = ThrottledLogger(runtime.log, runtime.env.now)
+        self._codec = codec
+        self._message_codec = message_codec
+        self._actors: dict[Key, DurableActor] = {}
+        self._loading: dict[ActorCell[Any], Key] = {}  # actors that wait for their state
+        self._replies = BatchedCalls[str, bytes | None](self._read_replies, lambda ask_id: ask_id, REPLY_BATCH)
+        self._recovery = StateRecovery(calls, log)
+        self._ended_claims = EndedClaims(calls)
+        self._cleanup = Cleanup(calls, runtime.all_settings, self._actors, self._loading, forget_entity)
+        self.events: EventService = EventService(runtime, self._nursery, calls, codec, log)
+        self.messages: StoredMessageDelivery = StoredMessageDelivery(
+            runtime, calls, message_codec, log, self._actors, wake_entity
+        )
+        self.committer: Committer = Committer(
+            runtime,
+            calls,
+            log,
+            self._actors,
+            remove_actor=self._remove_actor,
+            release_claim=self._ended_claims.add,
+            wake_readers=self.events.histories.wake,
+            on_snapshot_failed=self._recovery.log_failed_snapshot,
+        )
+        runtime.shutdown.add_limited_step("actors", "storing the last changes", self._wait_stored)
+
+    @property
+    def actor_count(self) -> int:
+        """The number of running durable actors."""
+        return len(self._actors)
+
+    @property
+    def unstored(self) -> int:
+        """The number of changes that are not stored yet."""
+        return self.committer.unstored
+
+    @property
+    def loading_since(self) -> list[float]:
+        """For each actor that waits for its state, when it started to wait, in scheduler time."""
+        return [cell.busy_since for cell in self._loading if cell.busy_since is not None]
+
+    async def find(self, query: StateQuery) -> StatePage | list[UnindexedState]:
+        """Read a page of the stored states that match ``query``.
+
+        The result is a list instead if the index still lacks a field of the query. The list has one state that is not
+        indexed. It is empty if the index was completed meanwhile.
+        """
+        page = await self.calls.retry(partial(self._store.find, query))
+        if page is not None:
+            return page
+        unindexed = partial(checked_list, self._store.unindexed, of=UnindexedState)
+        return await self.calls.retry(partial(unindexed, query.kind, [field for field, _ in query.values], "", 1))
+
+    def fill_index(self, kind: str, fields: Sequence[str], values_of: Callable[[bytes], IndexValues]) -> None:
+        """Add the indexed fields of a type to the rows that lack them, from now on; see `IndexBackfill`."""
+        self._nursery.start_soon(IndexBackfill(self.calls, self._throttled_log, kind, fields, values_of).run, "index")
+
+    # --- Actors -------------------------------------------------------------------------------------------------------
+
+    async def start_actor(self, ref: LocalRef[Any], behavior: Durable[Any]) -> Behavior[Any]:
+        """Load the state of an actor, and return the behaviour that handles its messages.
+
+        Raises:
+            StaleOwnerError: a later owner has loaded the state.
+            StateVersionError: a newer version of the program has stored it.
+            StoreUnavailableError: the store keeps refusing the row of this actor.
+            UsageError: the actor has no id.
+        """
+        cell = ref.cell
+        key, cluster, token = _identity(cell, behavior)
+        actor = self._actors.get(key)
+        if actor is not None and actor.cell is cell:
+            if actor.changes.is_lost:
+                raise StaleOwnerError(f"{cell.path} was claimed by another owner, and stops")
+            actor.state.restart(behavior)
+            actor.runner = self._runner_for(cell, behavior)
+            cell.ref.accept(MESSAGES_WAITING)  # the restart has ended the timers: set them again, after unstashed messages
+            return Behaviors.receive(MessageHandler(actor, self.calls).handle)
+        self._loading[cell] = key
+        member = self._runtime.uid if cell.policy.is_hosted else 0
+        claim = StateClaim(*key, self.calls.new_number(), cluster, token, member=member)
+        try:
+            while actor is not None and actor.cell.ended and actor.changes:
+                await actor.wait_stored()  # the last changes of the previous actor
+                actor = self._actors.get(key)
+            started_at = current_time()
+            actor, stored = await self._claim(cell, behavior, claim)
+            events = await self._recovery.recover(actor, stored)
+        except Exception as error:
+            if actor is not None and actor.cell is cell:
+                self._ended_claims.add(actor)
+            self._runtime.publish(StateRecoveryFailed, cell.ref, error)
+            raise
+        finally:
+            del self._loading[cell]
+        self._actors[key] = cell.extras.durable = actor
+        cell.ref.add_watcher(actor)
+        self.events.histories.wake(key)  # a commit of the previous owner may have come late
+        if behavior.entity_id is not None:
+            self.events.retention.keep(*key, behavior.event_retention)
+        if self._runtime.tracer is not None:
+            now = self._runtime.env.wall_time()
+            cell.current.loaded = now - (current_time() - started_at), now
+        self._runtime.publish(StateRecovered, cell.ref, current_time() - started_at, events)
+        if stored.has_messages:
+            actor.inbox.knows_all_timers = False
+            await actor.inbox.read()
+        return Behaviors.receive(MessageHandler(actor, self.calls).handle)
+
+    def _runner_for(self, cell: ActorCell[Any], behavior: Durable[Any]) -> Runner:
+        if isinstance(behavior, DurableMethods):
+            return behavior.runner
+        assert isinstance(behavior, DurableHandler)
+        return BehaviorRunner(behavior, ActorHandle(cell), self._codec)
+
+    async def _claim(
+        self, cell: ActorCell[Any], behavior: Durable[Any], claim: StateClaim
+    ) -> tuple[DurableActor, StoredState]:
+        """Claim the row of an actor. Returns the actor, whose state is not loaded yet, and the row."""
+        key = claim.kind, claim.entity_id
+        state = DurableState(cell.path, behavior, self._codec, self._recovery.log_failed_snapshot)
+        has_stopped_here = self._ended_claims.discard(key)
+        stored = await self.calls.claim(cell.path, claim)
+        actor = DurableActor(
+            cell,
+            ActorStorage(cell.path, key, state, self._message_codec, self._replies.get_all),
+            self._runner_for(cell, behavior),
+            PendingCommits(claim, stored),
+            self.calls,
+            self.attempts,
+            self.messages.reads.get,
+            self.messages.skip_newer,
+            self.committer.update_actor,
+        )
+        if stored.interrupted and not has_stopped_here:
+            actor.inbox.expect_repeats()
+        return actor, stored
+
+    async def check_not_stored(self, cell: ActorCell[Any]) -> None:
+        """Check that an entity that starts without durability has no state in the store.
+
+        It may have a stored state if its type is durable in the version of the program that other nodes run.
+
+        Raises:
+            UsageError: it has a stored state, and would continue without it.
+        """
+        entity = cell.context.entity
+        if not is_storable(entity.entity_id):
+            return
+        stored = await self.calls.retry(partial(self._store.read, entity.shard_type, entity.entity_id))
+        if stored is not None and (stored.state is not None or stored.state_revision < stored.revision):
+            raise UsageError(
+                f"{cell.path} has a stored state, and its type is not durable here: update this node, or stop all nodes "
+                "before you start a version in which the type is no longer durable"
+            )
+
+    async def _read_replies(self, ask_ids: list[str]) -> list[bytes | None]:
+        return await self.calls.retry(partial(checked_list, self._store.replies, ask_ids, of=bytes | None, rows=ask_ids))
+
+    def running_entities(self) -> list[ActorCell[Any]]:
+        """The durable entities that have loaded their state."""
+        return [actor.cell for (kind, _), actor in self._actors.items() if kind]
+
+    def _remove_actor(self, key: Key) -> None:
+        del self._actors[key]
+        self._cleanup.on_actor_ended(key)
+
+    def check_claims(self) -> None:
+        """Stop all actors whose states another node has claimed meanwhile.
+
+        The cluster calls this when an entity may have run on two nodes, as after two clusters have merged.
+        """
+        self.committer.check_claims()
+
+    def abandon(self, hosted: HostedActor) -> None:
+        """Give up the unstored changes of an actor that moves to a node that reaches the store; see `Committer.abandon`."""
+        self.committer.abandon(hosted)
+
+    # --- Messages from other durable actors, and from fired timers ----------------------------------------------------
+
+    def take_messages(self, ref: LocalRef[Any]) -> Awaitable[None] | None:
+        """Return an awaitable that moves the stored messages of ``ref`` to the front of its mailbox.
+
+        The actor awaits it before its next message. The result is None for an actor that cannot have stored messages.
+        """
+        cell, actor = ref.cell, ref.cell.extras.durable
+        if isinstance(actor, DurableActor):
+            return actor.inbox.read()
+        try:
+            entity = cell.context.entity
+        except UsageError:  # no entity: a client may send `MessagesWaiting` to any service
+            return None
+        if not is_storable(entity.entity_id):  # the store would fail, and be called again and again
+            return None
+        return self.messages.take(cell, (entity.shard_type, entity.entity_id))
+
+    def inbox_of(self, key: Key) -> ActorInbox:
+        """The inbox of an actor that has loaded its state."""
+        return self._actors[key].inbox
+
+    def search_messages(self) -> None:
+        """Search the store again for all messages that wait. Sharding calls this when this node has got a shard."""
+        self.messages.request_full_search()
+
+    # --- The store ----------------------------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
+        """Connect to the store, and run the tasks that call it. The end of the block disconnects.
+
+        Raises:
+            WrongStoreError: the store belongs to another system. If that turns out only after the start, the error ends the
+                running block.
+        """
+        fail_asks = partial(
+            fail_asks_during_outages, self.calls, self._actors.values(), self.committer.changed_actors, self._loading
+        )
+        try:
+            async with self._nursery.open():
+                self._nursery.start_soon(self.committer.run, "store")
+                await self.calls.wait_for_first_attempt()
+                self._nursery.start_soon(self.calls.end_on_wrong_store, "name of the store")
+                self._nursery.start_soon(fail_asks, "slow store")
+                self._nursery.start_soon(self.messages.search, "stored messages")
+                self._nursery.start_soon(self.messages.count_failed, "failed messages")
+                self._nursery.start_soon(partial(count_age, self._cleanup.advance_age, self._cleanup.remove_old), "old rows")
+                self._nursery.start_soon(self._release_regularly, "ended claims")
+                yield
+        finally:
+            await self.calls.close()
+
+    async def _release_regularly(self) -> None:
+        while True:
+            await anyio.sleep(RELEASE_INTERVAL)
+            await self._ended_claims.release()
+            await self._cleanup.forget_deleted()
+
+    async def skip_time(self, seconds: int) -> None:
+        """Make all rows of the store ``seconds`` older, and delete the expired rows. Only for tests with one node."""
+        for actor in self._actors.values():
+            actor.expire_claim()
+        await self._cleanup.advance_age(await self._cleanup.advance_age(0, 0), seconds)
+        await self._cleanup.remove_old()
+
+    async def _wait_stored(self) -> None:
+        """Wait until all changes are stored, and release the claims of the stopped actors. This runs at shutdown.
+
+        If the wait is cancelled, the number of unstored changes is logged.
+        """
+        try:
+            while self.committer.changed_actors or self.attempts.is_ending():  # noqa: ASYNC110 - only once
+                await anyio.sleep(0.01)
+            if not self.calls.problem:
+                await self._ended_claims.release()
+        finally:
+            if self.committer.changed_actors:
+                text = "%d unconfirmed changes of durable actors may be lost: %s"
+                self._runtime.log.error(text, self.unstored, self.calls.problem or "there was no more time")
+
+
+def _identity(cell: ActorCell[Any], behavior: Durable[Any]) -> tuple[Key, int, tuple[int, int]]:
+    """Return the kind and id under which an actor's state is stored, the id of its cluster, and its fencing token.
+
+    An actor that is no entity has an empty kind, and zeros for cluster and token. A missing or invalid id raises a
+    `UsageError`.
+    """
+    entity: EntityInfo | None = None
+    with suppress(UsageError):
+        entity = cell.context.entity
+    if entity is None:
+        if behavior.entity_id is None:
+            raise UsageError(f"{cell.path} is durable: its behaviour needs an entity_id=, under which its state is stored")
+        check_key(cell.path, "the entity_id", behavior.entity_id)
+        return ("", behavior.entity_id), 0, (0, 0)
+    if behavior.entity_id is not None:
+        raise UsageError(f"{cell.path} is an entity, and its state is stored under its own id: leave entity_id= out")
+    check_key(entity.shard_type, "the id", entity.entity_id, UnstorableIdError)
+    return (entity.shard_type, entity.entity_id), entity.cluster, entity.fencing_token

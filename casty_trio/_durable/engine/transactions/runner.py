@@ -1,0 +1,74 @@
+"""The contract between a durable actor and the code of the program. Behaviours and methods each have one `Runner`."""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine
+from typing import Any, Generic, TypeVar
+
+from casty_trio._actors.behaviors.behavior import Durable
+from casty_trio._durable.engine.transactions.outcome import Outcome
+from casty_trio._durable.engine.transactions.transaction import Transaction
+from casty_trio._wire.serialization.types.message_types import union_members
+
+M = TypeVar("M")
+
+
+class Runner(ABC):
+    """Runs the code of the program for the messages of one durable actor.
+
+    Attributes:
+        runs_methods: whether the actor is an entity of the program. It skips calls whose caller has gone.
+        time_limit: the seconds after which `run` cancels the code.
+    """
+
+    runs_methods: bool = False
+    time_limit: float = math.inf
+
+    @abstractmethod
+    def run(self, transaction: Transaction) -> Outcome | Coroutine[Any, Any, Outcome]:
+        """Handle the message of a transaction, and end the transaction.
+
+        This raises nothing. A failure or a cancellation is a part of the outcome, because it may have to be recorded.
+        """
+
+    def waits_for_commits(self, message: object) -> bool:
+        """Whether all pending changes of the actor have to be committed before `run` starts for ``message``.
+
+        Code that awaits could otherwise cause an outside effect that is based on a change whose commit fails.
+        """
+        return False
+
+    def check_known(self, message: object) -> None:  # noqa: B027 - optional
+        """Raise an `UnknownTypeNameError` for a stored message that only another version of the program can handle."""
+
+    def method_of(self, message: object) -> str:
+        """The name of the method that a message calls, for the log; empty if the actor has no methods."""
+        return ""
+
+
+class DurableMethods(Durable[M], Generic[M], frozen=True, eq=False, kw_only=True):
+    """The behaviour of an entity with methods.
+
+    Attributes:
+        runner: runs the methods.
+        state_type: the annotation of the state.
+        create_state: returns a new initial state.
+    """
+
+    runner: Runner
+    state_type: Any
+    create_state: Callable[[], object]
+
+    def new_state(self) -> object:
+        return self.create_state()
+
+    def state_types(self) -> tuple[Any, ...]:
+        return union_members(self.state_type)
+
+    def stored_types(self) -> tuple[Any, ...]:
+        return (self.state_type,)
+
+    def movable_type(self) -> Any:
+        return self.state_type

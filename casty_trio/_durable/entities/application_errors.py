@@ -1,0 +1,92 @@
+"""Encodes an `ApplicationError` as a reply, and creates it again for the caller.
+
+A reply can only name classes that the caller's program has defined as subclasses of `ApplicationError`. Their constructors
+are not called, because each may have other parameters.
+"""
+
+from __future__ import annotations
+
+import inspect
+from contextlib import suppress
+from typing import Any
+
+from casty_trio._durable.entities.messages import Raised
+from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCodec
+from casty_trio._wire.serialization.stored.state_codec import StateCodec
+from casty_trio._wire.serialization.types.message_types import UNRESOLVABLE, class_annotation
+from casty_trio._wire.serialization.types.type_inspection import subclasses
+from casty_trio._wire.serialization.types.type_names import wire_name
+from casty_trio.errors import ApplicationError, DecodeError, EncodeError, UnsupportedTypeError
+
+
+class ErrorCodec:
+    """Encodes the application errors of one node or client. An attribute is encoded by its annotation, if it has one."""
+
+    def __init__(self, codec: StateCodec) -> None:
+        self._codec = codec
+        self._any = AnnotationCodec(codec, "casty_trio", "ApplicationError", "field", Any)
+        self._fields: dict[tuple[type, str], AnnotationCodec] = {}
+        self._classes: dict[str, type[ApplicationError]] = {}
+
+    def encode(self, error: ApplicationError) -> Raised:
+        """Encode an error.
+
+        Raises:
+            EncodeError: one of its attributes cannot be sent.
+        """
+        cls = type(error)
+        classes = tuple(wire_name(each) for each in cls.__mro__ if issubclass(each, ApplicationError))
+        try:
+            fields = {name: self._field(cls, name).encode(value, check=True) for name, value in fields_of(error).items()}
+            return Raised(classes, str(error), self._any.encode(error.args), fields)
+        except EncodeError as problem:
+            raise EncodeError(
+                f"{cls.__name__} cannot be sent to the caller: give it only values that can be sent, in attributes that its "
+                f"class annotates. {problem}"
+            ) from error
+
+    def decode(self, raised: Raised) -> ApplicationError:
+        """Create the error of a reply. If this program lacks its class, the result has the nearest base class."""
+        cls = next(filter(None, map(self._class_named, raised.classes)), ApplicationError)
+        error = cls.__new__(cls)
+        for name, value in raised.fields.items():
+            if not name.startswith("__"):
+                with suppress(DecodeError, AttributeError):  # from another version of the class
+                    object.__setattr__(error, name, self._field(cls, name).decode(value))
+        object.__setattr__(error, "args", (raised.text,))
+        with suppress(DecodeError, TypeError):
+            object.__setattr__(error, "args", tuple(self._any.decode(raised.args)))
+        return error
+
+    def _class_named(self, name: str) -> type[ApplicationError] | None:
+        if name not in self._classes:
+            self._classes = {wire_name(each): each for each in (ApplicationError, *subclasses(ApplicationError))}
+        return self._classes.get(name)
+
+    def _field(self, cls: type, name: str) -> AnnotationCodec:
+        if (cls, name) not in self._fields:
+            try:
+                annotation = class_annotation(cls, name)
+                self._fields[cls, name] = AnnotationCodec(self._codec, cls.__module__, cls.__qualname__, name, annotation)
+            except (*UNRESOLVABLE, UnsupportedTypeError):
+                return self._any
+        return self._fields[cls, name]
+
+
+def application_error_in(error: BaseException) -> ApplicationError | None:
+    """Return the first `ApplicationError` in an exception or an exception group; None if it contains any other error.
+
+    A task group in the method wraps the error in a group, and its tasks may have raised several.
+    """
+    if isinstance(error, BaseExceptionGroup):
+        group: BaseExceptionGroup[BaseException] = error  # pyright: ignore[reportUnknownVariableType] # any exceptions
+        found = [application_error_in(each) for each in group.exceptions]
+        return None if None in found else found[0]
+    return error if isinstance(error, ApplicationError) else None
+
+
+def fields_of(error: ApplicationError) -> dict[str, object]:
+    """The attributes of an error by name, also those in slots."""
+    classes = [each for each in type(error).__mro__ if "__slots__" in vars(each)]
+    slots = [name for each in classes for name, member in vars(each).items() if inspect.ismemberdescriptor(member)]
+    return {name: getattr(error, name) for name in (*vars(error), *slots) if hasattr(error, name) and name[:2] != "__"}

@@ -1,0 +1,354 @@
+"""``self.ctx`` of an entity."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from typing import Any, ParamSpec, TypeVar
+
+from casty_trio._actors.mailbox.timers import DelayUntil
+from casty_trio._base.env import Env
+from casty_trio._base.held_calls import HeldCall, HeldTimer, start_holding, stop_holding
+from casty_trio._base.interfaces.context import ActorContext, System
+from casty_trio._base.interfaces.workflow_handle import WorkflowHandle, WorkflowShape
+from casty_trio._base.recurrence import Cron, Every
+from casty_trio._base.validation import check_seconds, check_text, refuse
+from casty_trio._durable.engine.inbox import RECURRING
+from casty_trio._durable.entities.find import FoundEntities
+from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._durable.entities.history import EntityEvents
+from casty_trio._durable.entities.messages import Call, Tick
+from casty_trio._durable.entities.nested_calls import CalledMethod
+from casty_trio._durable.entities.options import EntityBase
+from casty_trio._durable.entities.proxy import ProxyWrapper, RemoteMethod, new_proxy, target_of
+from casty_trio._durable.entities.recurring_timers import RecurringTimers
+from casty_trio._durable.entities.running_method import RunningMethod, current_method, running_method
+from casty_trio.errors import InvalidCallError, UsageError
+
+E = TypeVar("E", bound=EntityBase[Any])
+P = ParamSpec("P")
+T = TypeVar("T")
+S = TypeVar("S")
+
+
+class EntityContext:
+    """The id of an entity, and its access to other entities, timers and events; the value of ``self.ctx``.
+
+    `tell`, `schedule`, `unschedule`, `emit` and `delete` take effect with the commit of the running method, or not at all.
+    They raise a `UsageError` outside a method.
+    """
+
+    __slots__ = ("_actor", "_cls", "_env", "_gateway")
+
+    def __init__(self, cls: type[EntityBase[Any]], actor: ActorContext[Any], gateway: EntityGateway, env: Env) -> None:
+        self._cls = cls
+        self._actor = actor
+        self._gateway = gateway
+        self._env = env
+
+    @property
+    def id(self) -> str:
+        """The id of this entity."""
+        return self._actor.entity.entity_id
+
+    @property
+    def call_id(self) -> str:
+        """Identifies the running call. It is the same if the method runs again: pass it to other services as their key.
+
+        Examples:
+            >>> await self.payments.charge(amount, idempotency_key=self.ctx.call_id)
+        """
+        method = self._running("self.ctx.call_id")
+        method.may_have_outside_effect = True
+        return method.nested.call_id
+
+    @property
+    def planned_time(self) -> datetime | None:
+        """The time for which a recurring timer has called the running method, in the zone of its `Cron`; otherwise None."""
+        return self._running("self.ctx.planned_time").planned
+
+    @property
+    def system(self) -> System:
+        """The node on which the entity runs, for example for ``system.pubsub.publish``."""
+        if (method := current_method.get()) is not None:
+            method.may_have_outside_effect = True
+        return self._actor.system
+
+    @property
+    def log(self) -> logging.LoggerAdapter[logging.Logger]:
+        """A logger that adds the type and the id of the entity."""
+        return self._actor.log
+
+    def now(self) -> datetime:
+        """Return the current time in UTC. Unlike `datetime.now`, it follows the time of tests and simulations.
+
+        Examples:
+            >>> self.state.due = self.ctx.now() + timedelta(days=14)
+        """
+        return datetime.fromtimestamp(self._env.wall_time(), UTC)
+
+    def entity(self, cls: type[E], id: str, /, *, timeout: float | None = None, idempotency_key: str | None = None) -> E:  # noqa: A002 - the usual name
+        """Return a proxy for another entity; see `ClusteredActorSystem.entity`.
+
+        An awaited call is a transaction of its own, which stays if this method raises afterwards. If this method runs again,
+        the call does not take effect twice; see `undo_on_rollback`.
+
+        Examples:
+            >>> await self.ctx.entity(Stock, "tea").reserve(3)
+        """
+        proxy: E = new_proxy(self._gateway, cls, id, timeout, idempotency_key)
+        return proxy
+
+    def workflow(self, cls: type[WorkflowShape[T, S]], id: str, /) -> WorkflowHandle[T, S]:  # noqa: A002 - the usual name
+        """Return the handle of a workflow; see `ClusteredActorSystem.workflow`.
+
+        Examples:
+            >>> self.ctx.tell(self.ctx.workflow(Checkout, self.ctx.id).start, order)  # with the commit of this method
+        """
+        return self._actor.system.workflow(cls, id)
+
+    def find(
+        self, cls: type[EntityBase[S]], /, *, prefix: str = "", after: str = "", **fields: object
+    ) -> AsyncIterator[tuple[str, S]]:
+        """Iterate over the ids and stored states of the matching entities of a class; see `ClusteredActorSystem.find`.
+
+        The results do not show the changes of the running method, which are not committed yet.
+
+        Examples:
+            >>> open_orders = [order_id async for order_id, _ in self.ctx.find(Order, customer=self.ctx.id, status="open")]
+        """
+        return FoundEntities[S](self._gateway, cls, prefix, after, fields)
+
+    def tell(self, method: Callable[P, Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Call a method after the commit, exactly once, without waiting for it. Tells to one entity keep their order.
+
+        Parameters:
+            method: a public method of a proxy or of ``self``, or a method of the handle of a workflow.
+
+        Raises:
+            InvalidCallError: the arguments do not fit the method.
+            UnknownActorError: no node serves the type.
+
+        Examples:
+            >>> self.ctx.tell(self.ctx.entity(Account, "bob").deposit, 30)
+        """
+        self._tell("tell", self._running("self.ctx.tell").held, method, args, kwargs)
+
+    def tell_on_rollback(self, method: Callable[P, Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Like `tell`, but the method is called only if the running method raises or is cancelled.
+
+        The tell is stored with the rollback, once for each attempt that fails. Use `undo_on_rollback` if it undoes a call.
+
+        Examples:
+            >>> self.ctx.tell_on_rollback(self.ctx.entity(Audit, "orders").note, f"{self.ctx.id} has failed")
+        """
+        self._tell_on_rollback("tell_on_rollback", method, args, kwargs)
+
+    def undo_on_rollback(
+        self,
+        called: Callable[..., Awaitable[object]],
+        undo: Callable[P, Awaitable[object]],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> None:
+        """Undo an awaited call if the running method raises or is cancelled. A retry then makes the call again.
+
+        The rollback stores a message for ``undo``, which takes effect exactly once. The messages for several calls are sent
+        in reverse order. After a crash, nothing is undone, and the next attempt gets the first result of the call.
+
+        Parameters:
+            called: a method of a proxy. Its latest call that has returned is the one to undo.
+            undo: the method that undoes it, as for `tell`. The further arguments are for this method.
+
+        Raises:
+            UsageError: no call of ``called`` is left to undo, or it has an idempotency key.
+            InvalidCallError: the arguments do not fit ``undo``.
+
+        Examples:
+            >>> seat = await show.reserve()
+            >>> self.ctx.undo_on_rollback(show.reserve, show.release, seat)
+            >>> await self.payments.charge(price, key=self.ctx.call_id)
+        """
+        if not isinstance(called, RemoteMethod):
+            refuse("the first argument of self.ctx.undo_on_rollback", called, "a method of self.ctx.entity(...)")
+        if called.target.key is not None:
+            raise UsageError(f"{called!r} has an idempotency_key=, so a retry could not call it again: leave the key out")
+        running, target = self._tell_on_rollback("undo_on_rollback", undo, args, kwargs), called.target
+        if not running.nested.undo_latest(CalledMethod(target.type.name, target.id, called.method.name)):
+            del running.held_for_rollback[0]
+            raise UsageError(f"no call of {called!r} is left to undo: use self.ctx.undo_on_rollback right after the call")
+
+    def _tell_on_rollback(
+        self, member: str, method: object, args: tuple[object, ...], kwargs: Mapping[str, object]
+    ) -> RunningMethod:
+        running, calls = self._running(f"self.ctx.{member}"), list[HeldCall]()
+        self._tell(member, calls, method, args, kwargs)
+        running.held_for_rollback[:0] = calls
+        return running
+
+    def _tell(
+        self, member: str, calls: list[HeldCall], method: object, args: tuple[object, ...], kwargs: Mapping[str, object]
+    ) -> None:
+        if inspect.ismethod(method) and isinstance(method.__self__, ProxyWrapper):
+            told = method.__self__.as_tell(method.__name__, args, kwargs)
+            remote_calls = [(each, self._new_call(self._remote_method(member, each), (), values)) for each, values in told]
+        else:
+            remote = self._remote_method(member, method)
+            remote_calls = [(remote, self._new_call(remote, args, kwargs))]
+        sends = [(each.target.ref(), call) for each, call in remote_calls]
+        with _holding(calls):
+            for ref, call in sends:
+                ref.tell(call)
+
+    def schedule(
+        self,
+        name: str,
+        when: float | timedelta | datetime | Cron | Every,
+        method: Callable[P, Awaitable[object]],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> None:
+        """Call a method of this entity later, exactly once. The timer is stored, and starts the entity if necessary.
+
+        With `Cron` or `Every`, the timer recurs until it is replaced or cancelled, whether or not its method succeeds. A
+        call that fails is tried again until the timer is next due. Setting the timer again with the same ``when`` does not
+        change when it is next due.
+
+        Parameters:
+            name: the name of the timer. It replaces an earlier timer with this name.
+            when: the seconds or the time after the commit, or a point in time with a time zone. A point in time counts by
+                the clock of `now`, however long the method takes. One in the past is due now. Or a `Cron` or an `Every`.
+            method: a public method of ``self``.
+
+        Raises:
+            InvalidCallError: the arguments do not fit the method.
+            SettingsError: ``when`` is negative, or has no time zone.
+
+        Examples:
+            >>> self.ctx.schedule("reminder", timedelta(hours=1), self.remind, "Your cart is waiting")
+            >>> self.ctx.schedule("sweep", Every(minutes=5), self.sweep)
+        """
+        remote = self._remote_method("schedule", method)
+        if (remote.target.type.name, remote.target.id) != (self._actor.entity.shard_type, self.id):
+            raise UsageError(f"a timer calls a method of its own entity, not {remote!r}: schedule one that uses ctx.tell")
+        if isinstance(name, str) and name.endswith(RECURRING):
+            refuse("the name of a timer", name, f"a name that does not end with {RECURRING!r}")
+        call, running = self._new_call(remote, args, kwargs), self._running("self.ctx.schedule")
+        recurring = RecurringTimers(self._actor, self._gateway)
+        with _holding(running.held):
+            if isinstance(when, Cron | Every):
+                check_text("the name of a timer", name)
+                recurring.set(running, name, when, call)
+            else:
+                self._actor.timers.once(name, seconds_until("when", when, self._env.wall_time()), call)
+                recurring.cancel(running, name)
+
+    def unschedule(self, name: str) -> None:
+        """Cancel a timer, if there is one with this name."""
+        running = self._running("self.ctx.unschedule")
+        with _holding(running.held):
+            self._actor.timers.cancel(name)
+            RecurringTimers(self._actor, self._gateway).cancel(running, name)
+
+    def emit(self, event: object) -> None:
+        """Append an event to those of this entity. ``history``, ``follow`` and projections read them.
+
+        Raises:
+            EncodeError: the event cannot be stored.
+
+        Examples:
+            >>> self.ctx.emit(Deposited(amount))
+        """
+        method, codec = self._running("self.ctx.emit"), self._gateway.codec
+        codec.declare(type(event))  # only readers decode events, and they name the classes
+        method.events.append(codec.encode(event))
+
+    def history(self, *event_types: type[T], after: int = 0) -> AsyncIterator[tuple[int, T]]:
+        """Iterate over the events that earlier methods of this entity have emitted; see `ClusteredActorSystem.history`.
+
+        Examples:
+            >>> return [line async for _, line in self.ctx.history(Line)]
+        """
+        own = new_proxy(self._gateway, self._cls, self.id, None, None)
+        method = current_method.get()
+        wait_stored = method.wait_stored if method is not None and method.owner is self else None
+        return EntityEvents(target_of(own), event_types, after, follows=False, wait_stored=wait_stored)
+
+    def delete(self) -> None:
+        """Remove the state, the events and the timers of this entity when the method returns.
+
+        A later call finds the initial state. Tells of this method are still sent, and tells for this entity still arrive.
+        A timer that the method sets after ``delete()`` is kept. So is a state that it then assigns to ``self.state``, with
+        the events that it then emits. Until that assignment, the method can read the old state, but fails if it changes it.
+        """
+        method = self._running("self.ctx.delete")
+        method.deletes = True
+        method.deletes_new_events = bool(method.events)
+        method.deleted_state = self._gateway.codec.try_encode(method.state)
+        method.has_used_state = method.has_assigned_state = False
+        method.ticks.clear()
+        method.held[:] = [call for call in method.held if not isinstance(call, HeldTimer)]
+
+    def _running(self, member: str) -> RunningMethod:
+        return running_method(self, self._cls, member)
+
+    def _remote_method(self, member: str, method: object) -> RemoteMethod:
+        """Check a method that was passed to ``ctx.<member>``, such as `tell`, and return it as the method of a proxy."""
+        if inspect.ismethod(method) and getattr(method.__self__, "__dict__", {}).get("ctx") is self:
+            own = new_proxy(self._gateway, self._cls, self.id, None, None)
+            if method.__name__.startswith("_"):
+                raise InvalidCallError(f"self.ctx.{member} needs a public method: remove the _ from {method.__name__}")
+            method = getattr(own, method.__name__)
+        if inspect.iscoroutine(method):
+            method.close()
+            raise UsageError(f"self.ctx.{member} takes the method and its arguments, as in (account.deposit, 30): no call")
+        if not isinstance(method, RemoteMethod):
+            refuse(f"the method of self.ctx.{member}", method, "a method of self, or of self.ctx.entity(...)")
+        if method.target.gateway is not self._gateway:
+            raise UsageError(f"self.ctx.{member} reaches only this cluster: get the proxy from self.ctx.entity(...)")
+        if method.target.key is not None:
+            raise UsageError(f"self.ctx.{member} takes effect once anyway: leave idempotency_key= out")
+        return method
+
+    def _new_call(self, remote: RemoteMethod, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Call:
+        arguments = remote.method.encode_arguments(remote.method.bind(args, kwargs), check=True)
+        return Call(remote.method.name, arguments, id=self._env.token(16).hex())
+
+
+def start_ticks(ctx: EntityContext, tick: Tick) -> None:
+    """Set a recurring timer as ``ctx.schedule`` does, but let it fire first at ``tick.due``.
+
+    This is for an entity that computes the next time itself, and keeps it in its state.
+    """
+    running = ctx._running("self.ctx.schedule")  # pyright: ignore[reportPrivateUsage] # it is private only for programs
+    with _holding(running.held):
+        RecurringTimers(ctx._actor, ctx._gateway).start(running, tick)  # pyright: ignore[reportPrivateUsage] # the same
+
+
+@contextmanager
+def _holding(calls: list[HeldCall]) -> Generator[None]:
+    """Collect the sends and timer changes of the block in ``calls``, instead of making them. The block must not await."""
+    start_holding(calls)
+    try:
+        yield
+    finally:
+        stop_holding()
+
+
+def seconds_until(what: str, when: float | timedelta | datetime, now: float) -> float:
+    """Check a delay or a point in time, and return the seconds until then.
+
+    ``now`` is in seconds since 1970. ``what`` names the argument in the `SettingsError` for an invalid value.
+    """
+    if isinstance(when, datetime):
+        if when.utcoffset() is None:
+            refuse(what, when, "a datetime with a time zone, such as datetime.now(UTC)")
+        return DelayUntil(when.timestamp(), now)
+    seconds = when.total_seconds() if isinstance(when, timedelta) else when
+    check_seconds(what, seconds, finite=True)
+    return seconds

@@ -1,0 +1,344 @@
+"""Reads the state class and the methods of an entity class, and encodes their arguments and results for one system."""
+
+from __future__ import annotations
+
+import dis
+import inspect
+from collections.abc import Iterator, Mapping
+from copy import deepcopy
+from functools import cached_property, lru_cache
+from types import CodeType, FunctionType, MethodType, NoneType
+from typing import Any, Final, TypeVar, get_args, get_origin
+
+import msgspec
+
+from casty_trio._base.failures import describe_error, escaped
+from casty_trio._cluster.sharding.entities.mailbox import entity_bound
+from casty_trio._durable.entities.index import EntityIndex
+from casty_trio._durable.entities.options import EntityBase, EntityOptions, options_of
+from casty_trio._durable.entities.resources import resource, resources_of
+from casty_trio._durable.entities.state_reuse import members_of_classes
+from casty_trio._wire.serialization.json_values import from_json
+from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCodec
+from casty_trio._wire.serialization.stored.state_codec import StateCodec
+from casty_trio._wire.serialization.types.encoding_errors import name_of
+from casty_trio._wire.serialization.types.message_types import resolved_annotation, signature_of, union_members
+from casty_trio._wire.serialization.types.pydantic_models import generic_origin
+from casty_trio._wire.serialization.types.type_inspection import runtime_class
+from casty_trio.errors import (
+    DecodeError,
+    EncodeError,
+    InvalidCallError,
+    UnknownTypeNameError,
+    UnsupportedTypeError,
+    UsageError,
+)
+
+VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD, inspect.Parameter.POSITIONAL_ONLY)
+
+
+class Method:
+    """Describes one public method of an entity class, and encodes and decodes its arguments and its result.
+
+    Parameters:
+        owner: the name of the class; empty for a function, which has no ``self``.
+        max_bytes: the memory limit of the entity's mailbox, which also limits the decoded arguments of one call.
+
+    Attributes:
+        name: its name.
+        title: the names of the class and the method, for errors.
+        parameters: encodes each argument, by name.
+        result: encodes its result.
+
+    Raises:
+        UsageError: the method has parameters without a name.
+        UnsupportedTypeError: an annotation is missing, or its values cannot be sent.
+    """
+
+    def __init__(self, owner: str, name: str, function: Any, codec: StateCodec, max_bytes: float | None = None) -> None:
+        self._codec = codec
+        self._memory_limit = codec.codec.memory_limit.for_mailbox(max_bytes)
+        self.name: str = name
+        self.title: str = f"{owner}.{name}" if owner else name
+        parameters = list(signature_of(function).parameters.values())[bool(owner) :]
+        if any(parameter.kind in VARIADIC for parameter in parameters):
+            raise UsageError(f"{self.title}: arguments travel by name, so a method cannot have *args, **kwargs or /")
+        self._positional = tuple(each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD)
+        self._defaults = {each.name: each.default for each in parameters if each.default is not each.empty}
+        self._mutable_defaults = [name for name, default in self._defaults.items() if _is_mutable(default)]
+        self._required = frozenset(each.name for each in parameters if each.default is each.empty)
+        self.parameters: dict[str, AnnotationCodec] = {
+            each.name: self._codec_of(function, each.name, codec) for each in parameters
+        }
+        self.result: AnnotationCodec = self._codec_of(function, "return", codec)
+
+    def _codec_of(self, function: Any, name: str, codec: StateCodec) -> AnnotationCodec:
+        found = resolved_annotation(function, name)
+        if not found:
+            part = "the result (write '-> None' if there is none)" if name == "return" else f"the parameter {name!r}"
+            raise UnsupportedTypeError(
+                f"{self.title} needs an annotation for {part}, because it defines how the value is sent; if it has one, "
+                "import its types at run time, not only under TYPE_CHECKING"
+            )
+        target = runtime_class(found[0])
+        if isinstance(target, type) and issubclass(target, EntityBase):
+            raise UnsupportedTypeError(f"{self.title}: an entity cannot be sent; send its id, and use self.ctx.entity(...)")
+        field = "result" if name == "return" else name
+        return AnnotationCodec(codec, function.__module__, self.title, field, found[0])
+
+    @cached_property
+    def field_keys(self) -> frozenset[str]:
+        """The names of all fields in the classes of its parameters."""
+        return frozenset(
+            key for each in self.parameters.values() for key in self._codec.codec.registry.field_keys(each.annotation)
+        )
+
+    def bind(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> dict[str, Any]:
+        """Give each argument of a caller its name.
+
+        Raises:
+            InvalidCallError: the arguments do not fit the parameters.
+        """
+        values = dict(zip(self._positional, args, strict=False), **kwargs)
+        if len(values) < len(args) + len(kwargs):
+            raise InvalidCallError(f"{self} has got too many arguments, or one of them twice")
+        self._check_names(values)
+        return values
+
+    def without_defaults(self, values: Mapping[str, object]) -> dict[str, Any]:
+        """Leave out the arguments that equal their defaults, so that they do not change the fingerprint of a call."""
+        return {name: value for name, value in values.items() if name not in self._defaults or value != self._defaults[name]}
+
+    def encode_arguments(self, values: Mapping[str, object], *, check: bool = False) -> dict[str, bytes]:
+        """Encode the arguments of a call, by name.
+
+        With ``check``, also check their types, which otherwise the entity does.
+
+        Raises:
+            InvalidCallError: a value does not fit its annotation.
+        """
+        try:
+            return {name: self.parameters[name].encode(value, check=check) for name, value in values.items()}
+        except EncodeError as error:
+            raise InvalidCallError(f"{self} has got a wrong argument: {error}") from error
+
+    def decode_arguments(self, arguments: Mapping[str, bytes], *, stored: bool) -> dict[str, Any]:
+        """Decode the arguments of a call, by name. Add a copy of each mutable default, which all calls would share.
+
+        ``stored`` is whether the call comes from the store. Then no memory limit applies and no validators run.
+
+        Raises:
+            InvalidCallError: an argument is missing or unknown, or does not fit its annotation; or the arguments are too
+                large.
+        """
+        self._check_names(arguments)
+        limit = self._memory_limit
+        try:
+            # Several arguments may stay within the limit, and exceed it together.
+            are_large = len(arguments) > 1 and not stored and sum(map(len, arguments.values())) > limit.unchecked
+            may_be_too_large = are_large and limit.check_body("the call", b"".join(arguments.values()))
+            values = {
+                name: self.parameters[name].decode(each, stored=stored, limit=limit) for name, each in arguments.items()
+            }
+            if may_be_too_large:
+                limit.check_value("the call", values)
+            for name in self._mutable_defaults:
+                if name not in values:
+                    values[name] = deepcopy(self._defaults[name])
+            return values
+        except DecodeError as error:
+            raise InvalidCallError(f"{self} has got a wrong argument: {error}") from error
+
+    def convert_json(self, given: Mapping[str, object]) -> dict[str, Any]:
+        """Convert the values of a decoded JSON object into arguments, by the annotations of the parameters.
+
+        Raises:
+            InvalidCallError: the arguments do not fit the parameters.
+        """
+        self._check_names(given)
+        values: dict[str, Any] = {}
+        for name, value in given.items():
+            try:
+                values[name] = from_json(value, self.parameters[name].annotation)
+            except ValueError as error:
+                raise InvalidCallError(f"{self} has got a wrong argument {name!r}: {error}") from error
+        return values
+
+    def knows(self, names: Mapping[str, object]) -> bool:
+        """Whether the method has a parameter for each name."""
+        return names.keys() <= self.parameters.keys()
+
+    def check_fields(self, arguments: Mapping[str, bytes]) -> None:
+        """Raise an `UnknownTypeNameError` if an argument of a stored call has a field that its class lacks here.
+
+        Another version of the program has stored such a call, and decoding it would lose the field.
+        """
+        for name, encoded in arguments.items():
+            if problem := self.parameters[name].describe_unknown_field(encoded):
+                raise UnknownTypeNameError(f"a tell or a timer for {self} needs another release: {problem}")
+
+    def _check_names(self, given: Mapping[str, object]) -> None:
+        if not self.knows(given):
+            raise InvalidCallError(f"{self} has no parameter '{escaped(min(given.keys() - self.parameters.keys()))}'")
+        if not given.keys() >= self._required:
+            raise InvalidCallError(f"{self} needs the argument {min(self._required - given.keys())!r}")
+
+    def __str__(self) -> str:
+        return f"{self.title}({', '.join(self.parameters)})"
+
+
+def _is_mutable(value: object) -> bool:
+    """Whether a value has no hash. Other values, such as sentinels, have to keep their identity."""
+    try:
+        hash(value)
+    except TypeError:
+        return True
+    return False
+
+
+class EntityType:
+    """An entity class, as one node or client uses it.
+
+    Attributes:
+        cls: the class.
+        options: its keywords.
+        name: the name of the sharded type.
+        methods: the public methods by name.
+        state_type: the argument of ``Entity[...]``.
+        index: the fields by which ``find`` searches.
+        resources: the resources by name.
+
+    Raises:
+        UsageError: the class cannot be served; the error message says why.
+    """
+
+    def __init__(self, cls: type[EntityBase[Any]], codec: StateCodec) -> None:
+        self.cls: type[EntityBase[Any]] = cls
+        self.options: EntityOptions = options_of(cls)
+        self.name: str = self.options.name
+        self.state_type: Any = _state_type(cls)
+        self.index: EntityIndex = EntityIndex(cls.__name__, self.state_type, self.options.index, codec)
+        self._state_classes: list[Any] = [generic_origin(runtime_class(each)) for each in union_members(self.state_type)]
+        self.resources: dict[str, resource[Any]] = resources_of(cls)
+        max_bytes = entity_bound(self.options.mailbox).max_bytes
+        self.methods: dict[str, Method] = {
+            name: Method(cls.__name__, name, each, codec, max_bytes) for name, each in _public_functions(cls)
+        }
+
+    def method(self, name: str) -> Method:
+        """Return a public method.
+
+        Raises:
+            InvalidCallError: there is none with this name.
+        """
+        method = self.methods.get(name)
+        if method is None:
+            known = ", ".join(self.methods) or "none"
+            raise InvalidCallError(f"{self.name} has no public method '{escaped(name)}': its methods are {known}")
+        return method
+
+    def initial_state(self) -> object:
+        """Create the state of an entity that has stored nothing.
+
+        Raises:
+            UsageError: the state class needs arguments.
+        """
+        if NoneType in self._state_classes:
+            return None
+        name = self.cls.__name__
+        if len(self._state_classes) > 1:
+            raise UsageError(f"{name} has several state classes, so it has no initial state: add '| None' to Entity[...]")
+        try:
+            return self._state_classes[0]()
+        except (TypeError, ValueError, msgspec.ValidationError) as error:
+            raise UsageError(
+                f"{name} starts with the state {name_of(self.state_type)}(), so give each field a default, or start with "
+                f"None by adding '| None' to Entity[...]: {describe_error(error)}"
+            ) from error
+
+    @cached_property
+    def state_members(self) -> frozenset[str] | None:
+        """The names of the methods and properties of the classes in the state; None if a class cannot be inspected."""
+        return members_of_classes(self.state_type)
+
+    def check_state(self, state: object) -> None:
+        """Raise an `EncodeError` if a state has the wrong class, or an attribute that would not be stored."""
+        classes = tuple(self._state_classes)
+        is_checked = all(isinstance(each, type) and each is not Any for each in classes)
+        if is_checked and not isinstance(state, classes) and not (float in classes and isinstance(state, int)):
+            raise EncodeError(
+                f"the state of {self.cls.__name__} is a {name_of(self.state_type)}, and a method has assigned a "
+                f"{name_of(type(state))} to self.state"
+            )
+        if lost := _lost_attributes(state):
+            raise EncodeError(
+                f"a method of {self.cls.__name__} has set self.state.{lost[0]}, which would not be stored: correct the "
+                f"name, or add a field with an annotation to {name_of(type(state))}"
+            )
+
+
+def _lost_attributes(state: object) -> list[str]:
+    """The public attributes of a dataclass that are no fields, and so would not be stored.
+
+    Cached properties and classes with ``__post_init__`` are exempt, because their values are computed again.
+    """
+    cls = type(state)
+    fields: Mapping[str, object] | None = getattr(cls, "__dataclass_fields__", None)
+    if fields is None or hasattr(cls, "__post_init__"):
+        return []
+    others = [name for name in getattr(state, "__dict__", ()) if name not in fields and not name.startswith("_")]
+    return [name for name in others if not isinstance(getattr(cls, name, None), cached_property)]
+
+
+def may_suspend(instance: object, name: str) -> bool:
+    """Whether the method ``name`` may await, and so needs a separate task. False only if its bytecode rules that out."""
+    # The method is looked up for each call, because a mock or an instrumentation may replace it. The exact types count: a
+    # proxy such as that of wrapt passes for the function that it wraps.
+    method = getattr(instance, name)
+    if type(method) is not MethodType or type(method.__func__) is not FunctionType:
+        return True
+    return _needs_task(method.__func__.__code__)
+
+
+@lru_cache(maxsize=10_000)
+def _needs_task(code: CodeType) -> bool:
+    """Whether code has an ``await``, ``async with`` or ``async for``, or may enter a cancel scope without leaving it."""
+    if not code.co_flags & inspect.CO_COROUTINE or {"__enter__", "enter_context"}.intersection(code.co_names):
+        return True
+    return any("YIELD" in instruction.opname for instruction in dis.get_instructions(code))
+
+
+def _state_type(cls: type) -> Any:
+    found = _find_state_type(cls)
+    if isinstance(found, TypeVar):
+        name = cls.__name__
+        raise UsageError(f"{name} does not name the class of its state: write 'class {name}(Entity[State])' or Entity[None]")
+    return NoneType if found is None else found
+
+
+def _find_state_type(cls: Any) -> Any:
+    """The argument of ``Entity[...]`` among the bases of a class; a type variable if the class leaves it open."""
+    bases: tuple[Any, ...] = cls.__dict__.get("__orig_bases__", cls.__bases__)
+    for base in bases:
+        origin = get_origin(base) or base
+        if isinstance(origin, type) and issubclass(origin, EntityBase):
+            variables: tuple[Any, ...] = getattr(origin, "__parameters__", ())  # pyright: ignore[reportUnknownArgumentType] # any state
+            found = variables[0] if origin is EntityBase else _find_state_type(origin)
+            return dict(zip(variables, get_args(base), strict=False)).get(found, found)
+    raise AssertionError(cls)
+
+
+def _public_functions(cls: type) -> Iterator[tuple[str, Any]]:
+    """The functions that callers may use. Properties, static methods and class methods are not among them."""
+    for name in dir(cls):
+        member = inspect.getattr_static(cls, name)
+        if name in ("state", "ctx") and sum(name in vars(base) for base in cls.__mro__) > 1:
+            raise UsageError(f"{cls.__name__}.{name} hides self.{name} of every entity: choose another name")
+        if not name.startswith("_") and inspect.isfunction(member):
+            if not inspect.iscoroutinefunction(member) and not inspect.iscoroutinefunction(inspect.unwrap(member)):
+                raise UsageError(
+                    f"{cls.__name__}.{name} is public, so it has to be an 'async def' that returns its result: add 'async', "
+                    "or start its name with an underscore if callers must not use it. A generator that opens something "
+                    "needs @resource"
+                )
+            yield name, member

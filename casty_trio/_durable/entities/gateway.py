@@ -1,0 +1,83 @@
+"""The parts of a node or client through which proxies reach entities."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from casty_trio._actors.runtime import ActorRuntime
+from casty_trio._base.logs import ThrottledLogger
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._cluster.sharding.entity_queries import QueryHandler, ask_query
+from casty_trio._durable.entities.application_errors import ErrorCodec
+from casty_trio._durable.entities.entity_type import EntityType
+from casty_trio._durable.entities.messages import Call, Tick
+from casty_trio._durable.entities.options import EntityBase, options_of
+from casty_trio._stores.records import StoredHistory
+from casty_trio._wire.serialization.stored.state_codec import StateCodec
+from casty_trio._wire.transport.messages import ShardQuery
+
+Ask = Callable[[ActorRef[Any], Callable[[Any], Any], float, bool], Awaitable[Any]]
+"""`ActorRuntime.ask`: takes the ref, the function for the message, the timeout and ``watch``."""
+
+
+class EntityGateway:
+    """Gives proxies what they need from their node or client: the entity types, the codecs, and a way to ask entities.
+
+    Attributes:
+        codec: encodes arguments, results, states and events.
+        ask: asks an entity.
+        entity_ref: returns the ref for the name of a type and an id.
+        errors: encodes application errors.
+        log: the log of the system.
+        local_queries: the handlers for the types that this node serves, by the name of the type and the class of the query.
+        wrapped_types: a cache for `_workflows.handle`: for each workflow class, its description and the entity class that
+            runs it.
+    """
+
+    def __init__(
+        self, runtime: ActorRuntime, codec: StateCodec, ask: Ask, entity_ref: Callable[[str, str], ActorRef[Any]]
+    ) -> None:
+        codec.declare(Call, Tick, StoredHistory)
+        self.codec: StateCodec = codec
+        self.ask: Ask = ask
+        self.entity_ref: Callable[[str, str], ActorRef[Any]] = entity_ref
+        self.errors: ErrorCodec = ErrorCodec(codec)
+        self.log: ThrottledLogger = ThrottledLogger(runtime.log, runtime.env.now)
+        self.local_queries: dict[tuple[str, type], QueryHandler] = {}
+        self.wrapped_types: dict[type, object] = {}
+        self.runtime: ActorRuntime = runtime
+        self._types: dict[type, EntityType] = {}
+
+    async def query(
+        self, type_name: str, entity_id: str, query: ShardQuery, *, is_known: bool = False, needs_owner: bool = False
+    ) -> Any:
+        """Send ``query`` to a node that serves the entity type ``type_name``, and retry until there is a reply.
+
+        A node that serves the type handles the query itself. Other nodes send it to the owner of the shard of ``entity_id``.
+        With ``needs_owner``, it always goes to that owner.
+
+        If no node serves the type, this raises an `UnknownActorError`. With ``is_known``, it waits for such a node instead.
+        Pass this flag if a previous query about the type has had a reply.
+        """
+        handler = None if needs_owner else self.local_queries.get((type_name, type(query)))
+        if handler is not None:
+            self.runtime.check_running()
+            return await handler(entity_id, query)
+
+        def ask(timeout: float) -> Awaitable[Any]:
+            return self.ask(self.entity_ref(type_name, entity_id), lambda _: query, timeout, False)
+
+        return await ask_query(ask, self.runtime.env.rng, is_known=is_known)
+
+    def type_of(self, cls: type[EntityBase[Any]]) -> EntityType:
+        """Return the `EntityType` of a class. The first call inspects and checks the class.
+
+        Raises:
+            UsageError: it is no entity class, or one that cannot be served.
+        """
+        found = self._types.get(cls) if isinstance(cls, type) else None
+        if found is None:
+            options_of(cls)
+            found = self._types[cls] = EntityType(cls, self.codec)
+        return found

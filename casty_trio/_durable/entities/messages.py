@@ -1,0 +1,117 @@
+"""The message of all entities with methods, and its replies.
+
+Arguments and results are encoded by the annotations of the method, each as a MessagePack value of its own. So nodes forward
+and store a call without the classes of the program, and the entity gets a copy also on the same node.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import TypeAlias
+
+import msgspec
+
+from casty_trio._base.recurrence import Cron, Every
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._wire.serialization.stored.state_codec import encode
+from casty_trio._wire.serialization.types.secret_values import WithEncodedValues
+from casty_trio._wire.serialization.types.type_names import message
+from casty_trio._wire.transport.messages import QUERY_PREFIX, ShardQuery
+
+
+@message("casty_trio.Returned")
+class Returned(WithEncodedValues, frozen=True, omit_defaults=True):
+    """The reply to a call whose method has returned. ``value`` is the encoded result.
+
+    Attributes:
+        has_effect: whether the method has done more than reading. It is set only for calls with an idempotency key.
+    """
+
+    value: bytes
+    has_effect: bool = False
+
+
+@message("casty_trio.Raised")
+class Raised(WithEncodedValues, frozen=True, omit_defaults=True):
+    """The `ApplicationError` of a method.
+
+    Attributes:
+        classes: the wire names of its class and of the base classes. The caller uses the first one that it knows.
+        text: its error message, for a caller that cannot decode the rest.
+        args: its encoded ``args``.
+        fields: its encoded attributes.
+        has_effect: whether a nested call of the method has taken effect. It is set only for calls with an idempotency key.
+    """
+
+    classes: tuple[str, ...]
+    text: str
+    args: bytes
+    fields: dict[str, bytes]
+    has_effect: bool = False
+
+
+@message("casty_trio.Refused")
+class Refused(msgspec.Struct, frozen=True):
+    """The method has not run, because the entity does not have it, or the arguments do not fit."""
+
+    reason: str
+
+
+Reply: TypeAlias = Returned | Raised | Refused
+
+
+@message("casty_trio.Call")
+class Call(WithEncodedValues, frozen=True, omit_defaults=True):
+    """A call of a method.
+
+    Attributes:
+        method: the name of the method.
+        arguments: the encoded arguments by name, without those that the caller has left out.
+        reply_to: the caller; None for a tell or a timer.
+        id: the random ``ctx.call_id`` of a call that travels through the store; empty for an ask. With both ``reply_to`` and
+            ``id``, the caller is a workflow, and the reply travels through the store, too.
+        planned: the time for which a recurring timer makes the call; None for other calls.
+    """
+
+    method: str
+    arguments: dict[str, bytes]
+    reply_to: ActorRef[Reply] | None = None
+    id: str = ""
+    planned: datetime | None = None
+
+
+@message("casty_trio.Tick")
+class Tick(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The stored message that an entity gets when a recurring timer is due. Times are seconds since 1970.
+
+    Attributes:
+        name: the name of the timer.
+        due: the planned time.
+        call: the call to make, without an id.
+        previous: the planned time of the last call; 0 for none.
+        reports_skips: False if the method itself counts and logs the missed times.
+    """
+
+    name: str
+    when: Cron | Every
+    due: float
+    call: Call
+    previous: float = 0.0
+    reports_skips: bool = True
+
+
+def stored_reply(call_id: str, reply: bytes) -> Call:
+    """The message with which a workflow gets the encoded `Reply` to its call."""
+    return Call("on_reply", {"call_id": encode(call_id), "reply": encode(reply)}, id=call_id)
+
+
+@message(QUERY_PREFIX + "ReadEvents")
+class ReadEvents(ShardQuery, frozen=True):
+    """Requests the events of an entity after the number ``after``. The reply is a `StoredHistory`.
+
+    ``seen`` is the entity's revision in the previous reply. If it is unchanged, the reply waits for a commit. With None, it
+    does not wait.
+    """
+
+    after: int
+    seen: int | None = None

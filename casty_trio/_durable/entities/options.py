@@ -1,0 +1,102 @@
+"""The keywords of entity classes, and the base class by which the modules below `Entity` recognize these classes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import Any, Final, Generic, TypedDict, TypeVar
+from weakref import WeakKeyDictionary
+
+import msgspec
+from msgspec.structs import replace
+
+from casty_trio._base.interfaces.context import Mailbox
+from casty_trio._base.refs.address import check_name
+from casty_trio._base.refs.entity import Passivation
+from casty_trio._base.validation import (
+    MAX_SHARDS,
+    check_count,
+    check_flag,
+    check_instance,
+    check_role,
+    check_seconds,
+    check_text,
+    refuse,
+)
+from casty_trio._durable.entities.class_options import inherit_options
+
+S = TypeVar("S")
+
+
+class EntityOptions(msgspec.Struct, frozen=True):
+    """The keywords of an entity class; `Entity` describes them."""
+
+    name: str = ""
+    index: tuple[str, ...] = ()
+    timeout: float = 30.0
+    passivation: Passivation = Passivation()
+    event_retention: float = math.inf
+    num_shards: int = 100
+    role: str | None = None
+    mailbox: Mailbox | None = None
+    pipelined: bool = False
+
+    def check(self) -> None:
+        """Raise a `SettingsError` for a value that is not allowed."""
+        if self.name:
+            check_name(self.name, "entity type")
+        for field in self.index:
+            check_text("each field of index", field)
+        check_seconds("timeout", self.timeout, positive=True)
+        check_instance("passivation", self.passivation, Passivation)
+        check_seconds("event_retention", self.event_retention)
+        check_count("num_shards", self.num_shards, 1, MAX_SHARDS)
+        check_role("role", self.role)
+        check_instance("mailbox", self.mailbox, Mailbox)
+        check_flag("pipelined", self.pipelined)
+
+
+class EntityKeywords(TypedDict, total=False):
+    """The keywords of an entity class, for type checkers."""
+
+    name: str
+    index: Iterable[str]
+    timeout: float
+    passivation: Passivation
+    event_retention: float
+    num_shards: int
+    role: str | None
+    mailbox: Mailbox | None
+    pipelined: bool
+
+
+_options: Final[WeakKeyDictionary[type, EntityOptions]] = WeakKeyDictionary()
+"""The options of each class. They are no attribute, so that all names but ``state`` and ``ctx`` belong to the program."""
+
+
+class EntityBase(Generic[S]):
+    """The base class of `Entity`, for annotations. ``S`` is the class of the state."""
+
+
+def set_options(cls: type, keywords: EntityKeywords) -> None:
+    """Check the keywords of a new entity class, and combine them with the inherited ones."""
+    given: dict[str, Any] = {**keywords}
+    if "index" in given:
+        fields: object = given["index"]
+        if isinstance(fields, str) or not isinstance(fields, Iterable):
+            refuse("index", fields, "a list of field names")
+        given["index"] = tuple(given["index"])
+    options = inherit_options(cls, given, _options, EntityOptions())
+    options.check()
+    _options[cls] = replace(options, name=options.name or cls.__name__)
+
+
+def options_of(cls: object) -> EntityOptions:
+    """The options of an entity class.
+
+    Raises:
+        SettingsError: it is no subclass of `Entity`.
+    """
+    if not isinstance(cls, type) or cls not in _options:
+        refuse("the type of an entity", cls, "a subclass of Entity")
+    return _options[cls]

@@ -1,0 +1,268 @@
+"""The side of the caller: `EntityProxy` turns the call of a method into an ask with a `Call`."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextvars import ContextVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, cast
+
+import msgspec
+
+from casty_trio._actors.asks.idempotency_keys import KEY_LIFETIME, AskKey, KeyedMessage, fingerprint, request_fingerprint
+from casty_trio._base.failures import UnstorableIdError
+from casty_trio._base.refs.entity import check_entity_message
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._base.validation import check_seconds, check_text, refuse
+from casty_trio._durable.entities.entity_type import EntityType, Method
+from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._durable.entities.messages import Call, Raised, Refused, Returned
+from casty_trio._durable.entities.nested_calls import CalledMethod
+from casty_trio._durable.entities.running_method import current_method
+from casty_trio._stores.records import StoredMessage
+from casty_trio._stores.state_store import check_key
+from casty_trio.errors import DecodeError, InvalidCallError, KeyReusedError, ReplyDecodeError, UnknownActorError, UsageError
+
+if TYPE_CHECKING:
+    from casty_trio._actors.tracing.spans import Tracer
+
+WAITING_TIME: Final = 5.0
+"""Seconds for which a caller waits by default, in addition to the time limit of the method."""
+
+OTHER_ARGUMENTS: Final = (
+    "was called with other arguments when the calling method ran before, and that call has taken effect: compute the "
+    "arguments from those of the method, its state and self.ctx.call_id, and not from the time or random numbers. Start "
+    "concurrent calls of one method of one entity in a fixed order, or give each an idempotency_key="
+)
+
+
+class EntityTarget(msgspec.Struct, frozen=True):
+    """The entity behind a proxy, and the options of its calls.
+
+    Attributes:
+        timeout: seconds for which a caller waits.
+        key: the idempotency key; None without one.
+    """
+
+    gateway: EntityGateway
+    type: EntityType
+    id: str
+    timeout: float
+    key: str | None
+
+    def ref(self) -> ActorRef[Any]:
+        """The ref of the entity's actor.
+
+        Raises:
+            UnknownActorError: the cluster does not have the type.
+        """
+        try:
+            return self.gateway.entity_ref(self.type.name, self.id)
+        except UnknownActorError:
+            raise self.not_served() from None
+
+    def not_served(self) -> UnknownActorError:
+        """The error for a type that the cluster does not have."""
+        is_internal = self.type.name.startswith("casty_trio.")  # such as queues, which come with each workflow class
+        name = "YourWorkflow" if is_internal else self.type.cls.__name__
+        return UnknownActorError(f"no node serves the entity type {self.type.name!r}: call system.serve({name}) on a node")
+
+
+class RemoteMethod:
+    """A method of a proxy. Call and await it, or pass it to ``ctx.tell``."""
+
+    __slots__ = ("method", "target")
+
+    def __init__(self, target: EntityTarget, method: Method) -> None:
+        self.target: EntityTarget = target
+        self.method: Method = method
+
+    def __repr__(self) -> str:
+        return f"<method {self.method.name} of {self.target.type.name}/{self.target.id}>"
+
+    def __call__(self, /, *args: object, **kwargs: object) -> Coroutine[Any, Any, Any]:
+        """Encode the arguments now, and return a coroutine that sends the call and returns its result."""
+        return self.call(args, kwargs)
+
+    def call(
+        self, args: tuple[object, ...], kwargs: Mapping[str, object], identity: object = None
+    ) -> Coroutine[Any, Any, Any]:
+        """Encode the arguments now, and return a coroutine that sends the call and returns its result.
+
+        A hash of the arguments shows whether a repeated call is the same as the first call. If ``identity`` is given, it is
+        hashed instead. Pass the original values as ``identity`` if the arguments are encoded already.
+        """
+        if (calls := stored_calls.get()) is not None:
+            return calls.call(self, args, kwargs, identity)
+        method, target = self.method, self.target
+        values = method.bind(args, kwargs)
+        arguments, identity = method.encode_arguments(values), values if identity is None else identity
+        outer = current_method.get()
+        nested = None if outer is None or not outer.is_open else outer.nested
+        own_key = None
+        if target.key is not None:
+            request = request_fingerprint(method.without_defaults(values) if identity is values else identity)
+            own_key = user_key(method.name, target.key, request, 0 if nested is None else nested.position)
+        call: Any  # the type `Coroutine` has no ``__qualname__``
+        if nested is None:
+            call = self._call(partial(self._ask, arguments, own_key))
+        else:
+
+            def ask(key: AskKey) -> Awaitable[object]:
+                return self._ask(arguments, own_key or key)
+
+            entry = nested.add(CalledMethod(target.type.name, target.id, method.name), fingerprint(identity), target.key)
+            call = entry.coroutine = self._call(partial(nested.send, entry, ask))
+        call.__qualname__ = method.title  # for Python's warning about a call that was never awaited
+        return cast("Coroutine[Any, Any, Any]", call)
+
+    def as_stored(self, values: dict[str, Any], tracer: Tracer | None) -> StoredMessage:
+        """Build the stored message that calls this method with the arguments ``values``, for a sender such as the outbox.
+
+        With a ``tracer``, the message carries the current trace context.
+        """
+        target, arguments = self.target, self.method.encode_arguments(values, check=True)
+        call = Call(self.method.name, arguments, id=target.gateway.runtime.env.token(16).hex())
+        message = call if tracer is None else tracer.carry(call)
+        return StoredMessage(target.type.name, target.id, target.gateway.codec.encode_message(message))
+
+    def _ask(self, arguments: dict[str, bytes], key: AskKey | None) -> Awaitable[object]:
+        def new_message(reply_to: ActorRef[Any]) -> object:
+            call = Call(self.method.name, arguments, reply_to)
+            return call if key is None else KeyedMessage(key, call)
+
+        return self.target.gateway.ask(self.target.ref(), new_message, self.target.timeout, False)
+
+    async def _call(self, ask: Callable[[], Awaitable[object]]) -> Any:
+        method, target = self.method, self.target
+        try:
+            reply = await ask()
+        except UnknownActorError:
+            raise target.not_served() from None
+        except KeyReusedError as error:
+            if target.key is not None:
+                raise
+            raise KeyReusedError(f"{method.title} {OTHER_ARGUMENTS}") from error
+        match reply:
+            case Returned(value):
+                try:
+                    return method.result.decode(value)
+                except DecodeError as error:
+                    raise ReplyDecodeError(f"{method.title} has run, but its result cannot be read: {error}") from error
+            case Raised():
+                raise target.gateway.errors.decode(reply)
+            case Refused(reason):
+                raise InvalidCallError(reason)
+            case _:
+                raise ReplyDecodeError(f"{target.type.name!r} is a sharded behaviour, and no entity with methods")
+
+
+class StoredCalls(Protocol):
+    """Sends the calls that the ``run`` of a workflow makes on proxies. They travel as stored messages instead of asks."""
+
+    def call(
+        self, remote: RemoteMethod, args: tuple[object, ...], kwargs: Mapping[str, object], identity: object
+    ) -> Coroutine[Any, Any, Any]:
+        """Return a coroutine that sends a call as a stored message, and waits for its result.
+
+        Unless ``identity`` is None, it is compared instead of the arguments to recognize the same call again.
+        """
+        ...
+
+    def result(self, target: EntityTarget, decode: Callable[[bytes], Any]) -> Coroutine[Any, Any, Any]:
+        """Wait for the end of another workflow, and return its decoded result."""
+        ...
+
+
+stored_calls: Final[ContextVar[StoredCalls | None]] = ContextVar("casty_trio.stored_calls", default=None)
+
+
+ToldCall: TypeAlias = tuple[RemoteMethod, dict[str, Any]]
+"""A method of a proxy, and its arguments by name."""
+
+
+class ProxyWrapper(ABC):
+    """An object whose methods call an entity, and can be passed to ``ctx.tell``: the handle of a workflow."""
+
+    __slots__ = ()
+
+    @abstractmethod
+    def as_tell(self, name: str, args: tuple[object, ...], kwargs: Mapping[str, object]) -> list[ToldCall]:
+        """Translate the call of a method into calls of entities. The caller stores them in one commit, in this order."""
+
+
+def user_key(method: str, key: str, arguments_fingerprint: bytes, position: int = 0) -> AskKey:
+    """Build the `AskKey` for a call to which the program has passed ``idempotency_key=key``.
+
+    It never equals a generated key of a nested call. ``position`` identifies the stored message whose handler makes the
+    call; 0 for none. The reply is kept at least as long as that message.
+    """
+    return AskKey(f"{method}/{key}", arguments_fingerprint, KEY_LIFETIME, position)
+
+
+class EntityProxy:
+    """Stands for one entity. It has the public methods of the class, and nothing else."""
+
+    __slots__ = ("_casty_target",)
+    _casty_target: EntityTarget
+
+    def __init__(self, target: EntityTarget) -> None:
+        object.__setattr__(self, "_casty_target", target)
+
+    def __getattr__(self, name: str) -> RemoteMethod:
+        if name.startswith("_"):  # libraries look for such names
+            raise AttributeError(f"a proxy has only the public methods of its entity, and not {name!r}")
+        target = self._casty_target
+        method = target.type.methods.get(name)
+        if method is None:
+            raise _no_method(target.type, name)
+        return RemoteMethod(target, method)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        raise _no_method(self._casty_target.type, name)
+
+    def __dir__(self) -> list[str]:
+        return list(self._casty_target.type.methods)
+
+    def __repr__(self) -> str:
+        return f"<proxy of {self._casty_target.type.name}/{self._casty_target.id}>"
+
+
+class NoSuchMethodError(UsageError, AttributeError):
+    """A proxy was used for something else than the call of a public method."""
+
+
+def _no_method(entity_type: EntityType, name: str) -> NoSuchMethodError:
+    cls, known = entity_type.cls.__name__, ", ".join(entity_type.methods)
+    if name == "state":
+        return NoSuchMethodError(f"a proxy has no state, which stays on the entity's node: give {cls} a method for it")
+    return NoSuchMethodError(f"a proxy of {cls} can only call the methods {known}, and has no {name!r}")
+
+
+def new_proxy(gateway: EntityGateway, cls: Any, entity_id: str, timeout: float | None, key: str | None) -> Any:
+    """Check the arguments of `EntityAccess.entity`, and return the proxy. ``key`` is the idempotency key."""
+    entity_type = gateway.type_of(cls)
+    try:
+        check_entity_message(entity_type.name, entity_id)
+        if key is not None:
+            check_text("idempotency_key", key)
+    except UsageError as error:
+        raise UnstorableIdError(str(error)) from None
+    check_key(entity_type.name, "the id", entity_id, UnstorableIdError)
+    if timeout is None:
+        timeout = entity_type.options.timeout + WAITING_TIME
+    else:
+        check_seconds("timeout", timeout)
+    return EntityProxy(EntityTarget(gateway, entity_type, entity_id, timeout, key))
+
+
+def target_of(proxy: object) -> EntityTarget:
+    """The entity behind a proxy.
+
+    Raises:
+        SettingsError: it is no proxy.
+    """
+    if not isinstance(proxy, EntityProxy):
+        refuse("the entity", proxy, "the result of system.entity(...)")
+    return proxy._casty_target  # pyright: ignore[reportPrivateUsage] # all public names of a proxy belong to the program

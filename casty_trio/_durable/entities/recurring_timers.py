@@ -1,0 +1,156 @@
+"""The recurring timers of one entity. Each consists of two stored timers.
+
+- The timer ``<name> (recurring)`` has a `Tick`. It runs no code of the program, so it cannot fail. Its commit sets both
+  timers again.
+- The timer ``<name>`` calls the method. It is retried or set aside like any other, until the next tick replaces it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from casty_trio._actors.mailbox.timers import DelayUntil
+from casty_trio._actors.runtime import ActorRuntime
+from casty_trio._actors.tracing.switch import untraced
+from casty_trio._base.held_calls import hold
+from casty_trio._base.interfaces.context import ActorContext
+from casty_trio._base.recurrence import (
+    Every,
+    Recurrence,
+    due_times,
+    first_time,
+    have_same_times,
+    is_skipped,
+    local_time,
+    zone_of,
+)
+from casty_trio._durable.engine.inbox import RECURRING, ActorInbox
+from casty_trio._durable.engine.service import PersistenceService
+from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._durable.entities.messages import Call, Tick
+from casty_trio._durable.entities.running_method import RunningMethod
+from casty_trio._stores.state_store import is_storable
+from casty_trio.errors import DecodeError
+
+SKIP_REASONS: Final = {
+    "missed": "no node could start it in time",
+    "overlap": "the previous run has not ended",
+    "failed": "its method has not succeeded before the next time",
+}
+"""The reasons in `Meters.skipped_runs`, and their words in the log."""
+
+
+class SkippedRuns(msgspec.Struct, frozen=True):
+    """The runs of a recurring timer or a schedule that were planned and did not happen.
+
+    Attributes:
+        type_name: the type of the entity, or of the workflows of a schedule.
+        title: the timer or the schedule, for the log.
+        reason: one of the `SKIP_REASONS`.
+        since: the first of these times.
+    """
+
+    type_name: str
+    title: str
+    reason: str
+    number: int
+    since: float
+
+    def report(self, runtime: ActorRuntime) -> None:
+        """Add the skipped runs to the metrics, and log a warning. The number of warnings is limited for each type."""
+        runtime.meters.count_skipped_runs(self.type_name, self.reason, self.number)
+        if runtime.repeat_log.allows(f"skipped runs of {self.type_name} ({self.reason})"):
+            since = local_time(self.since, "UTC").isoformat(timespec="seconds")
+            runs = f"the run of {since}" if self.number == 1 else f"{self.number} runs since {since}"
+            runtime.log.warning("%s skips %s, because %s", self.title, runs, SKIP_REASONS[self.reason])
+
+
+class RecurringTimers:
+    """Sets and cancels the recurring timers of one entity.
+
+    Use it only while sends are deferred (`start_holding`), so that the changes of timers become part of the commit.
+    """
+
+    __slots__ = ("_actor", "_gateway")
+
+    def __init__(self, actor: ActorContext[Call | Tick], gateway: EntityGateway) -> None:
+        self._actor = actor
+        self._gateway = gateway
+
+    def set(self, method: RunningMethod, name: str, when: Recurrence, call: Call) -> None:
+        """Set a timer that makes ``call`` at the times of ``when``, with the commit of the running ``method``.
+
+        If the timer ``name`` already recurs at the same times, it keeps its next due time. In that case, a call that is
+        already due still happens.
+        """
+        old, now, call = self._find(method, name), self._now(), replace(call, id="")
+        if old is not None and have_same_times(old.when, when):
+            if (old.when, old.call) != (when, call):
+                self.start(method, replace(old, when=when, call=call))
+            return
+        due = first_time(when, now)
+        if isinstance(when, Every) and not self._inbox.knows_all_timers:
+            due = due_times(when, 0.0, now).following  # the timer may exist, and these times cannot be pushed back
+        self._actor.timers.cancel(name)
+        self.start(method, Tick(name, when, due, call))
+
+    def start(self, method: RunningMethod, tick: Tick) -> None:
+        """Set a recurring timer that fires next at ``tick.due``, with the commit of the running ``method``."""
+        method.ticks[tick.name] = tick
+        self._set_tick(tick, self._now())
+
+    def cancel(self, method: RunningMethod, name: str) -> None:
+        """Stop the timer ``name`` from recurring, with the commit of the running ``method``.
+
+        A call that is already due is not cancelled here, and neither is a timer that fires only once.
+        """
+        inbox, stored_name = self._inbox, f"{name}{RECURRING}"
+        may_exist = not inbox.knows_all_timers and is_storable(stored_name)
+        if name in method.ticks or stored_name in inbox.timers or may_exist:
+            method.ticks[name] = None
+            self._actor.timers.cancel(stored_name)
+
+    def on_tick(self, tick: Tick) -> None:
+        """Handle a recurring timer that is due: schedule its method and its next tick, and report skipped runs."""
+        now, name, runtime = self._now(), tick.name, self._gateway.runtime
+        due = due_times(tick.when, tick.due, now)
+        runs = not is_skipped(tick.when, due.latest, now)
+        if tick.reports_skips:
+            entity = self._actor.entity
+            title = f"the timer {name!r} of {entity.shard_type}/{entity.entity_id}"
+            if runs and name in self._inbox.timers:
+                hold(SkippedRuns(entity.shard_type, title, "failed", 1, tick.previous).report, runtime)
+            if due.number > runs:
+                hold(SkippedRuns(entity.shard_type, title, "missed", due.number - runs, tick.due).report, runtime)
+        if runs:
+            call = replace(tick.call, id=runtime.env.token(16).hex(), planned=local_time(due.latest, zone_of(tick.when)))
+            past = now - 0.001  # so it is due despite rounding, and before the next tick however long the commit takes
+            with untraced():
+                self._actor.timers.once(name, DelayUntil(past, past), call)
+        self._set_tick(replace(tick, due=due.following, previous=due.latest if runs else tick.previous), now)
+
+    def _set_tick(self, tick: Tick, now: float) -> None:
+        with untraced():  # the trace would never end
+            self._actor.timers.once(tick.name + RECURRING, DelayUntil(tick.due, now), tick)
+
+    def _find(self, method: RunningMethod, name: str) -> Tick | None:
+        if name in method.ticks or method.deletes:
+            return method.ticks.get(name)
+        stored = self._inbox.timers.get(name + RECURRING)
+        try:
+            tick: Tick | None = self._gateway.codec.decode_message(stored) if stored else None
+        except DecodeError:  # a damaged timer never fires, so the method must be able to replace it
+            return None
+        return tick
+
+    def _now(self) -> float:
+        return self._gateway.runtime.env.wall_time()
+
+    @property
+    def _inbox(self) -> ActorInbox:
+        persistence, entity = self._gateway.runtime.persistence, self._actor.entity
+        assert isinstance(persistence, PersistenceService)  # `actors` cannot name the class
+        return persistence.inbox_of((entity.shard_type, entity.entity_id))

@@ -1,0 +1,226 @@
+"""The resources of an entity: ``async with`` blocks that stay open between its calls.
+
+The blocks run in a background task of the entity, because a task group has to end in the task that has opened it.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Generic, Self, TypeVar, overload
+
+import anyio
+
+from casty_trio._base.event_loop import IsolatedTask, current_time, new_isolated_task, open_nursery
+from casty_trio._base.failure_guards import replace_exit, split_failure
+from casty_trio.errors import UsageError
+
+T = TypeVar("T")
+
+
+class resource(Generic[T]):  # noqa: N801 - a decorator, like `property`
+    """Declares a resource of an entity, such as a session, a connection or a cache.
+
+    Decorate an async generator that yields once. It runs until its ``yield`` before the first method of a started entity.
+    The attribute with its name then has the yielded value. The rest runs when the entity stops, and is cancelled after
+    `ActorSettings.grace` seconds. The block may contain task groups. It stays open when a method fails.
+    Each call runs on a new object, so yield everything that the resource and the methods share. A method may change
+    the yielded object, but fails if it assigns another one to the attribute.
+
+    Resources open in the order of their definition, so one can use an earlier one. They can use ``self.ctx.id`` and call
+    entities, but cannot use ``self.state``. If opening fails, the call fails. If a resource fails later, the failure is
+    logged, a running method is cancelled, and all resources of the entity open again for its next call.
+
+    Raises:
+        UsageError: the function is no async generator.
+
+    Examples:
+        >>> class Agent(Entity[None]):
+        ...     @resource
+        ...     async def session(self) -> AsyncIterator[Session]:
+        ...         async with connect(self.ctx.id) as session:
+        ...             yield session
+        ...
+        ...     async def ask(self, question: str) -> str:
+        ...         return await self.session.send(question)
+    """
+
+    def __init__(self, function: Callable[[Any], AsyncIterator[T]]) -> None:
+        self._title = getattr(function, "__qualname__", repr(function))
+        if not inspect.isasyncgenfunction(function):
+            raise UsageError(
+                f"@resource needs an 'async def' with one 'yield', without @asynccontextmanager; {self._title} is none"
+            )
+        self.open: Callable[[Any], AbstractAsyncContextManager[T]] = asynccontextmanager(function)
+        self.__doc__ = function.__doc__
+
+    @overload
+    def __get__(self, instance: None, owner: type) -> Self: ...
+    @overload
+    def __get__(self, instance: object, owner: type) -> T: ...
+    def __get__(self, instance: object, owner: type) -> Self | T:
+        if instance is None:
+            return self
+        raise UsageError(  # while it is open, an attribute of the object hides this descriptor
+            f"the resource {self._title} is not open: use it in the methods of an entity, or in a resource that is defined "
+            "after it"
+        )
+
+
+def resources_of(cls: type) -> dict[str, resource[Any]]:
+    """The resources of a class by name, in the order of their definition."""
+    members: dict[str, Any] = {name: member for base in reversed(cls.__mro__) for name, member in vars(base).items()}
+    return {name: member for name, member in members.items() if isinstance(member, resource)}
+
+
+def refuse_replaced(lent: Mapping[str, object], instance: object, title: str) -> None:
+    """Raise a `UsageError` if the method ``title`` has replaced an attribute that its object has got from the resources."""
+    for name, value in lent.items():
+        if vars(instance).get(name) is not value:
+            raise UsageError(
+                f"{title} has replaced self.{name}, which belongs to a @resource, so the next call would get the old value: "
+                "let the resource yield a mutable object, and change that object in place"
+            )
+
+
+@dataclass(eq=False, slots=True)
+class Opening:
+    """The state of an entity's resources, from one request to open them until they are closed.
+
+    Attributes:
+        decided: is set when all are open, or one has failed.
+        leave: is set when they have to close.
+        entering: the cancel scope around the resource that is being opened.
+        attributes: the current attributes of the object that the resources get as ``self``.
+        constructed: the attributes that its constructor has set.
+    """
+
+    decided: anyio.Event = field(default_factory=anyio.Event)
+    leave: anyio.Event = field(default_factory=anyio.Event)
+    entering: anyio.CancelScope | None = None
+    attributes: dict[str, object] = field(default_factory=dict[str, object])
+    constructed: dict[str, object] = field(default_factory=dict[str, object])
+    is_open: bool = False
+    failure: BaseException | None = None
+
+
+class OpenResources:
+    """Opens and closes the resources of one running entity.
+
+    Parameters:
+        resources: the resources of its class.
+        create_instance: creates the object that the resources get as ``self``. No method runs on it.
+        log: the log of the entity.
+        grace: the seconds for which they may close.
+
+    Attributes:
+        user: the task of the latest method that awaits. It is cancelled if a resource fails, because it may wait for it.
+    """
+
+    def __init__(
+        self,
+        resources: Mapping[str, resource[Any]],
+        create_instance: Callable[[], object],
+        log: logging.LoggerAdapter[logging.Logger],
+        grace: float,
+    ) -> None:
+        self.user: IsolatedTask | None = None
+        self._resources = resources
+        self._create_instance = create_instance
+        self._log = log
+        self._grace = grace
+        self._opening: Opening | None = None
+        self._requested = anyio.Event()
+
+    @property
+    def is_open(self) -> bool:
+        return self._opening is not None and self._opening.is_open
+
+    def attributes(self) -> dict[str, object]:
+        """Return the values of the open resources, and the attributes that they have set so far."""
+        assert self._opening is not None
+        before = self._opening.constructed
+        current = self._opening.attributes
+        return {name: each for name, each in current.items() if name not in before or each is not before[name]}
+
+    async def open(self) -> None:
+        """Wait until `run` has opened all resources, or raise the failure of one."""
+        opening = self._opening = Opening()
+        self._requested.set()
+        try:
+            await opening.decided.wait()
+        except BaseException:  # the time limit of the method also ends a resource that does not open
+            opening.is_open = False
+            opening.leave.set()
+            if opening.entering is not None:
+                opening.entering.cancel()
+            raise
+        if not opening.is_open:
+            raise opening.failure or UsageError("a resource has ended immediately after its 'yield'")
+
+    def failure_of_user(self) -> Exception:
+        """The error for a method that was cancelled because a resource has failed."""
+        error = ConnectionError("a resource of the entity has failed while the method ran; the log has the reason")
+        error.__cause__ = None if self._opening is None else self._opening.failure
+        return error
+
+    async def run(self) -> None:
+        """Open the resources whenever `open` requests it, and keep them open. This background task ends with the entity."""
+        while True:
+            await self._requested.wait()
+            self._requested = anyio.Event()
+            assert self._opening is not None
+            await self._hold(self._opening)
+
+    async def _hold(self, opening: Opening) -> None:
+        """Open the resources, and keep them open until one fails or this task is cancelled."""
+        # The shield turns the cancellation into an ordinary end of the blocks, so that they can await their clean-up.
+        closing = anyio.CancelScope(shield=True)
+
+        async def leave_when_cancelled() -> None:
+            try:
+                await anyio.sleep_forever()
+            finally:
+                opening.leave.set()
+                closing.deadline = current_time() + self._grace
+
+        async with open_nursery() as nursery:
+            nursery.start_soon(leave_when_cancelled)
+            with closing:
+                await new_isolated_task().run(partial(self._enter_and_leave, opening), "resources")
+            if closing.cancelled_caught:
+                self._log.error("its resources took more than %g s to close, and were cancelled", self._grace)
+            nursery.cancel_scope.cancel()
+
+    async def _enter_and_leave(self, opening: Opening) -> None:
+        try:
+            instance = self._create_instance()
+            attributes = vars(instance)
+            opening.attributes = attributes
+            opening.constructed = dict(attributes)
+            async with AsyncExitStack() as blocks:
+                for name, each in self._resources.items():
+                    if opening.leave.is_set():
+                        break
+                    # A scope for each resource, so that those before one that hangs can still await their clean-up.
+                    opening.entering = blocks.enter_context(anyio.CancelScope())
+                    blocks.callback(attributes.pop, name, None)
+                    attributes[name] = await blocks.enter_async_context(each.open(instance))
+                opening.entering, opening.is_open = None, not opening.leave.is_set()
+                opening.decided.set()
+                try:
+                    await opening.leave.wait()
+                finally:
+                    opening.is_open = False
+                    if self.user is not None and self._opening is opening:
+                        self.user.cancel()
+        except BaseException as error:  # noqa: BLE001 - an `IsolatedTask` raises nothing
+            opening.failure = split_failure(replace_exit(error))[0]
+            if opening.failure is not None and opening.decided.is_set():
+                then = "while it closed" if opening.leave.is_set() else "and opens again for the next call"
+                self._log.error("a resource has failed %s", then, exc_info=opening.failure)
+        opening.decided.set()

@@ -1,0 +1,57 @@
+"""Looks after Django's database connections in steps and methods, as Django does in requests.
+
+Django keeps one connection in each thread, and replaces a broken or old one only at the start and the end of a request. A
+node has no requests. So after a restart of the database, all queries in a thread would fail for ever.
+
+Django is not imported here. A program that does not use it pays for a look-up in `sys.modules`.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import sniffio
+
+from casty_trio._base.failures import leaf_errors
+
+T = TypeVar("T")
+
+
+def with_working_connections(function: Callable[[], T]) -> T:
+    """Call a blocking function, and close this thread's broken or expired connections of Django before and after it."""
+    _close_broken_connections()
+    try:
+        return function()
+    finally:
+        for connection in _idle_connections():
+            connection.close_if_unusable_or_obsolete()
+
+
+async def close_broken_async_connections(failure: BaseException) -> None:
+    """Close Django's broken connections in the thread in which it runs the queries of async code.
+
+    This happens only on asyncio, and only if ``failure`` contains a database error of Django.
+    """
+    database_error = getattr(sys.modules.get("django.db"), "Error", ())
+    errors = [each for leaf in leaf_errors(failure) for each in (leaf, leaf.__context__)]
+    if any(isinstance(each, database_error) for each in errors) and sniffio.current_async_library() == "asyncio":
+        await sys.modules["asgiref.sync"].sync_to_async(_close_broken_connections)()
+
+
+def _close_broken_connections() -> None:
+    for connection in _idle_connections():
+        if connection.is_usable():
+            connection.close_if_unusable_or_obsolete()
+        else:
+            connection.close()
+
+
+def _idle_connections() -> list[Any]:
+    """The open connections of this thread that are not inside ``atomic()``."""
+    # A connection in ``atomic()`` belongs to a test, which runs steps in its own thread.
+    connections = getattr(sys.modules.get("django.db"), "connections", None)
+    if connections is None or not sys.modules["django.conf"].settings.configured:
+        return []
+    return [each for each in connections.all(initialized_only=True) if each.connection and not each.in_atomic_block]

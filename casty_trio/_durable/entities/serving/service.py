@@ -1,0 +1,139 @@
+"""The entity types that one node serves."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+from casty_trio._actors.metrics.meters import OTHER, MethodMeter, TypeMeter
+from casty_trio._actors.runtime import ActorRuntime
+from casty_trio._base.interfaces.context import Behavior
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._cluster.sharding.entity_queries import QueryHandler, ShardQueries
+from casty_trio._durable.engine.service import PersistenceService
+from casty_trio._durable.entities.entity_type import EntityType
+from casty_trio._durable.entities.find import FindQuery, FoundStates, read_page
+from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._durable.entities.index import EntityIndex
+from casty_trio._durable.entities.messages import Call, Raised, ReadEvents, Refused, Tick
+from casty_trio._durable.entities.serving.entity_object import ObjectFactory
+from casty_trio._durable.entities.serving.json_calls import ArgumentsFromJson, ReplyToJson, encode_arguments, format_reply
+from casty_trio._durable.entities.serving.method_runner import sharded_behavior
+from casty_trio._stores.state_store import is_storable
+from casty_trio._wire.serialization.stored.state_codec import StateCodec
+from casty_trio._wire.serialization.types.message_types import signature_of
+from casty_trio._wire.serialization.types.type_names import wire_name
+from casty_trio._wire.transport.messages import ShardQuery
+from casty_trio.errors import NameInUseError, RequestRefusedError, UsageError
+
+
+class EntityService:
+    """Turns entity classes into sharded types.
+
+    Parameters:
+        runtime: the actors of the node.
+        codec: encodes states and events.
+        spawn: spawns a sharded type under a name.
+        entity_ref: returns the ref for the name of a type and an id.
+        queries: handles the queries of other nodes and clients.
+
+    Attributes:
+        gateway: the way from this node to entities on any node.
+        served: the types that this node serves, by name.
+    """
+
+    def __init__(
+        self,
+        runtime: ActorRuntime,
+        codec: StateCodec,
+        spawn: Callable[[Behavior[Any], str], object],
+        entity_ref: Callable[[str, str], ActorRef[Any]],
+        queries: ShardQueries,
+    ) -> None:
+        self.gateway: EntityGateway = EntityGateway(runtime, codec, runtime.ask, entity_ref)
+        self.served: dict[str, EntityType] = {}
+        self._runtime = runtime
+        self._spawn = spawn
+        self._queries = queries
+        for reply, outcome in ((Raised, "application_error"), (Refused, "refused")):
+            runtime.meters.reply_outcomes |= {reply: outcome, wire_name(reply): outcome}
+
+    @property
+    def _persistence(self) -> PersistenceService:
+        persistence = self._runtime.require_persistence()
+        assert isinstance(persistence, PersistenceService)  # `actors` cannot name the class
+        return persistence
+
+    def serve(
+        self, cls: Any, args: tuple[object, ...], kwargs: Mapping[str, object], *, manages_itself: bool = False
+    ) -> None:
+        """Spawn the sharded type of an entity class, and register the handlers for ``find``, ``history`` and JSON calls.
+
+        ``args`` and ``kwargs`` are for the constructor. ``manages_itself`` is for internal classes that keep their
+        attributes consistent with their state, and so keep their object between calls; see `ObjectFactory`.
+        """
+        entity_type = self.gateway.type_of(cls)
+        name, class_name = entity_type.name, entity_type.cls.__name__
+        if self._runtime.persistence is None:
+            raise UsageError(f"{class_name} stores its state: give the system a store, such as store='state.db'")
+        if name in self.served:
+            raise NameInUseError(f"this node already serves {name!r}: serve a class once, or give it another name=")
+        objects = ObjectFactory(cls, constructor_of(cls, args, kwargs), manages_itself=manages_itself)
+        self._spawn(sharded_behavior(entity_type, objects, self.gateway, self._runtime), name)
+        self.served[name] = entity_type
+        _count_by_method(self._runtime.meters.type_for(name, "sharded"), entity_type)
+        self.add_query_handler(name, ArgumentsFromJson, partial(encode_arguments, entity_type))
+        self.add_query_handler(name, ReplyToJson, partial(format_reply, entity_type, self.gateway.errors))
+        self.add_query_handler(name, ReadEvents, partial(self._read_events, name))
+        self._serve_find(name, entity_type.index)
+
+    def _serve_find(self, name: str, index: EntityIndex) -> None:
+        persistence = self._persistence
+        self.gateway.codec.declare(FindQuery, FoundStates)
+        self.add_query_handler(name, FindQuery, lambda _, query: read_page(persistence, name, query))
+        if fields := list(index.stored_names.values()):
+            persistence.fill_index(name, fields, index.values_of_stored)
+
+    def add_query_handler(self, name: str, query_class: type[ShardQuery], handler: QueryHandler) -> None:
+        """Register the handler for one class of queries about the type ``name``, for this node, other nodes and clients."""
+        self.gateway.local_queries[name, query_class] = handler
+        self._queries.add(name, query_class, handler)
+
+    async def _read_events(self, name: str, entity_id: str, query: ReadEvents) -> object:
+        if not is_storable(entity_id) or not 0 <= query.after < 2**63:  # the store would fail, and all actors would wait
+            raise RequestRefusedError("the id or the number of an event cannot be stored")
+        return await self._persistence.events.histories.read(name, entity_id, query.after, query.seen)
+
+
+def constructor_of(cls: Any, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Callable[[object], None]:
+    """Return a function that calls the constructor of a served class with a new object.
+
+    Raises:
+        UsageError: the arguments do not fit.
+    """
+    try:
+        signature_of(cls).bind(*args, **kwargs)
+    except TypeError as error:
+        text = f"serve({cls.__name__}, ...) passes its further arguments to the constructor: {error}"
+        if any(isinstance(argument, type) for argument in args):
+            text += ". For several classes, call serve once for each"
+        raise UsageError(text) from None
+    return lambda instance: cls.__init__(instance, *args, **kwargs)
+
+
+def _count_by_method(meter: TypeMeter, entity_type: EntityType) -> None:
+    """Make the metrics of an entity type count its calls for each method.
+
+    Names that the class does not have share one label, because a caller could send any number of them.
+    """
+    if meter.name == OTHER:
+        return
+    methods = {name: meter.method(name) for name in entity_type.methods}
+
+    def method_of(message: object) -> MethodMeter:
+        if isinstance(message, Tick):
+            return meter.method("(recurring timer)")
+        return (methods.get(message.method) if isinstance(message, Call) else None) or meter.method(OTHER)
+
+    meter.method_of = method_of

@@ -1,0 +1,353 @@
+"""Handles the requests of an `Inspector` for the whole cluster: asks the members for their parts, and joins them."""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Any, Final, Generic, NamedTuple, TypeVar
+
+import anyio
+from msgspec.structs import replace
+
+from casty_trio._base.failures import describe_error, escaped, shortened
+from casty_trio._base.interfaces.member import Member, MemberStatus
+from casty_trio._base.refs.address import ActorAddress, format_address
+from casty_trio._durable.entities.messages import Call, Returned
+from casty_trio._node.monitoring import requests
+from casty_trio._node.monitoring.inspector_results import (
+    Activity,
+    ClusterDetail,
+    DeadLetterDetail,
+    DeadLetters,
+    EntityDetail,
+    FailedMessages,
+    History,
+    MemberDetail,
+    QueueList,
+    Resumed,
+    ScheduleList,
+    StoreDetail,
+    Top,
+    Tree,
+    Workflows,
+)
+from casty_trio._node.monitoring.metric_history import Sample, join_samples
+from casty_trio._node.monitoring.metrics.reports import NodeReport
+from casty_trio._node.monitoring.node_view import EntityPart, MemberPart, NodeView
+from casty_trio._node.monitoring.requests import Request
+from casty_trio._node.monitoring.store_view import StoreView
+from casty_trio._node.runtime.runtime import ClusterRuntime
+from casty_trio._wire.serialization.stored.state_codec import encode
+from casty_trio.errors import AskError, AskTimeoutError, RequestRefusedError, StoreUnavailableError
+
+T = TypeVar("T")
+U = TypeVar("U")
+
+PART_TIMEOUT: Final = 0.7
+"""Seconds that a member has for its part of a reply."""
+
+UNREACHABLE_TIMEOUT: Final = 0.1
+"""Seconds that an unreachable member has for its part of a reply. This node may still reach it."""
+
+WORKFLOW_TIMEOUT: Final = 4.0
+"""Seconds for which an action waits for its workflow."""
+
+RESUMED_TOGETHER: Final = 20
+"""The number of workflows that one request resumes concurrently. Each of them replays its journal."""
+
+
+class Parts(NamedTuple, Generic[T]):
+    """The replies of the members to one request, and the node ids of those that have not replied in time."""
+
+    of: dict[Member, T]
+    silent: tuple[str, ...]
+
+
+class ClusterView:
+    """Handles the queries and actions of an `Inspector` for the whole cluster, with the members and the store.
+
+    Parameters:
+        cluster: the services of the node.
+        own: provides the part of this node.
+        store: reads the store; None without one.
+    """
+
+    def __init__(self, cluster: ClusterRuntime, own: NodeView, store: StoreView | None) -> None:
+        self._node = cluster.node
+        self._runtime = cluster.node.runtime
+        self._cluster = cluster.cluster
+        self._life_cycle = cluster.life_cycle
+        self._gateway = cluster.entities.gateway
+        self._declared_queues = cluster.workflows.queues
+        self._own = own
+        self._store = store
+
+    async def query(self, request: requests.Query) -> object:  # noqa: C901 - one case for each query
+        """Return the result of a read-only request, such as `Top` for `GetTop`.
+
+        Raises:
+            RequestRefusedError: it names a node or a type that does not exist.
+        """
+        match request:
+            case requests.GetCluster():
+                return await self._members_in_detail()
+            case requests.GetWorkers():
+                return await self._other_workers(request)
+            case requests.GetHistory():
+                return await self._history(request)
+            case requests.GetTop():
+                return await self._top(request)
+            case requests.GetEntity():
+                return await self._entity(request)
+            case requests.GetTree():
+                return await self._tree(request)
+            case requests.GetDeadLetters():
+                return await self._dead_letters(request)
+            case requests.GetFailedMessages():
+                return FailedMessages() if self._store is None else await self._store.failed_messages(request)
+            case requests.GetStore():
+                return await self._store_in_detail(request)
+            case requests.GetWorkflows():
+                return await self._workflows(request)
+            case requests.GetQueues():
+                return QueueList() if self._store is None else await self._store.queues(self._declared_queues)
+            case requests.GetSchedules():
+                return ScheduleList() if self._store is None else await self._store.schedules(request)
+
+    async def act(self, request: requests.SingleAction, asker: str) -> None:
+        """Carry out an operator's action: resume or cancel a workflow, retry or discard a message, or drain or down a node.
+
+        ``asker`` describes who has requested it, for the log.
+
+        Raises:
+            RequestRefusedError: it names something that does not exist or has ended, or drains the last member.
+            AskError: the store or the drained member has not replied.
+        """
+        self._node.cluster_log.info("%s %s", asker, await self._carry_out(request, asker))
+
+    async def _carry_out(self, request: requests.SingleAction, asker: str) -> str:
+        match request:
+            case requests.Resolve():
+                if self._store is None:
+                    raise RequestRefusedError(f"{self._runtime.node_id} has no store, so no stored message has failed")
+                await self._store.resolve(request.number, retry=request.retry)
+                return f"{'retries' if request.retry else 'discards'} the stored message {request.number}"
+            case requests.Resume():
+                await self._call_workflow(request, "resume")
+                return f"resumes {escaped(request.type)}/{escaped(request.id)}{' by force' * request.force}"
+            case requests.Cancel():
+                await self._call_workflow(request, "cancel")
+                return f"cancels {escaped(request.type)}/{escaped(request.id)}{' by force' * request.force}"
+            case requests.Drain():
+                await self._drain(request)
+                return f"drains {request.node}"
+            case requests.Down():
+                self._cluster.down([member.uid for member in self._named(request.node)], f"requested by {asker}")
+                return f"declares {request.node} down"
+
+    # --- Members ------------------------------------------------------------------------------------------------------
+
+    @property
+    def _members(self) -> list[Member]:
+        """The members, sorted by their node ids; only this node while it is in no cluster."""
+        is_member = self._runtime.uid in self._cluster.by_uid and self._life_cycle.ended is None
+        return sorted(self._cluster.members, key=lambda each: each.node_id) if is_member else [self._cluster.self_node]
+
+    def _named(self, node_id: str) -> list[Member]:
+        """Return the members named ``node_id``. After a restart, the old and the new member may both have that id."""
+        found = [member for member in self._members if member.node_id == node_id]
+        if not found:
+            known = ", ".join(member.node_id for member in self._members)
+            raise RequestRefusedError(f"{escaped(node_id)} is no member: these are {known}")
+        return found
+
+    async def _gather(self, request: Request, part: type[T], members: Sequence[Member] | None = None) -> Parts[T]:
+        """Send a request to members concurrently, by default to all, and collect their replies of the type ``part``."""
+        members = self._members if members is None else members
+        found: dict[Member, T] = {}
+
+        async def add(member: Member) -> None:
+            is_suspected = member in self._cluster.state.unreachable or member.status >= MemberStatus.DOWN
+            try:
+                found[member] = await self._part(
+                    member, request, part, UNREACHABLE_TIMEOUT if is_suspected else PART_TIMEOUT
+                )
+            except AskError as error:
+                self._node.cluster_log.debug("%s does not reply to an inspection: %s", member.node_id, error)
+
+        async with anyio.create_task_group() as tasks:
+            for member in sorted(members, key=lambda each: each.uid == self._runtime.uid):  # the others can start sooner
+                tasks.start_soon(add, member)
+        silent = tuple(member.node_id for member in members if member not in found)
+        return Parts({member: found[member] for member in members if member in found}, silent)
+
+    async def _part(self, member: Member, request: Request, part: type[T], timeout: float) -> T:
+        if member.uid == self._runtime.uid:
+            own: Any = await self._own.part(request)
+            return own  # type: ignore[no-any-return] # the class of a part follows from its request
+        address = ActorAddress(self._runtime.name, requests.PATH, member.host, member.port, member.uid)
+
+        def create_message(slot: Any) -> requests.Inspect:
+            slot.counts = Counter[str]()  # an open dashboard must not change the share of failing asks
+            return requests.ask_for(request, is_part=True)
+
+        reply = await self._runtime.ask(self._node.peers.ref(address, dial=False), create_message, timeout)
+        return requests.unpack(reply, part)
+
+    async def _other_workers(self, request: requests.GetWorkers) -> list[NodeReport]:
+        own = self._cluster.self_node
+        # A member with this node's id is its previous start, whose series would be the same.
+        neighbours = [each for each in self._members if each.host == own.host and each.node_id != own.node_id]
+        parts = await self._gather(request, list[NodeReport], neighbours)
+        return list({report.node_id: report for part in parts.of.values() for report in part}.values())
+
+    async def _members_in_detail(self) -> ClusterDetail:
+        members, state = self._members, self._cluster.state
+        parts = await self._gather(requests.GetCluster(), MemberPart, members)
+
+        def in_detail(member: Member) -> MemberDetail:
+            part = parts.of.get(member)
+            is_leaving = part is not None and part.is_leaving  # it hands its shards over before its status changes
+            return MemberDetail(
+                member.node_id,
+                format_address(member.host, member.port),
+                str(max(member.status, MemberStatus.LEAVING) if is_leaving else member.status),
+                member.roles,
+                is_reachable=member not in state.unreachable,
+                is_leader=member == state.leader,
+                report=None if part is None else part.report,
+                shards={} if part is None else part.shards,
+                broken_links=() if part is None else part.broken_links,
+            )
+
+        return ClusterDetail(self._runtime.name, self._runtime.node_id, tuple(map(in_detail, members)), parts.silent)
+
+    async def _drain(self, request: requests.Drain) -> None:
+        drained = self._named(request.node)
+        parts = await self._gather(requests.GetCluster(), MemberPart)
+        if all(member in drained or part.is_leaving for member, part in parts.of.items()):
+            raise RequestRefusedError(f"no other member could take over from {request.node}: start another node first")
+        if not (await self._gather(request, type(None), drained)).of:
+            raise AskTimeoutError(f"{request.node} does not reply: if it has died, declare it down")
+
+    # --- Actors -------------------------------------------------------------------------------------------------------
+
+    async def _history(self, request: requests.GetHistory) -> History:
+        parts = await self._gather(request, list[Sample])
+        samples = {member.node_id: part for member, part in parts.of.items()}
+        return join_samples(samples, self._runtime.env.wall_time(), parts.silent)
+
+    async def _top(self, request: requests.GetTop) -> Top:
+        parts = await self._gather(request, Top)
+
+        def worst(lists: Iterable[Sequence[Activity]], measure: Callable[[Activity], float]) -> tuple[Activity, ...]:
+            return tuple(heapq.nlargest(request.limit, (each for found in lists for each in found), key=measure))
+
+        tops = parts.of.values()
+        return Top(
+            worst((top.busiest for top in tops), lambda each: each.rate),
+            worst((top.queued for top in tops), lambda each: each.queued),
+            worst((top.stuck for top in tops), lambda each: each.busy_for or 0.0),
+            worst((top.failing for top in tops), lambda each: each.failures),
+            parts.silent,
+        )
+
+    async def _entity(self, request: requests.GetEntity) -> EntityDetail:
+        store, stored = self._store, EntityDetail(request.type, request.id)
+        if store is None:
+            parts = await self._gather(request, EntityPart)
+        else:
+            parts, stored = await _both(
+                lambda: self._gather(request, EntityPart), lambda: store.entity(request.type, request.id)
+            )
+        best = max(parts.of.values(), key=lambda part: (part.rank, part.shard is not None), default=EntityPart(()))
+        if best.shard is None and not parts.silent and stored == EntityDetail(request.type, request.id):
+            known = ", ".join(sorted({name for part in parts.of.values() for name in part.types})) or "none"
+            raise RequestRefusedError(f"no member has the sharded type {escaped(request.type)}: the types are {known}")
+        if stored.workflow is None and best.state is not None:
+            stored = replace(stored, state=best.state, revision=best.revision, state_revision=best.revision)
+        live = {name: getattr(best, name) for name in ("shard", "node", "activity", "message", "stack", "mailbox")}
+        return replace(stored, **live, silent=parts.silent)
+
+    async def _tree(self, request: requests.GetTree) -> Tree:
+        node_id = request.node or self._runtime.node_id
+        parts = await self._gather(request, Tree, self._named(node_id))
+        return next(iter(parts.of.values()), Tree(node_id, silent=parts.silent))
+
+    async def _dead_letters(self, request: requests.GetDeadLetters) -> DeadLetters:
+        parts = await self._gather(request, list[DeadLetterDetail])
+        letters = (each for part in parts.of.values() for each in part)
+        return DeadLetters(tuple(heapq.nlargest(request.limit, letters, key=lambda each: each.at)), parts.silent)
+
+    async def _store_in_detail(self, request: requests.GetStore) -> StoreDetail:
+        if self._store is None:
+            return StoreDetail()
+        parts, contents = await _both(lambda: self._gather(request, MemberPart), self._store.contents)
+        reports = {member.node_id: part.report.store for member, part in parts.of.items() if part.report.store is not None}
+        worst_first = sorted(reports.values(), key=lambda report: report.available)
+        return replace(
+            contents,
+            unavailable_on=tuple(node_id for node_id, report in reports.items() if not report.available),
+            last_error=next((report.last_error for report in worst_first if report.last_error), None),
+            unstored=sum(report.unstored for report in worst_first),
+            oldest_unstored=max((report.oldest_unstored for report in worst_first), default=0.0),
+            silent=parts.silent,
+        )
+
+    # --- Workflows ----------------------------------------------------------------------------------------------------
+
+    async def _workflows(self, request: requests.GetWorkflows) -> Workflows:
+        store = self._store
+        if store is None:
+            raise RequestRefusedError(f"{self._runtime.node_id} has no store, so it has no workflows")
+        parts, page = await _both(lambda: self._gather(request, list[str]), lambda: store.workflows(request))
+        types = sorted({name for part in parts.of.values() for name in part})
+        if request.type not in types and not parts.silent and not page.workflows:
+            known = ", ".join(types) or "none"
+            raise RequestRefusedError(f"no member has the type of workflows {escaped(request.type)}: these are {known}")
+        return page
+
+    async def resume_page(self, request: requests.ResumePage, asker: str) -> Resumed:
+        """Resume one page of the paused workflows that match the request.
+
+        ``asker`` says who has requested it, for the log.
+        """
+        page = await self._workflows(requests.GetWorkflows(request.type, "paused", request.after, RESUMED_TOGETHER))
+        if page.store_error:
+            raise StoreUnavailableError(page.store_error)
+        ids = [each.id for each in page.workflows if request.reason in each.reason]
+        unconfirmed: dict[str, str] = {}
+
+        async def resume(workflow_id: str) -> None:
+            try:
+                await self.act(requests.Resume(request.type, workflow_id, request.force), asker)
+            except AskError as error:
+                unconfirmed[workflow_id] = shortened(describe_error(error))
+
+        async with anyio.create_task_group() as tasks:
+            for workflow_id in ids:
+                tasks.start_soon(resume, workflow_id)
+        return Resumed(len(ids) - len(unconfirmed), unconfirmed, page.after)
+
+    async def _call_workflow(self, request: requests.Resume | requests.Cancel, method: str) -> None:
+        if self._store is None:
+            raise RequestRefusedError(f"{self._runtime.node_id} has no store, so it has no workflows")
+        await self._store.check_open_workflow(request.type, request.id)  # another entity may have such a method, too
+        ref, arguments = self._gateway.entity_ref(request.type, request.id), {"force": encode(request.force)}
+        reply = await self._gateway.ask(ref, lambda reply_to: Call(method, arguments, reply_to), WORKFLOW_TIMEOUT, False)
+        if not isinstance(reply, Returned):
+            raise RequestRefusedError(f"there is no workflow {escaped(request.type)}/{escaped(request.id)} any more")
+
+
+async def _both(first: Callable[[], Awaitable[T]], second: Callable[[], Awaitable[U]]) -> tuple[T, U]:
+    """Await two calls concurrently."""
+    firsts, seconds = list[T](), list[U]()
+
+    async def run_second() -> None:
+        seconds.append(await second())
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(run_second)
+        firsts.append(await first())
+    return firsts[0], seconds[0]

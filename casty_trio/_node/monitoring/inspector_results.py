@@ -1,0 +1,544 @@
+"""The results of an `Inspector`. Unlike reports, they contain ids and states, so only operators may see them.
+
+All records are frozen, and ``msgspec.json.encode`` converts them to JSON. Their sizes are bounded. Nodes are named by their
+ids. Durations are in seconds, and times in seconds since 1970. ``silent`` lists the members that did not reply in time.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+import msgspec
+
+from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
+from casty_trio._node.monitoring.metrics.reports import NodeReport, QueueReport
+
+
+class MemberDetail(msgspec.Struct, frozen=True):
+    """One member of the cluster.
+
+    Attributes:
+        node: its node id.
+        address: its host and port.
+        status: its status, such as ``up`` or ``leaving``.
+        roles: its roles.
+        is_reachable: whether the failure detector of the asked node reaches it.
+        is_leader: whether it carries out changes of the membership.
+        report: its measurements; None if it did not reply.
+        shards: the numbers of its shards, for each sharded type.
+        broken_links: the pairs of node ids that cannot connect to each other, as this member sees them.
+    """
+
+    node: str
+    address: str
+    status: str
+    roles: tuple[str, ...] = ()
+    is_reachable: bool = True
+    is_leader: bool = False
+    report: NodeReport | None = None
+    shards: dict[str, tuple[int, ...]] = {}
+    broken_links: tuple[tuple[str, str], ...] = ()
+
+
+class ClusterDetail(msgspec.Struct, frozen=True):
+    """The cluster with the name ``name``, as the node ``seen_by`` sees it. The members are sorted by their node ids."""
+
+    name: str
+    seen_by: str
+    members: tuple[MemberDetail, ...]
+    silent: tuple[str, ...] = ()
+
+
+class Point(msgspec.Struct, frozen=True):
+    """The work of one type, of all types or of the store during one interval of a `History`.
+
+    Attributes:
+        at: the end of the interval.
+        calls: handled messages per second; for the store, commits per second.
+        failures: failures per second.
+        p50: the median of the durations of handlers, or of commits; None if there were none.
+        p99: their 99th percentile.
+        queued: the messages in mailboxes at that time; for the store, the changes that were not stored.
+        running: the actors that ran at that time.
+    """
+
+    at: float
+    calls: float = 0.0
+    failures: float = 0.0
+    p50: float | None = None
+    p99: float | None = None
+    queued: int = 0
+    running: int = 0
+
+
+class History(msgspec.Struct, frozen=True):
+    """The last minutes of the cluster, for charts. All series have the same times, and start with the oldest point.
+
+    Attributes:
+        step: the time between two points.
+        total: all types together.
+        types: each type, by the name in its `TypeReport`.
+        nodes: all types together, for each node.
+        store: the commits.
+        silent: the members that are missing in the sums.
+    """
+
+    step: float
+    total: tuple[Point, ...]
+    types: dict[str, tuple[Point, ...]]
+    nodes: dict[str, tuple[Point, ...]]
+    store: tuple[Point, ...]
+    silent: tuple[str, ...] = ()
+
+
+class Failure(msgspec.Struct, frozen=True):
+    """The last failure of an actor: its time, the exception as text, and the line that has raised it."""
+
+    at: float
+    error: str
+    place: str = ""
+
+
+class Activity(msgspec.Struct, frozen=True):
+    """The current work of one entity or other actor.
+
+    Attributes:
+        node: its node.
+        path: its path.
+        type: the sharded type of an entity; empty for other actors.
+        id: the id of an entity; empty for other actors.
+        status: ``idle``, ``busy``, ``waiting for the store``, ``waiting to restart``, ``stopping`` or ``stopped``.
+        rate: the messages that it has recently handled per second.
+        queued: the messages in its mailbox.
+        busy_for: the age of its running handler; None if none runs.
+        message: the method or the class of the message that it handles; empty if there is none.
+        place: the line at which its handler waits; empty if there is none.
+        failures: its recent failures.
+        last_failure: the last of them.
+    """
+
+    node: str
+    path: str
+    type: str = ""
+    id: str = ""
+    status: str = "idle"
+    rate: float = 0.0
+    queued: int = 0
+    busy_for: float | None = None
+    message: str = ""
+    place: str = ""
+    failures: int = 0
+    last_failure: Failure | None = None
+
+    @property
+    def name(self) -> str:
+        """``TYPE/ID`` for an entity, and the path for another actor."""
+        return f"{self.type}/{self.id}" if self.type else self.path
+
+
+class Top(msgspec.Struct, frozen=True):
+    """The entities and actors that need attention. Each list starts with the worst one.
+
+    Attributes:
+        busiest: those with the highest `Activity.rate`.
+        queued: those with the longest mailboxes.
+        stuck: those whose handler has been running for at least a second.
+        failing: those that have failed in the last minutes.
+        silent: the members whose actors are missing.
+    """
+
+    busiest: tuple[Activity, ...] = ()
+    queued: tuple[Activity, ...] = ()
+    stuck: tuple[Activity, ...] = ()
+    failing: tuple[Activity, ...] = ()
+    silent: tuple[str, ...] = ()
+
+
+class Value(msgspec.Struct, frozen=True):
+    """A stored state, event, argument or result as plain data, which needs no class of the program.
+
+    Attributes:
+        name: the name of its class.
+        json: its fields as dicts, lists, strings and numbers.
+        is_cut: whether it was too large. Then ``json`` is the start of its JSON string.
+    """
+
+    name: str
+    json: Any
+    is_cut: bool = False
+
+
+class EventDetail(msgspec.Struct, frozen=True):
+    """A stored event, with its number among those of its entity, and the time of its commit."""
+
+    number: int
+    at: float
+    value: Value
+
+
+class MessageDetail(msgspec.Struct, frozen=True):
+    """A message or a timer in the store.
+
+    Attributes:
+        number: its position, for `Inspector.retry` and `Inspector.discard`.
+        type: the sharded type of its recipient; empty for an actor that is no entity.
+        id: the id of its recipient.
+        text: the method with its arguments, or the class with its fields.
+        timer: the name of its timer; empty for a message of another actor.
+        due_in: the time until it is due, or until its next attempt; negative if it is overdue.
+        failures: how often its handler has failed.
+        set_aside: the reason for which it was set aside; None if it was not.
+        error: its last failure, or the details of that reason; empty if there are none.
+    """
+
+    number: int
+    type: str
+    id: str
+    text: str
+    timer: str = ""
+    due_in: float = 0.0
+    failures: int = 0
+    set_aside: Literal["failures", "poison"] | None = None
+    error: str = ""
+
+
+class WorkflowRow(msgspec.Struct, frozen=True):
+    """The status of one workflow.
+
+    Attributes:
+        id: its id.
+        status: see `WorkflowInfo`.
+        started: the time of its start.
+        changed: the time of its last progress, of its pause, or of its end.
+        reason: why it is paused, has failed or was cancelled.
+        waits_for: the names of its first three waits.
+        is_cancelling: whether it was cancelled, and has not ended yet.
+        remedy: how a paused workflow can continue; otherwise empty.
+        parent: the type and the id of the workflow whose child it is.
+        queue: the queue in which it waits or has a place; empty without one, during its delay, and after its end.
+        key: its key in that queue; empty for none.
+        priority: its priority there.
+    """
+
+    id: str
+    status: WorkflowStatus
+    started: float
+    changed: float
+    reason: str = ""
+    waits_for: tuple[str, ...] = ()
+    is_cancelling: bool = False
+    remedy: str = ""
+    parent: tuple[str, str] | None = None
+    queue: str = ""
+    key: str = ""
+    priority: int = 0
+
+
+class Workflows(msgspec.Struct, frozen=True):
+    """One page of the workflows of a type, in the order of their ids.
+
+    Attributes:
+        workflows: the page.
+        after: the argument for the next page; None if this is the last one.
+        store_error: the reason why the store could not be read.
+    """
+
+    workflows: tuple[WorkflowRow, ...] = ()
+    after: str | None = None
+    store_error: str | None = None
+
+
+class Resumed(msgspec.Struct, frozen=True):
+    """The result of `Inspector.resume_all`.
+
+    Attributes:
+        count: the number of workflows that have got the request. Each one pauses again if the cause is still there.
+        unconfirmed: the errors of the requests that were not confirmed, by the id of the workflow.
+        after: the id after which no workflow was tried; None if all were tried.
+    """
+
+    count: int = 0
+    unconfirmed: dict[str, str] = {}
+    after: str | None = None
+
+
+class QueueList(msgspec.Struct, frozen=True):
+    """The queues of workflows, in the order of their names.
+
+    Attributes:
+        queues: at most 200 of them.
+        store_error: the reason why the store could not be read.
+    """
+
+    queues: tuple[QueueReport, ...] = ()
+    store_error: str | None = None
+
+
+class ScheduleRow(msgspec.Struct, frozen=True):
+    """One schedule.
+
+    Attributes:
+        name: its name.
+        workflow: the type of the workflows that it starts.
+        when: its times, such as ``0 2 * * * (Europe/Berlin)`` or ``every 5 min``.
+        is_declared: whether a workflow class declares it. Then only a deploy can change or delete it.
+        is_paused: whether an operator has paused it.
+        last_run: the planned time of the last workflow that it has started; None if there is none.
+        last_workflow_id: the id of that workflow.
+        next_run: the next planned time; None if there is none.
+        started: the number of workflows that it has started.
+        skipped: the number of planned times for which it has started none.
+    """
+
+    name: str
+    workflow: str
+    when: str
+    is_declared: bool = False
+    is_paused: bool = False
+    last_run: float | None = None
+    last_workflow_id: str | None = None
+    next_run: float | None = None
+    started: int = 0
+    skipped: int = 0
+
+
+class ScheduleList(msgspec.Struct, frozen=True):
+    """One page of the schedules, in the order of their names.
+
+    Attributes:
+        schedules: the page.
+        after: the argument for the next page; None if this is the last one.
+        store_error: the reason why the store could not be read.
+    """
+
+    schedules: tuple[ScheduleRow, ...] = ()
+    after: str | None = None
+    store_error: str | None = None
+
+
+class Triggered(msgspec.Struct, frozen=True):
+    """The type and the id of the workflow that `Inspector.trigger_schedule` has started."""
+
+    type: str
+    id: str
+
+
+class OperationDetail(msgspec.Struct, frozen=True):
+    """A step, a call, a child or a wait of a workflow, or an event such as its start.
+
+    In a long journal, only the operations that have started near its start or its end have arguments and a child.
+
+    Attributes:
+        key: identifies it within its workflow.
+        kind: ``step``, ``call``, ``child``, ``result`` or ``receive``, or empty if that is not known. Events have
+            ``start``, ``timer``, ``cancel``, ``resume`` or ``deploy``.
+        name: describes it, such as ``charge`` or ``receive Approval``.
+        status: ``running``, ``waiting``, ``retrying`` or ``paused`` while it is open; then ``ok``, ``error``,
+            ``cancelled`` or ``refused``.
+        started: the time of its start; None for an event, and if it is not known.
+        ended: the time of its end; None while it is open.
+        attempt: the number of a step's current attempt, or of its next one if it is ``retrying``; otherwise of its last one.
+        until: the time of the next attempt, or at which a timer fires.
+        arguments: its arguments by name, with secrets masked.
+        child: the type and the id of a child.
+        value: its result, or the received message.
+        error: its error, or the reason why it is paused.
+        usage: the counts that the ended attempts of a step have recorded, such as tokens.
+        summary: for the step of an agent, its result in words, in place of ``value``.
+        model: for the request of an agent, the name of the model that has replied.
+    """
+
+    key: str
+    kind: str
+    name: str
+    status: str
+    started: float | None = None
+    ended: float | None = None
+    attempt: int = 0
+    until: float | None = None
+    arguments: Value | None = None
+    child: tuple[str, str] | None = None
+    value: Value | None = None
+    error: str = ""
+    usage: dict[str, int] = {}
+    summary: str = ""
+    model: str = ""
+
+
+class WorkflowDetail(msgspec.Struct, frozen=True):
+    """The progress of one workflow.
+
+    Attributes:
+        summary: its status.
+        argument: the argument of its start.
+        result: its result; None unless it has completed.
+        journal: its latest finished operations and events, in the order of their ends.
+        omitted: the number of earlier entries.
+        open: its oldest open operations, its failing steps, and its next timer.
+        omitted_open: the number of its other open operations.
+        last_failure: the last failure of a step that is still open; empty if the reason contains it.
+        inbox: the first messages that it has not received yet.
+        usage: the sums of the counts that its steps have recorded, also those that are not shown.
+    """
+
+    summary: WorkflowRow
+    argument: Value | None = None
+    result: Value | None = None
+    journal: tuple[OperationDetail, ...] = ()
+    omitted: int = 0
+    open: tuple[OperationDetail, ...] = ()
+    omitted_open: int = 0
+    last_failure: str = ""
+    inbox: tuple[Value, ...] = ()
+    usage: dict[str, int] = {}
+
+
+class EntityDetail(msgspec.Struct, frozen=True):
+    """One entity, which may be running or not.
+
+    Attributes:
+        type: its sharded type.
+        id: its id.
+        shard: the number of its shard; None if no member that has replied hosts the type.
+        node: the owner of the shard; None if there is none.
+        activity: its current work; None if its node did not reply, or if it neither runs nor has failed recently.
+        message: the message that it handles, with its arguments; empty if there is none.
+        stack: the lines at which its handler waits, the innermost one last.
+        mailbox: the first messages in its mailbox, as strings.
+        state: its state after its last message, without the changes of a running method; None if it has none.
+        revision: the number of its last change.
+        state_revision: the revision to which ``state`` belongs. It is lower if ``state`` is the snapshot of an
+            event-sourced entity that is not running.
+        events: its latest events, the newest one first.
+        timers: its timers, the next one first.
+        messages: the stored messages that wait for it, have failed or were set aside, the oldest one first.
+        store_error: the reason why the store could not be read; then events, timers and messages are missing.
+        silent: the members that did not reply.
+        workflow: its progress, if it is a workflow. This takes the place of its state, events and timers.
+    """
+
+    type: str
+    id: str
+    shard: int | None = None
+    node: str | None = None
+    activity: Activity | None = None
+    message: str = ""
+    stack: tuple[str, ...] = ()
+    mailbox: tuple[str, ...] = ()
+    state: Value | None = None
+    revision: int = 0
+    state_revision: int = 0
+    events: tuple[EventDetail, ...] = ()
+    timers: tuple[MessageDetail, ...] = ()
+    messages: tuple[MessageDetail, ...] = ()
+    store_error: str | None = None
+    silent: tuple[str, ...] = ()
+    workflow: WorkflowDetail | None = None
+
+
+class TreeRow(msgspec.Struct, frozen=True):
+    """One actor in a `Tree`.
+
+    Attributes:
+        depth: the number of its ancestors.
+        name: the last part of its path.
+        activity: its current work.
+        entities: for a sharded type, the number of its running entities. They have no rows.
+        omitted: the number of its other children that have no rows, because they are too many.
+    """
+
+    depth: int
+    name: str
+    activity: Activity
+    entities: int | None = None
+    omitted: int = 0
+
+
+class Tree(msgspec.Struct, frozen=True):
+    """The actors of one node, each followed by its descendants. ``omitted`` counts the top-level actors without a row."""
+
+    node: str
+    rows: tuple[TreeRow, ...] = ()
+    omitted: int = 0
+    silent: tuple[str, ...] = ()
+
+
+class DeadLetterDetail(msgspec.Struct, frozen=True):
+    """Dead letters that followed each other, with the same recipient, reason and class.
+
+    Attributes:
+        at: the time of the last one.
+        node: the node that has reported them.
+        recipient: the path of their recipient.
+        reason: the reason why they were not delivered.
+        message: the method or the class of the messages.
+        count: their number.
+    """
+
+    at: float
+    node: str
+    recipient: str
+    reason: str
+    message: str
+    count: int = 1
+
+
+class DeadLetters(msgspec.Struct, frozen=True):
+    """The recent dead letters of all members, the newest one first."""
+
+    letters: tuple[DeadLetterDetail, ...] = ()
+    silent: tuple[str, ...] = ()
+
+
+class FailedMessages(msgspec.Struct, frozen=True):
+    """Stored messages that are tried again, or that were set aside, the oldest one first.
+
+    Attributes:
+        messages: one page of them.
+        has_more: whether more follow.
+        store_error: the reason why the store could not be read.
+    """
+
+    messages: tuple[MessageDetail, ...] = ()
+    has_more: bool = False
+    store_error: str | None = None
+
+
+class StoredType(msgspec.Struct, frozen=True):
+    """The numbers of stored states, timers and messages of one actor type. ``bytes`` is the total size of the states."""
+
+    type: str
+    states: int = 0
+    bytes: int = 0
+    timers: int = 0
+    waiting: int = 0
+    set_aside: int = 0
+
+
+class StoreDetail(msgspec.Struct, frozen=True):
+    """The store of the cluster. The `NodeReport` of each member has its commits.
+
+    Attributes:
+        kind: the name of its class, such as ``PostgresStore``; empty if there is no store.
+        location: its file or its server, without a password.
+        unavailable_on: the members that cannot use it now.
+        last_error: the last error of one of these members, or else of any member.
+        unstored: the changes that wait for their commit, on all members.
+        oldest_unstored: the age of the oldest of them.
+        types: its contents.
+        is_partial: whether the store is so large that it is not counted completely, or not yet. Then the counts are lower
+            bounds.
+        store_error: the reason why the store could not be read; then ``types`` is empty.
+        silent: the members that did not reply.
+    """
+
+    kind: str = ""
+    location: str = ""
+    unavailable_on: tuple[str, ...] = ()
+    last_error: str | None = None
+    unstored: int = 0
+    oldest_unstored: float = 0.0
+    types: tuple[StoredType, ...] = ()
+    is_partial: bool = False
+    store_error: str | None = None
+    silent: tuple[str, ...] = ()

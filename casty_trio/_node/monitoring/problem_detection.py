@@ -1,0 +1,222 @@
+"""Picks the things that need attention from the results of an `Inspector`, for ``top`` and the dashboard."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, Literal
+
+import msgspec
+
+from casty_trio._durable.engine.stored_message_delivery import MAX_COUNTED
+from casty_trio._node.monitoring.actor_activity import STUCK_AFTER
+from casty_trio._node.monitoring.formatting import count, duration_text, number
+from casty_trio._node.monitoring.inspector_results import Activity, ClusterDetail, Top
+from casty_trio._node.monitoring.metrics.reports import NodeReport, QueueReport
+from casty_trio._node.monitoring.requests import MAX_ROWS
+
+STALLED_AFTER: Final = 1.0
+"""Seconds after which a commit or a load that still waits for the store is reported as a problem."""
+
+FLOODED_FROM: Final = 100
+"""The number of messages in one mailbox from which it is reported."""
+
+SEVERE_AFTER: Final = 5.0
+"""Seconds after which most callers have given up. A handler that has run for a shorter time is only a warning."""
+
+SEVERE_FAILURES: Final = 5
+
+RECOVERED_AFTER: Final = 60.0
+"""Seconds after its last failure from which an actor no longer counts as failing."""
+
+STANDSTILL_AFTER: Final = 900.0
+"""Seconds without an admission after which a queue with waiting workflows is reported, as in the Prometheus alert."""
+
+OUTBOX_LATE_AFTER: Final = 60.0
+"""Seconds after which an outbox that no node has emptied is reported, as in the Prometheus alert."""
+
+CERTIFICATE_NOTICE: Final = 14 * 86_400.0
+"""Seconds before the expiry of a certificate from which it is reported."""
+
+
+class Problem(msgspec.Struct, frozen=True):
+    """One thing that needs attention.
+
+    Attributes:
+        kind: the kind of the problem.
+        subject: the entity, actor, type, queue, store or member that has it.
+        node: the nodes that report it; empty if it concerns a member or the whole cluster.
+        text: the rest of the sentence that starts with the subject.
+        activity: the work of the entity or actor; None for other subjects.
+        error: the last error; empty if there is none.
+        place: the line at which the handler waits or has failed; empty if there is none.
+        is_severe: whether work remains undone. Otherwise it is a warning.
+    """
+
+    kind: Literal[
+        "outside",
+        "split",
+        "store",
+        "link",
+        "unreachable",
+        "silent",
+        "late",
+        "certificate",
+        "retrying",
+        "set aside",
+        "paused",
+        "queue",
+        "outbox",
+        "stuck",
+        "flooded",
+        "failing",
+    ]
+    subject: str
+    node: str
+    text: str
+    activity: Activity | None = None
+    error: str = ""
+    place: str = ""
+    is_severe: bool = True
+
+    @property
+    def description(self) -> str:
+        """The text, the error and the place in one line."""
+        return self.text + (f": {self.error}" if self.error else "") + (f", at {self.place}" if self.place else "")
+
+
+def find_problems(cluster: ClusterDetail, top: Top) -> list[Problem]:
+    """Return the problems of a cluster, severe problems before warnings.
+
+    Within each group, problems of the store and of members come first, because they often cause those of entities.
+    """
+    reports = [each.report for each in cluster.members if each.report]
+    now = max((report.time for report in reports), default=0.0)
+    actors = {(each.node, each.path): each for each in (*top.stuck, *top.queued, *top.failing)}
+    problems = [*_of_store(cluster), *_of_members(cluster)]
+    problems += [problem for report in reports for problem in _of_node(report, cluster.seen_by)]
+    problems += [*_of_failed_messages(reports), *_of_workflows(reports)]
+    problems += [problem for each in queues_of(cluster) if (problem := problem_of_queue(each))]
+    problems += [problem for each in actors.values() for problem in problems_of_actor(each, now)]
+    return sorted(problems, key=lambda problem: not problem.is_severe)
+
+
+def problems_of_actor(each: Activity, now: float) -> Iterator[Problem]:
+    """The problems of one entity or other actor. ``now`` is in seconds since 1970."""
+    if each.busy_for is not None and each.busy_for >= STUCK_AFTER:
+        text = f"has been in {each.message or 'its handler'} for {duration_text(round(each.busy_for))}"
+        yield Problem("stuck", each.name, each.node, text, each, place=each.place, is_severe=each.busy_for >= SEVERE_AFTER)
+    if each.queued >= FLOODED_FROM:
+        text = f"has {each.queued:,} queued messages, and handles {number(each.rate)} per second"
+        yield Problem("flooded", each.name, each.node, text, each)
+    if (last := each.last_failure) and now - last.at < RECOVERED_AFTER:
+        text = "has failed once" if each.failures == 1 else f"has failed {count(each.failures, 'time')}"
+        yield Problem("failing", each.name, each.node, text, each, last.error, last.place, each.failures >= SEVERE_FAILURES)
+
+
+def queues_of(cluster: ClusterDetail) -> tuple[QueueReport, ...]:
+    """Return the reports of all queues in the cluster.
+
+    Each member that serves workflows reports all queues. This picks one member, preferably with an available store.
+    """
+    reports = [each.report for each in cluster.members if each.report and each.report.queues]
+    reports.sort(key=lambda report: report.store is not None and not report.store.available)  # their numbers are old
+    return reports[0].queues if reports else ()
+
+
+def status_of_queue(queue: QueueReport) -> Literal["paused", "blocked", "stalled", "working", "idle"]:
+    """The status of a queue for display.
+
+    ``blocked`` means that too many of its workflows are paused, and ``stalled`` that it has admitted none for
+    `STANDSTILL_AFTER`.
+    """
+    if queue.is_paused:
+        return "paused"
+    if queue.is_blocked:
+        return "blocked"
+    return "stalled" if queue.standstill >= STANDSTILL_AFTER else "working" if queue.running or queue.queued else "idle"
+
+
+def problem_of_queue(queue: QueueReport) -> Problem | None:
+    """Return why ``queue`` admits none of its waiting workflows, with the remedy; None if it admits some, or none waits."""
+    waiting, paused = count(queue.queued, "queued workflow"), count(queue.paused, "paused workflow")
+    if queue.is_paused and queue.queued:
+        return Problem("queue", queue.name, "", f"is paused, and has {waiting}. Resume it to start them", is_severe=False)
+    if queue.is_blocked:
+        text = f"stands still with {waiting}, because it has {paused} and a limit of {queue.limit:,}."
+        return Problem("queue", queue.name, "", f"{text} Remove the cause and resume the paused ones, or cancel them")
+    if queue.standstill < STANDSTILL_AFTER:
+        return None
+    if queue.paused:
+        remedy = f"It has {paused}, and each keeps the place of its key: resume or cancel them"
+    elif queue.running:
+        remedy = f"Look at its {count(queue.running, 'running workflow')}, or raise its limits"
+    else:
+        remedy = "Check that a node serves its workflows"
+    text = f"has {waiting}, and has admitted none for {duration_text(queue.standstill)}. {remedy}"
+    return Problem("queue", queue.name, "", text, is_severe=False)
+
+
+def _of_node(report: NodeReport, seen_by: str) -> Iterator[Problem]:
+    if not report.cluster_id and report.node_id == seen_by:
+        yield Problem("outside", report.node_id, "", "is in no cluster, and sees only itself: ask another node")
+    if report.loop_lateness >= SEVERE_AFTER:
+        text = f"had its event loop blocked for {duration_text(report.loop_lateness)} in the last minute"
+        yield Problem("late", report.node_id, "", text, is_severe=False)
+    expiry = report.certificate_expires_at
+    if expiry is not None and (left := expiry - report.time) < CERTIFICATE_NOTICE:
+        text = (
+            f"has a certificate that expires in {duration_text(left)}" if left > 0 else "has a certificate that has expired"
+        )
+        yield Problem("certificate", report.node_id, "", text, is_severe=left <= 0)
+
+
+def _of_failed_messages(reports: list[NodeReport]) -> Iterator[Problem]:
+    """The warnings about set-aside and retried messages. Each node counts the whole store, so the maximum is used."""
+    stores = [report.store for report in reports if report.store]
+    if found := max((store.set_aside for store in stores), default=0):
+        text = f"keeps {'at least ' * (found >= MAX_COUNTED)}{count(found, 'message')} that could not be handled"
+        yield Problem("set aside", stores[0].name, "", text, is_severe=False)
+    if found := max((store.retrying for store in stores), default=0):
+        text = f"keeps {'at least ' * (found >= MAX_COUNTED)}{count(found, 'failed message')} for another attempt"
+        yield Problem("retrying", stores[0].name, "", text, is_severe=False)
+
+
+def _of_workflows(reports: list[NodeReport]) -> Iterator[Problem]:
+    """One problem for each type with paused workflows. Each node counts the whole cluster, so the maximum is used."""
+    counts = sorted((each.name, each.workflows.paused) for report in reports for each in report.types if each.workflows)
+    for name, paused in dict(counts).items():
+        if paused:
+            yield Problem("paused", name, "", f"has {'at least ' * (paused >= MAX_ROWS)}{count(paused, 'paused workflow')}")
+
+
+def _of_store(cluster: ClusterDetail) -> Iterator[Problem]:
+    stores = {each.node: each.report.store for each in cluster.members if each.report and each.report.store}
+    waits = {node: max(store.oldest_unstored, store.oldest_loading) for node, store in stores.items()}
+    stalled = {node: store for node, store in stores.items() if not store.available or waits[node] >= STALLED_AFTER}
+    if stalled:
+        worst = max(stalled, key=waits.__getitem__)
+        errors = [store.last_error for store in stalled.values() if not store.available]
+        text = "is unavailable" if errors else "is slow"
+        if waiting := sum(store.unstored + store.loading for store in stalled.values()):
+            text += f"; {waiting} {'change or load waits' if waiting == 1 else 'changes and loads wait'}"
+            text += f", the oldest for {duration_text(waits[worst])}"
+        yield Problem("store", stalled[worst].name, ", ".join(stalled), text, error=next(filter(None, errors), ""))
+    elif (lag := min((store.outbox_lag for store in stores.values()), default=0.0)) >= OUTBOX_LATE_AFTER:
+        text = f"has had rows in its outbox for {duration_text(lag)}, so new work starts late"
+        yield Problem("outbox", next(iter(stores.values())).name, "", text, is_severe=False)
+
+
+def _of_members(cluster: ClusterDetail) -> Iterator[Problem]:
+    ids = {each.report.cluster_id for each in cluster.members if each.report and each.report.cluster_id}
+    if len(ids) > 1:
+        yield Problem("split", cluster.name, "", f"has {len(ids)} cluster ids")
+    nodes = {member.node for member in cluster.members}
+    for link in sorted({link for member in cluster.members for link in member.broken_links}):
+        outside = [node for node in link if node not in nodes]
+        text = "cannot connect to each other" + (f", so the cluster continues without {outside[0]}" if outside else "")
+        yield Problem("link", " and ".join(link), "", text, is_severe=not outside)
+    for member in cluster.members:
+        if not member.is_reachable:
+            yield Problem("unreachable", member.node, "", "does not reply to heartbeats")
+        elif member.node in cluster.silent:
+            yield Problem("silent", member.node, "", "did not reply in time; its event loop may be blocked")

@@ -1,0 +1,215 @@
+"""The requests that an `Inspector` sends to the path `/$inspection` of a node. Their replies are encoded records.
+
+A client sends a request to its contact. The contact, or the node on which the inspector is used, asks each member for its
+part of the reply, and joins the parts.
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import Annotated, Final, Literal, TypeAlias, TypeVar
+
+import msgspec
+from msgspec import UNSET, Meta, UnsetType
+
+from casty_trio._wire.serialization.types.type_names import message
+from casty_trio._wire.transport.messages import ShardQuery
+from casty_trio.errors import ReplyDecodeError
+
+T = TypeVar("T")
+
+PATH: Final = "/$inspection"
+
+MAX_ROWS: Final = 100
+"""The largest ``limit`` of a request."""
+
+INSPECTION_TIMEOUT: Final = 3.0
+"""Seconds that a client waits for its contact to reply to a query. A healthy node replies within one second."""
+
+ACTION_TIMEOUT: Final = 10.0
+
+Limit: TypeAlias = Annotated[int, Meta(ge=1, le=MAX_ROWS)]
+Position: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+
+
+class _Request(msgspec.Struct, frozen=True, tag=True, tag_field="request"):
+    pass
+
+
+class GetCluster(_Request, frozen=True):
+    pass
+
+
+class GetWorkers(_Request, frozen=True):
+    """Asks for the reports of the other worker processes of one web server, so that ``/metrics`` can show them all.
+
+    These are the nodes on ``machine`` whose processes listen at ``host`` and ``port``.
+    """
+
+    machine: str
+    host: str
+    port: int | None
+
+
+class GetHistory(_Request, frozen=True):
+    pass
+
+
+class GetTop(_Request, frozen=True):
+    limit: Limit
+    type: str | None
+
+
+class GetEntity(_Request, frozen=True):
+    type: str
+    id: str
+
+
+class GetTree(_Request, frozen=True):
+    node: str | None
+
+
+class GetDeadLetters(_Request, frozen=True):
+    limit: Limit
+
+
+class GetFailedMessages(_Request, frozen=True):
+    set_aside: bool
+    after: Position
+    limit: Limit
+
+
+class GetStore(_Request, frozen=True):
+    pass
+
+
+class GetWorkflows(_Request, frozen=True):
+    type: str
+    status: str | None
+    after: str
+    limit: Limit
+
+
+class GetQueues(_Request, frozen=True):
+    pass
+
+
+class GetSchedules(_Request, frozen=True):
+    prefix: str
+    after: str
+    limit: Limit
+
+
+class ControlQueue(_Request, frozen=True):
+    """Asks to pause or resume the queue ``name``, or to set or reset its limits.
+
+    An unset limit stays, and None is no limit.
+    """
+
+    name: str
+    method: Literal["pause", "resume", "set_limits", "reset_limits"]
+    limit: int | UnsetType | None = UNSET
+    limit_per_key: int | UnsetType | None = UNSET
+
+
+class ControlSchedule(_Request, frozen=True):
+    name: str
+    method: Literal["pause", "resume", "delete"]
+
+
+class TriggerSchedule(_Request, frozen=True):
+    """Starts a workflow of a schedule now. The reply is `Triggered`."""
+
+    name: str
+
+
+class Resume(_Request, frozen=True):
+    type: str
+    id: str
+    force: bool
+
+
+class ResumePage(_Request, frozen=True):
+    """Asks to resume one page of a type's paused workflows, with ids greater than ``after``. The reply is `Resumed`.
+
+    Only those are resumed whose reason for the pause contains the string ``reason``.
+    """
+
+    type: str
+    reason: str
+    force: bool
+    after: str
+
+
+class Cancel(_Request, frozen=True):
+    type: str
+    id: str
+    force: bool
+
+
+class Resolve(_Request, frozen=True):
+    number: Position
+    retry: bool
+
+
+class Drain(_Request, frozen=True):
+    node: str
+
+
+class Down(_Request, frozen=True):
+    node: str
+
+
+Query: TypeAlias = (
+    GetCluster
+    | GetWorkers
+    | GetHistory
+    | GetTop
+    | GetEntity
+    | GetTree
+    | GetDeadLetters
+    | GetFailedMessages
+    | GetStore
+    | GetWorkflows
+    | GetQueues
+    | GetSchedules
+)
+SingleAction: TypeAlias = Resume | Cancel | Resolve | Drain | Down
+JobAction: TypeAlias = ControlQueue | ControlSchedule | TriggerSchedule
+Action: TypeAlias = SingleAction | ResumePage | JobAction
+Request: TypeAlias = Query | Action
+
+
+@message("casty_trio.Inspect")
+class Inspect(ShardQuery, frozen=True):
+    """The message that carries an inspector's encoded request to a node.
+
+    The node replies for the whole cluster, or with ``is_part`` for itself alone. Only nodes may set that flag.
+
+    Like other queries, it becomes no dead letter if it is lost.
+    """
+
+    request: bytes
+    is_part: bool = False
+
+
+def ask_for(request: Request, *, is_part: bool = False) -> Inspect:
+    """Encode a request as a message. With ``is_part``, the receiver replies for itself alone, and not for the cluster."""
+    return Inspect(msgspec.msgpack.encode(request), is_part)
+
+
+def pack(reply: object) -> bytes:
+    """Encode a reply. It is compressed, because reports consist mostly of names and zeros, and a message has a limit."""
+    return zlib.compress(msgspec.msgpack.encode(reply), 1)
+
+
+def unpack(reply: bytes, cls: type[T]) -> T:
+    """Decode a reply.
+
+    Raises:
+        ReplyDecodeError: it comes from a node with another version.
+    """
+    try:
+        return msgspec.msgpack.decode(zlib.decompress(reply), type=cls)
+    except (zlib.error, msgspec.MsgspecError) as error:
+        raise ReplyDecodeError(f"the reply to an inspection cannot be decoded: {error}") from error

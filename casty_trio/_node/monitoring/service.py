@@ -1,0 +1,147 @@
+"""Receives the requests of inspectors on a node, and checks the permissions of clients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import msgspec
+from anyio.lowlevel import checkpoint
+
+from casty_trio._actors.metrics.meters import WorkflowMeter
+from casty_trio._base.failure_guards import catch_failures
+from casty_trio._base.failures import describe_error
+from casty_trio._cluster.remote.connection import PeerConnection, RemoteReplyRef
+from casty_trio._node.monitoring import requests
+from casty_trio._node.monitoring.cluster_view import ClusterView
+from casty_trio._node.monitoring.job_actions import JobActions
+from casty_trio._node.monitoring.metrics.reports import NodeReport, QueueReport
+from casty_trio._node.monitoring.node_view import NodeView
+from casty_trio._node.monitoring.requests import Inspect, Request
+from casty_trio._node.monitoring.store_view import StoreView
+from casty_trio._node.runtime.runtime import ClusterRuntime
+from casty_trio._stores.state_store import StateStore
+from casty_trio.errors import ActorFailedError, AskError, OverloadedError, RequestRefusedError, UsageError
+
+MAX_OPEN: Final = 32
+"""The maximum number of concurrent requests of clients on one node. Other nodes have a separate limit of this size."""
+
+
+class InspectionService:
+    """Handles the requests of this node's inspector, of its clients, and of other members.
+
+    Parameters:
+        cluster: the services of the node.
+        store: its store, if it has one.
+        report: returns its report.
+
+    Attributes:
+        queues: the queues of the cluster, as they were last read; for the report of the node.
+    """
+
+    def __init__(self, cluster: ClusterRuntime, store: StateStore | None, report: Callable[[], NodeReport]) -> None:
+        self._node = node = cluster.node
+        self._runtime = node.runtime
+        self._own = NodeView(cluster, report)
+        self._store = None if store is None else StoreView(store, node.nursery, cluster.entities.gateway)
+        self._view = ClusterView(cluster, self._own, self._store)
+        self._jobs = JobActions(cluster)
+        self._workflows = cluster.workflows
+        self.queues: tuple[QueueReport, ...] = ()
+        self._may_have_queues = True  # a deploy may have removed the class of a queue that is not empty
+        self._open = {True: 0, False: 0}  # by `Inspect.is_part`
+        node.codec.register(Inspect)
+        node.incoming.endpoints[requests.PATH] = self._receive
+
+    def start(self) -> None:
+        """Start the task that samples the metrics. It keeps running while the node leaves the cluster."""
+        self._node.nursery.start_soon(partial(self._own.take_samples, self._read_store), "history")
+
+    def _read_store(self) -> None:
+        """Start tasks that count the paused workflows and read the queues in the store, for the node's report."""
+
+        async def count(store: StoreView, name: str, meter: WorkflowMeter) -> None:
+            page = await store.workflows(requests.GetWorkflows(name, "paused", "", requests.MAX_ROWS))
+            if page.store_error is None:
+                meter.paused = len(page.workflows)
+
+        async def read_queues(store: StoreView) -> None:
+            found = await store.queues(self._workflows.queues)
+            if found.store_error is None:
+                self.queues, self._may_have_queues = found.queues, bool(found.queues)
+
+        # If the owner of a queue reported its numbers, they would vanish while its entity is passivated, moves or hangs,
+        # which is when the alert is needed.
+        if self._store is not None and self._workflows.served:
+            if self._may_have_queues or self._workflows.queues:
+                self._node.nursery.start_soon(partial(read_queues, self._store), "reads the queues")
+            for name, served in self._workflows.served.items():
+                self._node.nursery.start_soon(partial(count, self._store, name, served.meter), "counts paused workflows")
+
+    async def handle(self, request: Request, asker: str = "the program") -> bytes:
+        """Handle a request for the whole cluster, and return the encoded reply. ``asker`` names its sender in the log."""
+        self._runtime.check_running()
+        self._runtime.check_loop()
+        await checkpoint()
+        if isinstance(request, requests.ResumePage):
+            return requests.pack(await self._view.resume_page(request, asker))
+        if isinstance(request, requests.JobAction):
+            return requests.pack(await self._jobs.act(request, asker))
+        if isinstance(request, requests.Action):
+            await self._view.act(request, asker)
+            return requests.pack(None)
+        return requests.pack(await self._view.query(request))
+
+    def _receive(self, connection: PeerConnection, message: object, slot: RemoteReplyRef) -> None:
+        try:
+            if not isinstance(message, Inspect):
+                raise RequestRefusedError(f"{requests.PATH} takes only the requests of an inspector")
+            request = self._admit(connection, message)
+        except AskError as error:
+            slot.fail(error)
+            return
+        self._open[message.is_part] += 1
+        self._node.nursery.start_soon(partial(self._reply, request, slot, is_part=message.is_part), "inspection")
+
+    def _admit(self, connection: PeerConnection, message: Inspect) -> Request:
+        try:
+            request: Request = msgspec.msgpack.decode(message.request, type=Request)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+            raise RequestRefusedError(f"{self._runtime.node_id} does not know this request: {error}") from error
+        if connection.peer is None:
+            self._check_permission(connection, is_action=isinstance(request, requests.Action))
+            if message.is_part:
+                raise RequestRefusedError("only nodes may ask for a part of a reply")
+        if self._open[message.is_part] >= MAX_OPEN:
+            raise OverloadedError(f"{self._runtime.node_id} is working on {MAX_OPEN} inspections already: try again")
+        return request
+
+    def _check_permission(self, connection: PeerConnection, *, is_action: bool) -> None:
+        access, allows = self._runtime.all_settings.access, connection.has_permission
+        if not (allows(access.client_operate) or (allows(access.client_inspect) and not is_action)):
+            verb = "operate" if is_action else "inspect"
+            raise RequestRefusedError(
+                f"this client may not {verb} the cluster: start the nodes with --client-{verb}, or in a program with "
+                f"ClusteredActorSystem(..., access=AccessSettings(client_{verb}=True)). To allow only some clients, give "
+                "the names of their certificates"
+            )
+
+    async def _reply(self, request: Request, slot: RemoteReplyRef, *, is_part: bool) -> None:
+        with catch_failures(partial(self._fail, slot)):
+            if slot.closed:  # the request has waited while this node was frozen
+                reply: bytes | None = None
+            elif is_part:
+                reply = requests.pack(await self._own.part(request))
+            else:
+                reply = await self.handle(request, f"the client {slot.connection.link.peer_name}")
+            if not slot.closed:
+                with suppress(UsageError):  # the reply is too large, and the ask has failed
+                    slot.tell(reply)
+        self._open[is_part] -= 1
+
+    def _fail(self, slot: RemoteReplyRef, error: Exception) -> None:
+        if not isinstance(error, AskError):
+            self._node.throttled_log.warning("inspection", "an inspection has failed", exc_info=error)
+        slot.fail(error if isinstance(error, AskError) else ActorFailedError(describe_error(error)))

@@ -1,0 +1,157 @@
+"""Shows stored states, events and messages without the classes of the program: as plain data, or as one line of text.
+
+Secrets are masked. All stored values reach the dashboard, the JSON API and the command line through this module.
+
+Without the classes, the encoding itself has to mark a secret (M4); see `_wire/serialization/types/secret_values.py`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from typing import Any, Final, cast
+from zoneinfo import ZoneInfo
+
+import msgspec
+
+from casty_trio._base.failures import shortened
+from casty_trio._base.refs.address import ActorAddress
+from casty_trio._durable.entities.messages import Call
+from casty_trio._node.monitoring.inspector_results import MessageDetail, Value
+from casty_trio._stores.records import StoredMessage
+from casty_trio._stores.state_store import MAX_ATTEMPTS
+from casty_trio._wire.serialization import refs
+from casty_trio._wire.serialization.protocol_messages import MALFORMED
+from casty_trio._wire.serialization.stored import state_codec
+from casty_trio._wire.serialization.types.secret_values import ENCODED_KEY, MASK, SECRET_KEY
+from casty_trio._wire.serialization.types.type_names import wire_name
+from casty_trio._wire.serialization.zoned_times import unpack_time
+from casty_trio.errors import DecodeError
+
+CALL: Final = wire_name(Call)
+
+MAX_DECODED: Final = 8
+"""A value with more than ``MAX_DECODED * max_length`` bytes is not decoded for display. That would block the event loop."""
+
+MAX_STATE_LENGTH: Final = 32_000
+"""The characters of JSON that are shown of one state."""
+
+MAX_MESSAGE_LENGTH: Final = 500
+"""Characters of the text of a message."""
+
+
+def plain_value(stored: bytes) -> dict[str, Any]:
+    """Decode a stored state or event without its class: the name of the class, its version, and plain JSON values.
+
+    Examples:
+        >>> plain_value(msgspec.msgpack.encode(("int", 1, 5)))
+        {'class': 'int', 'version': 1, 'value': 5}
+
+    Raises:
+        DecodeError: it is damaged.
+    """
+    try:
+        name, version, body = state_codec.decode_row(stored)
+        value = _decode(body)
+        if name == CALL:
+            value["arguments"] = {parameter: _decode(argument) for parameter, argument in value["arguments"].items()}
+        return {"class": name, "version": version, "value": _as_json(value)}
+    except (*MALFORMED, TypeError, KeyError, AttributeError) as error:  # also a call that has another structure
+        raise DecodeError(f"a stored state is damaged: {error}") from error
+
+
+def as_text(value: dict[str, Any]) -> str:
+    """Format a decoded state, event or message as one line: the class and its fields, or a method and its arguments."""
+    if value["class"] == CALL:
+        return _call_text(value["value"]["method"], value["value"]["arguments"])
+    version = f" (version {value['version']})" if value["version"] > 1 else ""
+    return f"{value['class']}{version} {json.dumps(value['value'], ensure_ascii=False)}"
+
+
+def bounded_value(stored: bytes, max_length: int) -> Value:
+    """Decode a stored state or event for display, and cut its JSON to ``max_length`` characters."""
+    name = shortened(state_codec.stored_name(stored))
+    if len(stored) > MAX_DECODED * max_length:
+        return Value(name, f"({len(stored)} bytes)", is_cut=True)
+    try:
+        value = plain_value(stored)["value"]
+    except DecodeError as error:
+        return Value(name, shortened(f"({error})"), is_cut=True)
+    return limited_value(name, value, max_length)
+
+
+def limited_value(name: str, value: object, max_length: int) -> Value:
+    """Wrap JSON data for display, and cut it if it has more than ``max_length`` characters.
+
+    ``name`` is that of its class.
+    """
+    text = json.dumps(value, ensure_ascii=False)
+    return Value(name, value) if len(text) <= max_length else Value(name, shortened(text, max_length), is_cut=True)
+
+
+def message_detail(stored: StoredMessage) -> MessageDetail:
+    """Describe a stored message or timer for display. Long contents are cut."""
+    text = _bounded_text(
+        state_codec.stored_name(stored.message), len(stored.message), lambda: as_text(plain_value(stored.message))
+    )
+    return MessageDetail(
+        stored.position,
+        stored.kind,
+        stored.entity_id,
+        text,
+        shortened(stored.name),
+        stored.delay,
+        stored.failures,
+        None if not stored.is_set_aside else "poison" if stored.attempts > MAX_ATTEMPTS else "failures",
+        shortened(stored.error),
+    )
+
+
+def call_text(call: Call) -> str:
+    """The method and the arguments of a call, as a string of limited length."""
+
+    def write() -> str:
+        return _call_text(call.method, {name: _as_json(_decode(each)) for name, each in call.arguments.items()})
+
+    return _bounded_text(call.method, sum(map(len, call.arguments.values())), write)
+
+
+def _bounded_text(name: str, size: int, write: Callable[[], str]) -> str:
+    try:
+        text = write() if size <= MAX_DECODED * MAX_MESSAGE_LENGTH else f"{name} ({size} bytes)"
+    except (DecodeError, *MALFORMED):
+        text = f"{name} (damaged)"
+    return shortened(text, MAX_MESSAGE_LENGTH)
+
+
+def _call_text(method: str, arguments: dict[str, object]) -> str:
+    return f"{method}({', '.join(f'{name}={json.dumps(each, ensure_ascii=False)}' for name, each in arguments.items())})"
+
+
+def _show_extension(code: int, payload: memoryview) -> str:
+    if code == refs.ZONED_TIME:
+        time = unpack_time(payload)
+        return time.isoformat() + (f"[{time.tzinfo.key}]" if isinstance(time.tzinfo, ZoneInfo) else "")
+    if code == refs.ENTITY:
+        return "/".join(refs.unpack_entity(payload))
+    if code == refs.BROADCAST:
+        return refs.unpack_broadcast(payload)
+    address: ActorAddress = refs.unpack_address(payload)
+    return address.uri
+
+
+_decode: Final = msgspec.msgpack.Decoder(ext_hook=_show_extension).decode
+
+
+def _as_json(value: Any) -> object:
+    """Convert decoded MessagePack to values that JSON has, and mask the secrets."""
+    if type(value) is bytes and ENCODED_KEY in value:  # an encoded value in another one, as in the journal of a workflow
+        return MASK
+    if type(value) is dict:
+        fields = cast("dict[object, object]", value)
+        if SECRET_KEY in fields:
+            return MASK
+        return {key if isinstance(key, str) else json.dumps(_as_json(key)): _as_json(fields[key]) for key in fields}
+    if type(value) is list or type(value) is tuple:
+        return [_as_json(part) for part in cast("list[object]", value)]
+    return value if value is None or isinstance(value, str | int | float) else msgspec.to_builtins(value)

@@ -1,0 +1,96 @@
+"""The clients of a node: admits them, subscribes them to the state of the cluster, and sends them away when it leaves."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from casty_trio._base.interfaces.member import Member
+from casty_trio._cluster.membership.client_topology import ClientTopology
+from casty_trio._cluster.membership.service import ClusterService
+from casty_trio._cluster.pubsub.topics import TopicService
+from casty_trio._cluster.receptionist.receptionist import ReceptionistService
+from casty_trio._cluster.remote.connection import PeerConnection
+from casty_trio._node.runtime.polling import wait_until
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio.errors import (
+    HandshakeError,
+    LinkClosedError,
+    ProtocolError,
+)
+
+
+class ClientSubscriptions:
+    """The clients that use this node as their contact.
+
+    Parameters:
+        cluster: the membership of this node.
+        receptionist: sends the services to clients.
+        topics: publishes the events about clients.
+        topology: sends the state of the cluster to clients.
+    """
+
+    def __init__(
+        self, cluster: ClusterService, receptionist: ReceptionistService, topics: TopicService, topology: ClientTopology
+    ) -> None:
+        self._runtime = cluster.runtime
+        self._node = cluster.node
+        self._cluster = cluster
+        self._receptionist = receptionist
+        self._topics = topics
+        self._topology = topology
+        self._draining: set[PeerConnection] = set()  # the clients that may still send messages for entities
+        self._refuses_clients = False
+        cluster.node.handlers[FrameKind.SUBSCRIBE] = self._on_subscribe
+        cluster.node.handlers[FrameKind.LEAVING] = self._on_client_drained
+
+    def takes_clients(self, member: Member) -> bool:
+        """Whether clients may connect to a member."""
+        return self._runtime.all_settings.receptionist.role in ("", *member.roles)
+
+    def refusal(self) -> HandshakeError | None:
+        """Return the handshake error for clients if this node lacks the role that accepts clients; otherwise None."""
+        if self.takes_clients(self._cluster.self_node):
+            return None
+        node_id, role = self._runtime.node_id, self._runtime.all_settings.receptionist.role
+        return HandshakeError("receptionist", f"{node_id} takes no clients: connect to a node with the role {role!r}")
+
+    def _on_subscribe(self, connection: PeerConnection, body: memoryview) -> None:
+        """Subscribe a client to the state and the services of the cluster, or disconnect it if this node is leaving."""
+        if connection.subscribed:  # the reply is much larger than the request
+            raise ProtocolError("a second SUBSCRIBE on one connection: changes are sent without one")
+        if self._cluster.has_left or self._refuses_clients:
+            connection.link.close("the node leaves its cluster")
+            return
+        connection.subscribed = True
+        self._receptionist.client_subscribed(connection)  # before the state, with which the client enters its block
+        self._topics.clients.connected(connection)
+        self._topology.client_subscribed(connection)
+
+    def connection_ended(self, connection: PeerConnection) -> None:
+        self._draining.discard(connection)
+        self._receptionist.clients.ended(connection)
+        self._topology.clients.ended(connection)
+
+    async def drain(self) -> None:
+        """Ask clients to send messages for entities to other nodes, and wait until they have confirmed it.
+
+        The wait also ends when no bytes have come from the remaining clients for ``close_timeout`` seconds. Nothing happens
+        if no other member accepts clients.
+        """
+        others = [member for member in self._cluster.members if member.uid != self._runtime.uid]
+        if not any(map(self.takes_clients, others)):
+            return  # clients could connect to no other node
+        self._refuses_clients = True
+        for connection in [each for each in self._node.connections if each.peer is None]:
+            with suppress(LinkClosedError):
+                connection.link.write_always(FrameKind.LEAVING, b"")
+                self._draining.add(connection)
+        # A confirmation comes after all messages that the client has queued, so wait while bytes still arrive.
+        before = -1
+        while before != (received := sum(each.link.statistics().bytes_in for each in self._draining)):
+            before = received
+            await wait_until(lambda: not self._draining, self._node.link_settings.close_timeout)
+
+    def _on_client_drained(self, connection: PeerConnection, body: memoryview) -> None:
+        """Record a client's confirmation that it sends no more messages for entities to this node."""
+        self._draining.discard(connection)

@@ -1,0 +1,298 @@
+"""The life of a node as a member: it waits for its cluster, leaves it, is declared down, and joins again.
+
+| The membership ends because | Shards and singletons | Then |
+| --- | --- | --- |
+| this node has left | have moved before | the system runs on without a cluster |
+| its cluster has yielded to another one | stop | it joins that one as a new member |
+| it is down, with ``on_downed="rejoin"`` | stop | it joins again as a new member |
+| it is down, with ``on_downed="raise"`` | stop | the block raises `NodeDownedError` |
+"""
+
+from __future__ import annotations
+
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from typing import Final, Literal, TypeAlias
+
+import anyio
+from anyio.lowlevel import checkpoint
+
+from casty_trio._actors.service_nursery import ServiceNursery
+from casty_trio._base.event_loop import current_time
+from casty_trio._base.interfaces.member import Member, MemberStatus
+from casty_trio._base.refs.address import check_name
+from casty_trio._base.validation import check_count, check_seconds
+from casty_trio._cluster.barriers import BarrierService
+from casty_trio._cluster.membership.gossip import MembershipEnded
+from casty_trio._cluster.membership.seed_discovery import SeedDiscovery
+from casty_trio._cluster.membership.service import ClusterService
+from casty_trio._cluster.sharding.service import ShardingService
+from casty_trio._cluster.singletons.service import SingletonService
+from casty_trio._durable.shared_data.service import DataService
+from casty_trio._node.runtime.clients import ClientSubscriptions
+from casty_trio._node.runtime.polling import wait_until
+from casty_trio.errors import (
+    NodeDownedError,
+    SystemClosedError,
+    UsageError,
+    WaitTimeoutError,
+)
+
+Health: TypeAlias = Literal["joining", "ready", "leaving", "left", "ended"]
+
+REJOIN_TIMEOUT: Final = 5.0
+"""Seconds that a node which joins again waits for its previous shards and singletons to stop."""
+
+RELAY_TIMEOUT: Final = 5.0
+"""Seconds that a leaving node allows for forwarding the last messages and replies to other nodes.
+
+It is also the limit of a second wait: until the callers of barriers that this node has released have continued.
+"""
+
+
+class MemberLifeCycle:
+    """Tells the services of a node, in the right order, that it leaves its cluster or is no longer a member.
+
+    Parameters:
+        cluster: the membership of this node.
+        discovery: this node withdraws from it after it has left.
+        rejoins: whether this node joins again after it was declared down.
+
+    Attributes:
+        ended: the end of the last membership; None while this node is a member, or is going to be one.
+    """
+
+    def __init__(
+        self,
+        cluster: ClusterService,
+        sharding: ShardingService,
+        singletons: SingletonService,
+        data: DataService,
+        barriers: BarrierService,
+        clients: ClientSubscriptions,
+        *,
+        discovery: SeedDiscovery | None,
+        rejoins: bool,
+    ) -> None:
+        self.ended: MembershipEnded | None = None
+        self._runtime = cluster.runtime
+        self._node = cluster.node
+        self._cluster = cluster
+        self._sharding = sharding
+        self._singletons = singletons
+        self._data = data
+        self._barriers = barriers
+        self._clients = clients
+        self._discovery = discovery
+        self._rejoins = rejoins
+        self._nursery = ServiceNursery(cluster.runtime.name)
+        self._leave_requested = self._handed_over = False
+        self._handing_over = anyio.Lock()
+        cluster.on_ended.append(self._on_membership_ended)
+        self._runtime.shutdown.add_step("drain", self._hand_over)
+        self._runtime.shutdown.add_limited_step("leave", "leaving the cluster", self._leave_at_end)
+
+    def open(self) -> AbstractAsyncContextManager[None]:
+        """Run the tasks that leave the cluster, join it again, or end the block with `NodeDownedError`."""
+        return self._nursery.open()
+
+    @property
+    def health(self) -> Health:
+        """The phase of this node for health probes: joining, ready, leaving, left or ended."""
+        if self._runtime.has_ended:
+            return "ended"
+        if self.ended is not None:
+            return "left"
+        if self._leave_requested or self._runtime.shutdown.has_started:  # the status changes only after the hand-over
+            return "leaving"
+        return "ready" if self._cluster.self_node.status == MemberStatus.UP else "joining"
+
+    # --- Waiting for the cluster --------------------------------------------------------------------------------------
+
+    async def wait_for_start(self, required_quorum: int | None) -> None:
+        """Delay the entry into the system's ``async with`` block until ``required_quorum`` members are up.
+
+        If ``required_quorum`` is None, only a node without seeds waits. That wait ends when the node is in a cluster, or
+        has reported that it cannot join.
+        """
+        if required_quorum:
+            await self.wait_for(required_quorum)
+        elif not self._cluster.has_seeds:
+            while self._cluster.looks_for_cluster and not self._cluster.join_problem:
+                await self._cluster.changed.wait()
+
+    async def wait_for(self, n: int, *, timeout: float = 60.0) -> None:
+        """Wait until ``n`` members are up and no shards move; see `ClusteredActorSystem.wait_for`."""
+        check_count("n", n, 1)
+        check_seconds("timeout", timeout)
+        self._runtime.check_running()
+        await checkpoint()
+        with anyio.move_on_after(timeout):
+            while True:
+                while not self._are_up(n):
+                    if self.ended is not None:
+                        raise self._end_error(self.ended)
+                    await self._cluster.changed.wait()
+                await self._sharding.settle()
+                if self._are_up(n):
+                    return
+        members = self._cluster.members
+        up = sum(member.status == MemberStatus.UP for member in members)
+        text = f"{self._runtime.name}: {up} of {n} members {'is' if up == 1 else 'are'} up after {timeout:g} s"
+        if self._are_up(n):
+            text += ", but their shards still move"
+        if not members:
+            node_id = self._runtime.node_id
+            text += f"; {node_id} has joined none: the log says which nodes or store it did not reach, or why it was refused"
+        raise WaitTimeoutError(text)
+
+    def _are_up(self, n: int) -> bool:
+        state, uid = self._cluster.state, self._runtime.uid
+        up = [member for member in state.members if member.status == MemberStatus.UP]
+        return state.converged and len(up) >= n and any(member.uid == uid for member in up)
+
+    async def barrier(self, name: str, n: int, *, timeout: float = 60.0) -> None:
+        """Wait until ``n`` callers in the cluster have reached the barrier ``name``; see `ClusteredActorSystem.barrier`."""
+        self._runtime.check_running()
+        check_name(name, "barrier")
+        check_count("n", n, 1)
+        check_seconds("timeout", timeout)
+        ended = self._cluster.gossip.ended
+        if ended is not None and not ended.moves:
+            await checkpoint()
+            raise self._end_error(ended)
+        await self._barriers.wait(name, n, timeout)
+
+    # --- Leaving the cluster ------------------------------------------------------------------------------------------
+
+    async def leave(self) -> None:
+        """Leave the cluster, and wait until the others have agreed; see `ClusteredActorSystem.leave`."""
+        if self.ended is None:
+            self._runtime.check_running()
+            self.start_leaving()
+        await self._wait_ended()
+        await checkpoint()
+
+    def start_leaving(self) -> None:
+        """Leave the cluster in the background. If this node is downed meanwhile and joins again, it leaves immediately."""
+        if self.ended is None and not self._leave_requested:
+            self._leave_requested = True
+            self._nursery.start_soon(self._leave, "leaving")
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether this node has started to leave, or has left."""
+        return self._leave_requested or self._handed_over or self._handing_over.locked()
+
+    async def _leave(self) -> None:
+        self._leave_requested = True
+        await self._hand_over()
+        self._cluster.leave()
+        await self._wait_ended()
+        if self._discovery is not None:
+            await self._discovery.withdraw()
+
+    async def _wait_ended(self) -> None:
+        while self.ended is None:
+            await self._cluster.changed.wait()
+
+    async def _leave_at_end(self) -> None:
+        """Leave the cluster during the shutdown, and wait until the other members have agreed.
+
+        After a cancellation or a timeout, this node leaves without their agreement.
+        """
+        try:
+            await self._leave()
+        finally:
+            self._cluster.leave(wait=False)
+
+    async def _hand_over(self) -> None:
+        """Move singletons, shards, shared values and then clients to other nodes.
+
+        `leave` and two phases of the shutdown call it. After it has finished once, further calls do nothing.
+        """
+        async with self._handing_over:
+            if self._handed_over or self.ended is not None:
+                return
+            if self._cluster.members:
+                self._node.cluster_log.info("leaving the cluster: shards, singletons and clients move to other nodes first")
+            until = current_time() + self._runtime.all_settings.sharding.leave_timeout
+            self._sharding.leaving.stop_hosting(until)
+            await self._singletons.hand_over()
+            await self._sharding.leaving.hand_over(until)  # after the singletons: stopped entities must not start again
+            await self._data.quorums.hand_over(max(until - current_time(), 1.0))
+            with anyio.CancelScope(deadline=max(until, current_time() + self._node.link_settings.close_timeout)):
+                await self._clients.drain()
+            # Asks that moved with their shards get their replies through this node, and other shards may be moving, too.
+            left = max(until - current_time(), RELAY_TIMEOUT)
+            await wait_until(lambda: not (self._sharding.leaving.holds_messages or self._node.peers.has_relayed_asks), left)
+            released = set(self._barriers.releases)  # parties that may never continue if this node ends before they do
+            await wait_until(lambda: released.isdisjoint(self._barriers.releases), RELAY_TIMEOUT)
+            self._handed_over = True
+
+    def down(self, node: Member | str) -> None:
+        """Declare a member down; see `ClusteredActorSystem.down`."""
+        wanted, members = node.uid if isinstance(node, Member) else node, self._cluster.members
+        uids = [member.uid for member in members if wanted in (member.uid, member.node_id)]  # two while a node starts again
+        if not uids:
+            raise UsageError(f"{node!s:.100} is no member: these are {', '.join(each.node_id for each in members)}")
+        self._cluster.down(uids, f"requested on {self._runtime.node_id}")
+
+    # --- The end of a membership --------------------------------------------------------------------------------------
+
+    def _on_membership_ended(self, ended: MembershipEnded) -> None:
+        if not ended.moves:
+            self._barriers.close(self._end_error(ended))
+        if ended.left:
+            self.ended = ended
+            if self._cluster.members:
+                self._node.cluster_log.info("left the cluster: %s", ended.why)
+            else:
+                self._node.cluster_log.info("stops before it has joined a cluster")
+            for host in self._cluster.hosts:
+                host.node_left()
+            return
+        if ended.moves or self._rejoins:  # a node that moves to a larger cluster was not declared down
+            what = "moves to another cluster" if ended.moves else "is down and joins again as a new member"
+            self._node.cluster_log.warning("this node %s: %s", what, ended.why)
+        else:
+            self.ended = ended
+            self._node.cluster_log.error("this node is down and stops its actors: %s", ended.why)
+        for host in self._cluster.hosts:
+            host.node_downed()
+        if self.ended is not None:
+            self._nursery.start_soon(partial(self._fail, self._end_error(ended)), "end")
+            return
+        self._disconnect()
+        if self._cluster.hosts_nothing:
+            self._join_again()  # immediately, so that calls after this one concern the new membership
+        else:
+            self._nursery.start_soon(self._join_when_stopped, "rejoin")
+
+    def _end_error(self, ended: MembershipEnded) -> Exception:
+        """The error for calls that wait for the cluster when this node is no longer a member."""
+        if ended.left:
+            return SystemClosedError(f"{self._runtime.node_id} has left the cluster: {ended.why}")
+        return NodeDownedError(f"{self._runtime.node_id} is down: {ended.why}")
+
+    async def _fail(self, error: Exception) -> None:
+        """End the block of the system with an error."""
+        await checkpoint()
+        self._runtime.stop_actors()
+        raise error
+
+    async def _join_when_stopped(self) -> None:
+        """Wait until this node's shards and singletons have stopped, at most `REJOIN_TIMEOUT`, and join as a new member."""
+        # Other nodes start these shards and singletons as soon as they see the new member.
+        await wait_until(lambda: self._cluster.hosts_nothing, REJOIN_TIMEOUT)
+        self._join_again()
+
+    def _join_again(self) -> None:
+        self._disconnect()  # also connections that were made meanwhile with the previous uid
+        self._runtime.uid = self._runtime.env.uid()
+        self._cluster.rejoin()
+        if self._leave_requested:
+            self._cluster.leave()
+
+    def _disconnect(self) -> None:
+        self._node.peers.disconnect(f"{self._runtime.node_id} joins again as a new member")

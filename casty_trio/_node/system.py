@@ -1,0 +1,1007 @@
+"""`ActorSystem` and `ClusteredActorSystem`: the objects that programs use. The runtime behind them does the work."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from os import PathLike
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Self, TypeVar, overload
+
+import anyio
+import cattrs
+from anyio.lowlevel import checkpoint
+
+from casty_trio._actors.behaviors.behavior import Broadcasted, Daemons
+from casty_trio._actors.behaviors.projection import PersistedEvent, Projection, ProjectionStatus
+from casty_trio._actors.local_refs import LocalRef
+from casty_trio._actors.mailbox.dead_letters import DeadLetterRef
+from casty_trio._actors.metrics.statistics import (
+    AccessStatistics,
+    MembershipStatistics,
+    PeerStatistics,
+    RegionState,
+)
+from casty_trio._actors.refs import ReplySlot
+from casty_trio._actors.runtime import ActorRuntime
+from casty_trio._actors.shutdown.phases import Phase, ShutdownHook
+from casty_trio._base.env import Env
+from casty_trio._base.event_loop import delay_ctrl_c, in_own_task
+from casty_trio._base.failures import exit_nursery, unwrap_group
+from casty_trio._base.interfaces.context import Behavior, Mailbox, System, typed_as
+from casty_trio._base.interfaces.events import ClusterState, Event, EventStream, Lagged
+from casty_trio._base.interfaces.member import Member
+from casty_trio._base.interfaces.pubsub import ClientReceptionist, PubSub
+from casty_trio._base.interfaces.services import Listing, ReceptionistMessage, ServiceKey
+from casty_trio._base.interfaces.shared_data import SharedData
+from casty_trio._base.refs.address import ActorAddress, AddressMap, check_name
+from casty_trio._base.refs.ref import ActorRef, BroadcastRef, DaemonsRef
+from casty_trio._base.settings import ASK_TIMEOUT, AccessSettings, LinkSettings, Settings, SettingsSection, merge_settings
+from casty_trio._base.validation import (
+    check_count,
+    check_event_classes,
+    check_flag,
+    check_given,
+    check_instance,
+    check_text,
+    check_types,
+    import_extra,
+    refuse,
+)
+from casty_trio._cluster.membership.split_brain_strategies import DowningStrategy
+from casty_trio._cluster.remote.addresses import NodeAddresses
+from casty_trio._cluster.remote.node import Node
+from casty_trio._durable.engine.service import PersistenceService
+from casty_trio._durable.engine.store_calls import StoreCalls
+from casty_trio._durable.entities.entity import Entity
+from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._node.monitoring.inspector import Inspector
+from casty_trio._node.monitoring.metrics.report_builder import report_node, report_system
+from casty_trio._node.monitoring.metrics.reports import NodeReport
+from casty_trio._node.monitoring.requests import GetWorkers, unpack
+from casty_trio._node.monitoring.service import InspectionService
+from casty_trio._node.runtime.life_cycle import Health
+from casty_trio._node.runtime.runtime import ClusterRuntime
+from casty_trio._node.shutdown_signals import SignalScope, termination_signals
+from casty_trio._stores.state_store import StateStore
+from casty_trio._stores.store_urls import parse_store
+from casty_trio._wire.discovery.lookups import Addresses
+from casty_trio._wire.serialization import refs
+from casty_trio._wire.serialization.codec import Codec
+from casty_trio._wire.serialization.stored.state_codec import StateCodec
+from casty_trio._wire.tls import Config
+from casty_trio._wire.transport.authentication import Secrets, StoredSecret
+from casty_trio._wire.transport.connector import Connector
+from casty_trio._workflows.schedules.access import ScheduleAccess, Schedules
+from casty_trio._workflows.workflow import Workflow, is_workflow
+from casty_trio.errors import DecodeError, UnknownActorError
+
+if TYPE_CHECKING:
+    from prometheus_client.registry import Collector
+
+M = TypeVar("M")
+R = TypeVar("R")
+E = TypeVar("E", bound=Event)
+T = TypeVar("T")
+P = ParamSpec("P")
+
+
+class ActorSystem(System):
+    """A tree of actors, owned by an ``async with`` block.
+
+    The end of the block stops all actors: each finishes its current message, then its children stop, and then the actor
+    itself. After the block, no task of the system is left. An exception in the body leaves the block unchanged.
+
+    Parameters:
+        name: name of the system in addresses.
+        settings: all `Settings`, or one section of them, such as `ActorSettings`.
+        env: access to the clock, randomness and sockets; by default, the real ones.
+        store: keeps the state of durable actors; see `Behaviors.durable_state`. It is the path of a SQLite file, a
+            connection string of PostgreSQL, or a `StateStore`. It belongs to the first system that uses it, by its name.
+
+    Examples:
+        >>> import trio
+        >>> def greeter() -> Behavior[ActorRef[str]]:
+        ...     return Behaviors.receive(lambda ctx, reply_to: reply_to.tell("Hello"))
+        >>> async def main() -> None:
+        ...     async with ActorSystem("demo") as system:
+        ...         ref = system.spawn(greeter(), "greeter")
+        ...         greeting: str = await system.ask(ref, lambda reply_to: reply_to)
+        ...         print(greeting)
+        >>> trio.run(main)
+        Hello
+    """
+
+    _runtime: ActorRuntime
+    _life: AbstractAsyncContextManager[object]
+
+    def __init__(
+        self,
+        name: str = "casty",
+        *,
+        settings: Settings | SettingsSection | None = None,
+        env: Env | None = None,
+        store: StateStore | str | PathLike[str] | None = None,
+    ) -> None:
+        self._runtime = ActorRuntime(name, settings, env)
+        self._runtime.system = self
+        if store is not None:
+            codec = StateCodec(Codec(), lambda _: None, _refuse_ref, warn=self._runtime.log.warning)
+            messages = _message_codec(self._runtime, codec.codec)
+            calls = StoreCalls(self._runtime, parse_store(store))
+            self._runtime.persistence = PersistenceService(self._runtime, calls, codec, messages)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name} with {self._runtime.meters.actors} actors>"
+
+    @delay_ctrl_c
+    async def __aenter__(self) -> Self:
+        """Start the system. It waits for the first reply of its store, but at most 5 seconds.
+
+        Raises:
+            WrongStoreError: the store belongs to a system with another name. If the store replies later, this error ends
+                the block.
+            StoreLoginError: the database refuses the password of the first connection. This may end the block, too.
+            SystemClosedError: the system was started before. Create a new one.
+        """
+        life = in_own_task(self._live(), f"{self.name} (host)")
+        try:
+            await life.__aenter__()
+        except BaseExceptionGroup as group:  # the error has passed the nurseries of the services that had started
+            raise unwrap_group(group, anyio.get_cancelled_exc_class()) from None
+        self._life = life  # not earlier, because a second block is refused
+        return self
+
+    @delay_ctrl_c
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool | None:
+        """Stop all actors and everything else that the system runs, in the phases of `on_shutdown`.
+
+        Raises:
+            BaseException: a failure of the system itself, if the body did not raise. A single failure is not in a group.
+        """
+        return await exit_nursery(self._life, error, None, anyio.get_cancelled_exc_class())
+
+    @asynccontextmanager
+    async def _live(self) -> AsyncGenerator[None]:
+        """Start the runtime, the store and the actors, and stop them after the block. One task enters and leaves it."""
+        async with self._runtime.open(), self._runtime.open_persistence(), self._runtime.run_actors():
+            yield
+
+    @property
+    def name(self) -> str:
+        """The name of the system."""
+        return self._runtime.name
+
+    def spawn(self, behavior: Behavior[M], name: str | None = None, *, mailbox: Mailbox | None = None) -> ActorRef[M]:
+        """Start an actor at the top of the tree. It runs in its own task, and accepts messages immediately.
+
+        Parameters:
+            behavior: initial behaviour of the actor.
+            name: name of the actor, unique among the running actors at the top. By default, a name is generated.
+            mailbox: limits the waiting messages. By default, there is no limit.
+
+        Raises:
+            NameInUseError: a running actor has the same name.
+            SystemClosedError: the system is not running, or is stopping.
+            UsageError: ``behavior`` is not a behaviour, or needs another kind of system.
+            SettingsError: the name cannot be part of a path, the handler is not a function, or ``mailbox`` is not a
+                `Mailbox`.
+        """
+        if isinstance(behavior, Projection):
+            behavior = self._runtime.require_persistence().events.projection_actor(name, behavior)
+        return self._runtime.spawn_cell(behavior, name, mailbox=mailbox).ref
+
+    @typed_as(System.ask)
+    def ask(
+        self,
+        ref: ActorRef[Any],
+        msg_factory: Callable[[ActorRef[Any]], Any],
+        *,
+        timeout: float = ASK_TIMEOUT,
+        watch: bool = False,
+        idempotency_key: str | None = None,
+    ) -> Coroutine[Any, Any, Any]:
+        """Send a message that contains a reply ref, and wait for the reply.
+
+        With a `BroadcastRef`, each member that is up receives the message. The result is a tuple of all replies, sorted by
+        the addresses of the members.
+
+        Parameters:
+            ref: the actor.
+            msg_factory: receives the reply ref and returns the message. If the message has no other field, pass its
+                class. For a lambda, annotate the variable for the result, so that type checkers know the type of the reply.
+            timeout: time limit in seconds; ``math.inf`` for no limit.
+            watch: whether to raise `ActorStoppedError` also if the actor has handled the message and then stops without a
+                reply. Leave it off if the actor may pass the reply ref on. An entity also stops when it moves.
+            idempotency_key: only for durable actors. For a day, another ask of this actor with this key and a message of
+                the same class gets the first reply, and changes nothing.
+
+        Raises:
+            KeyReusedError: the key was used before, and a field of the message differs.
+            AskTimeoutError: there was no reply in time.
+            ActorStoppedError: the actor has stopped before it has handled the message.
+            ActorFailedError: the actor failed on this message. The cause is the exception of the actor.
+            RequestRefusedError: the actor does not handle the message, or there is a key and the actor is not durable.
+            MailboxFullError: the bounded mailbox of the actor is full.
+            BroadcastAskError: some members have not replied. The error contains the replies of the others. It is a
+                `BroadcastAskTimeoutError` if the missing replies are only late.
+            AskError: the base class of these errors, and of those that only other nodes cause.
+            SettingsError: the timeout is negative or not a number.
+            UsageError: ``msg_factory`` is not a function, an actor asks itself, or a reply ref is asked with ``watch``.
+            SystemClosedError: the system is not running, or is stopping.
+
+        Examples:
+            >>> total = await system.ask(counter, Get)
+        """
+        return self._runtime.ask(ref, msg_factory, timeout, watch, idempotency_key)
+
+    async def stop(self, ref: ActorRef[Any], *, grace: float | None = None) -> None:
+        """Stop an actor, and wait for its end. It finishes its current message, and its children stop before it.
+
+        Parameters:
+            ref: the actor; it may have stopped already. The ref of a sharded type, a singleton or a broadcast stops the
+                actors on this node only.
+            grace: seconds until its handler and those of its descendants are cancelled; ``ActorSettings.grace`` by default.
+
+        Raises:
+            UsageError: the ref is not an actor of this system, or it is the calling actor or one of its ancestors. To stop
+                itself, an actor returns `Behaviors.stopped()`. An ancestor would wait for the caller, so send it a message,
+                or stop it from a background task.
+            SettingsError: the grace period is negative or not a number.
+        """
+        await self._runtime.stop(ref, grace)
+
+    async def wait_stopped(self, ref: ActorRef[Any]) -> None:
+        """Wait for the end of an actor. Return immediately if it has stopped already.
+
+        Raises:
+            UsageError: the ref is not an actor of this system, or it is the calling actor or one of its ancestors, which
+                cannot end before this call does.
+        """
+        await self._runtime.wait_stopped(ref)
+
+    @typed_as(System.lookup)
+    def lookup(self, path: str | ServiceKey[Any]) -> Any:
+        """Return the running actor at a path such as ``/team/worker-0``, or None. With a service key, await the `Listing`.
+
+        It also returns an actor that is stopping. This one handles no more messages, but you can wait for its end.
+
+        Raises:
+            SettingsError: ``path`` is neither a path nor a `ServiceKey`. Raised when the result is awaited.
+            SystemClosedError: the system is not running. Raised when the result is awaited.
+
+        Examples:
+            >>> listing = await system.lookup(PAYMENT)
+            >>> for instance in listing.instances: instance.ref.tell(Pay(100))
+        """
+        return self._runtime.lookup(path) if isinstance(path, str) else self._find(path)
+
+    async def _find(self, key: ServiceKey[M]) -> Listing[M]:
+        self._runtime.check_running()
+        await checkpoint()
+        return self._runtime.services.find(key)
+
+    def entity_ref(self, shard_type: str, entity_id: str) -> ActorRef[Any]:
+        """Raise an error, because only a `ClusteredActorSystem` has entities.
+
+        Raises:
+            UnknownActorError: always.
+        """
+        raise UnknownActorError(f"{self.name} has no sharded type {shard_type!r}: only a ClusteredActorSystem has any")
+
+    @property
+    def receptionist(self) -> ActorRef[ReceptionistMessage]:
+        """The actor that registers services and finds them on all nodes.
+
+        It accepts `Register`, `Deregister`, `Find`, `Subscribe` and `Unsubscribe`, and handles each message immediately. A
+        message that it cannot handle, such as the registration of an actor on another node, raises `UsageError`.
+        """
+        return self._runtime.services.ref
+
+    def subscribe(self, key: ServiceKey[M], *, capacity: int = 64) -> AbstractAsyncContextManager[AsyncIterator[Listing[M]]]:
+        """Iterate over the listings of a service: first the current one, and then a new one after each change.
+
+        Parameters:
+            key: the service.
+            capacity: maximum number of listings that wait for the loop. A new listing then replaces the latest one, so a
+                slow loop misses some listings, but never the last.
+
+        Raises:
+            SettingsError: ``key`` is not a `ServiceKey`, or the capacity is less than 1.
+            SystemClosedError: the system has stopped.
+
+        Examples:
+            >>> async with system.subscribe(CHAT) as listings:
+            ...     async for listing in listings: print(len(listing.instances))
+        """
+        if self._runtime.thread:  # an iteration may start before the block
+            self._runtime.check_thread()
+        return self._runtime.services.iterate(key, capacity)
+
+    def on_shutdown(self, phase: Phase, hook: Callable[[], object], *, timeout: float | None = None) -> ShutdownHook:
+        """Run a function when the system stops, also after an exception or a cancellation.
+
+        The phases are ``before-leave`` (everything still runs), ``drain`` (shards and singletons move to other nodes),
+        ``leave`` (a node leaves its cluster), ``actors`` (they stop) and ``connections`` (they close). The hooks of a phase
+        run concurrently, before the system's own work in that phase, and are shielded from cancellation. A failure is logged
+        and published as `ShutdownHookFailed`. Hooks may add hooks to later phases.
+
+        Parameters:
+            phase: the phase in which the function runs.
+            hook: function or coroutine function without parameters.
+            timeout: time in seconds after which the hook is cancelled. The limit of the phase (`ShutdownSettings`) also
+                applies.
+
+        Returns:
+            A handle whose ``cancel()`` removes the hook.
+
+        Raises:
+            SettingsError: an argument is not allowed.
+            SystemClosedError: the phase has already started.
+
+        Examples:
+            >>> system.on_shutdown("before-leave", health_server.aclose, timeout=2.0)
+        """
+        return self._runtime.shutdown.add(phase, hook, timeout)
+
+    def events(
+        self, event_type: type[E] | tuple[type[E], ...], *, capacity: int = 1024
+    ) -> AbstractAsyncContextManager[AsyncIterator[E | Lagged]]:
+        """Iterate over the events of a class and its subclasses, from the start of the ``async with`` block.
+
+        Parameters:
+            event_type: class of the events, or a tuple of several classes.
+            capacity: maximum number of events that wait for the loop. A `Lagged` replaces further ones.
+
+        Raises:
+            SettingsError: ``event_type`` is not an event class, or the capacity is less than 1. Raised by the block.
+            SystemClosedError: the system has stopped.
+
+        Examples:
+            >>> async with system.events(DeadLetter) as letters:
+            ...     async for letter in letters: ...
+        """
+        return self._runtime.event_stream.events(event_type, capacity=capacity)
+
+    def persisted_events(
+        self, *event_types: type[T], tag: str | None = None, after: int = 0, follow: bool = True
+    ) -> AsyncIterator[PersistedEvent[T]]:
+        """Iterate over the events of event-sourced actors, in the order of their commits, and wait for new ones.
+
+        All systems with the same store see the same events at the same positions. The iteration waits while the store is
+        unavailable, and at an event that a newer version of the program has stored. It ends when the system stops.
+
+        For a read model, use `Behaviors.projection`. An ``event_retention`` does not wait for this iteration. The log has a
+        warning if the retention has deleted events that the iteration has not reached.
+
+        Parameters:
+            event_types: the classes of the events; others are left out.
+            tag: only events with this tag; see `Behaviors.event_sourced`.
+            after: position of the last event that you have handled; 0 for none.
+            follow: whether to wait for new events. If not, the iteration ends when it has reached the newest event.
+
+        Raises:
+            UsageError: the system has no store.
+            SettingsError: an argument has the wrong type, or no store can keep the tag.
+            SystemClosedError: outside the system's block.
+
+        Examples:
+            >>> async for stored in system.persisted_events(Deposited, after=position):
+            ...     total, position = total + stored.event.amount, stored.position
+        """
+        self._runtime.check_running()
+        check_event_classes(event_types)
+        check_count("after", after, 0)
+        check_flag("follow", follow)
+        return self._runtime.require_persistence().events.read_events(event_types, tag, after, follow)
+
+    async def projections(self) -> tuple[ProjectionStatus, ...]:
+        """Return the position and the lag of each projection in the store. This waits while the store is unavailable.
+
+        Raises:
+            UsageError: the system has no store.
+            SystemClosedError: outside the system's block.
+
+        Examples:
+            >>> await system.projections()
+            (ProjectionStatus(name='sales', position=17, lag=0.0),)
+        """
+        self._runtime.check_running()
+        return await self._runtime.require_persistence().events.projections()
+
+    async def reset_projection(self, name: str, *, force: bool = False) -> None:
+        """Let a projection start again with its ``on_reset`` and the first event; see `Behaviors.projection`.
+
+        The call returns when the reset is stored, and waits while the store is unavailable. A running projection starts
+        again within about a second, on whichever node it runs.
+
+        Parameters:
+            name: the name under which the projection was spawned.
+            force: whether to reset it although an ``event_retention`` has deleted events.
+
+        Raises:
+            UnknownActorError: no projection with this name has run on the store.
+            UsageError: the system has no store, or old events were deleted.
+            SystemClosedError: outside the system's block.
+
+        Examples:
+            >>> await system.reset_projection("sales")
+        """
+        self._runtime.check_running()
+        check_text("name", name)
+        await self._runtime.require_persistence().events.reset_projection(name, force)
+
+    @property
+    def event_stream(self) -> EventStream:
+        """The stream that sends events to actors: ``subscribe(ref, event_type)`` and ``unsubscribe(ref)``."""
+        return self._runtime.event_stream
+
+    @property
+    def dead_letters(self) -> ActorRef[Any]:
+        """A ref that turns every message into a `DeadLetter`. Use it as ``reply_to`` if you do not need the reply."""
+        return self._runtime.dead_letters
+
+    def report(self) -> NodeReport:
+        """Return the counters and gauges of the system, by type and method. The call does not visit idle actors.
+
+        Raises:
+            UsageError: the caller is in another thread than the running system.
+
+        Examples:
+            >>> system.report().type("cart").oldest_queued
+            0.002
+        """
+        if self._runtime.running:
+            self._runtime.check_thread()
+        return self._report()
+
+    def metrics_collector(self) -> Collector:
+        """Return a collector for a registry of ``prometheus-client``. Any thread may scrape it.
+
+        A scrape finds no metrics outside the block, and fails if the event loop is blocked for five seconds.
+
+        Raises:
+            SettingsError: ``prometheus-client`` is not installed.
+
+        Examples:
+            >>> prometheus_client.REGISTRY.register(system.metrics_collector())
+        """
+        import_extra("admin", "prometheus_client")
+        from casty_trio._node.monitoring.metrics.prometheus import ReportCollector, report_in_loop
+
+        return ReportCollector(lambda: report_in_loop(self._runtime, self._report))
+
+    def _report(self) -> NodeReport:
+        return report_system(self._runtime)
+
+    def tree(self) -> str:
+        """Return the running actors as text: name, state, and number of queued messages, stashed ones included.
+
+        An actor may handle several queued messages in one batch. "busy for" counts from the first wait in that batch.
+
+        Examples:
+            >>> print(system.tree())
+            demo
+            ├── counter  running, 0 queued
+            ├── team  busy for 2.0 s, 3 queued
+            └── till  busy for 4.1 s, 2 queued
+        """
+        return self._runtime.tree()
+
+
+class ClusteredActorSystem(ScheduleAccess, ActorSystem):
+    """An actor system that is a node of a cluster. Other nodes and clients connect to it over TCP.
+
+    With a store, a node needs no other argument: all nodes with the same name and store form one cluster.
+
+    Parameters:
+        name: name of the cluster, the same on all nodes and clients.
+        host: address of the node for other nodes and clients. The node also listens on it, unless ``bind_host`` is given.
+            By default, the address from which this machine reaches the server of ``store``; without a server, loopback.
+        port: port of the node, in the same way; 0 for a free port, which `address` contains.
+        node_id: id of the node in the cluster. By default, the id in the certificate of ``tls``; otherwise ``host`` or the
+            name of the machine, followed by the port.
+        seed_nodes: host and port of some nodes of the cluster, the same list on each node. Or an async function that returns
+            them, such as those in `casty_trio.discovery`; it is called repeatedly. Without seed nodes, the node founds
+            a cluster. With a function, it founds none before the function has returned some nodes.
+        roles: roles of the node, which other nodes see in `Member.roles`.
+        required_quorum: number of members that must be up before the start of the block; see `wait_for`. If ``seed_nodes``
+            is a function, founding a cluster also takes this many nodes: set it to more than half of all nodes. With
+            autoscaling, set it to at most their smallest number.
+        downing: decides which unreachable members are down, and so which part of a split cluster continues. With None, no
+            member is declared down. By default, the ``store`` decides; without one, `KeepMajority` does.
+        on_downed: what happens if this node is declared down. ``"raise"`` ends its block with `NodeDownedError`. With
+            ``"rejoin"``, it joins again as a new member: its local actors continue, and those of the cluster stop. The
+            default is ``"rejoin"`` with a ``store``, and ``"raise"`` without one.
+        bind_host: address to listen on, if it is not ``host``, for example behind an address translation.
+        bind_port: port to listen on, if it is not ``port``; 0 for a free port.
+        address_map: converts the address of another node into the one to dial, for tunnels and port mappings.
+        messages: message types, in addition to those in the annotations of sharded actors, singletons, services and so on.
+        converter: cattrs converter with hooks for types that cannot be sent otherwise.
+        check_serialization: whether to encode and decode messages between clustered actors on this node, too. So a test with
+            one node finds messages that cannot be sent. This costs as much as the network. The default depends on ``env``:
+            on in simulations, off otherwise.
+        tls: certificate of this node, and the trusted authorities. Then all nodes and clients need a certificate.
+        secret: secret that all nodes and clients of the cluster share: at least 32 random bytes, or 43 characters of text,
+            as ``python -m casty_trio secret`` generates them. To change it, pass a list of the new one and the old one.
+            Without ``secret`` and ``tls``, a node with a store requires the random secret that the first node has stored,
+            also on loopback. Clients then need the same ``store``.
+        insecure: whether to accept nodes and clients without ``tls``, ``secret`` or the stored secret. A node that has none
+            of the three needs this, unless ``host`` and ``bind_host`` are loopback addresses.
+        link: settings of the connections. They replace that section of ``settings``.
+        access: limits for incoming connections and for each client. They replace that section of ``settings``.
+        settings: all other `Settings`, or one section of them.
+        env: access to the clock, randomness and sockets; by default, the real ones.
+        store: keeps the state of durable actors; the same database on all nodes. See `Behaviors.durable_state`.
+
+    Examples:
+        >>> import trio
+        >>> from casty_trio import Behavior, Behaviors, ClusteredActorSystem, ShardEnvelope
+        >>> def cart(entity_id: str) -> Behavior[str]:
+        ...     return Behaviors.receive(lambda ctx, item: None)
+        >>> async def main() -> None:
+        ...     async with ClusteredActorSystem(name="shop", host="127.0.0.1", port=0, node_id="node-1") as system:
+        ...         carts = system.spawn(Behaviors.sharded(cart), "cart")
+        ...         carts.tell(ShardEnvelope("ann", "tea"))
+        >>> trio.run(main)
+    """
+
+    def __init__(
+        self,
+        name: str,
+        host: str | None = None,
+        port: int = 0,
+        node_id: str | None = None,
+        *,
+        seed_nodes: Addresses | None = None,
+        roles: Iterable[str] | None = None,
+        required_quorum: int | None = None,
+        downing: DowningStrategy | Literal["auto"] | None = "auto",
+        on_downed: Literal["auto", "raise", "rejoin"] = "auto",
+        bind_host: str | None = None,
+        bind_port: int | None = None,
+        address_map: AddressMap | None = None,
+        messages: Iterable[object] | None = None,
+        converter: cattrs.Converter | None = None,
+        check_serialization: bool | None = None,
+        tls: Config | None = None,
+        secret: Secrets | None = None,
+        insecure: bool = False,
+        link: LinkSettings | None = None,
+        access: AccessSettings | None = None,
+        settings: Settings | SettingsSection | None = None,
+        env: Env | None = None,
+        store: StateStore | str | PathLike[str] | None = None,
+    ) -> None:
+        store = None if store is None else parse_store(store)
+        if node_id is None and isinstance(tls, Config):
+            node_id = tls.node_id(check_name(name, "system"))
+        addresses = NodeAddresses(host, port, node_id, bind_host, bind_port, None if store is None else store.servers)
+        check_instance("converter", converter, cattrs.Converter)
+        check_flag("insecure", insecure)
+        if check_serialization is not None:
+            check_flag("check_serialization", check_serialization)
+        runtime = ActorRuntime(name, merge_settings(settings, link=link, access=access), env, name)
+        runtime.system = self
+        env, limits = runtime.env, runtime.all_settings.link
+        runtime.rename(addresses.id_at(port, env))
+        stored = None if store is None else StoredSecret(is_required=not insecure)
+        connector = Connector(
+            tls, secret, name, "node", runtime.node_id, env=env, limits=limits, address_map=address_map, stored=stored
+        )
+        self._runtime = runtime
+        codec = Codec(check_types("messages", messages), converter=converter, max_decoded=limits.max_decoded)
+        checks = env.check_serialization if check_serialization is None else check_serialization
+        self._cluster = ClusterRuntime(
+            Node(runtime, addresses, codec=codec, connector=connector, check_serialization=checks, insecure=insecure),
+            seed_nodes=seed_nodes,
+            roles=roles,
+            required_quorum=required_quorum,
+            downing=downing,
+            on_downed=on_downed,
+            store=store,
+        )
+        self._inspection = InspectionService(self._cluster, store, self.report)
+
+    @delay_ctrl_c
+    async def __aenter__(self) -> Self:
+        """Start the system, listen for connections, and join or found the cluster.
+
+        A node with a store and without seeds waits here until it is a member, but at most 15 seconds.
+
+        Raises:
+            OSError: the address is in use, or does not belong to this machine. Without ``host``, also if the server of the
+                store is unknown.
+            WrongStoreError: see `ActorSystem`.
+            StoreLoginError: see `ActorSystem`.
+            WaitTimeoutError: fewer than ``required_quorum`` members were up in time. The node has left the cluster again.
+            SystemClosedError: the system was started before. Create a new one.
+        """
+        await super().__aenter__()
+        try:
+            await self._cluster.life_cycle.wait_for_start(self._cluster.required_quorum)
+        except BaseException as error:
+            await self.__aexit__(type(error), error, error.__traceback__)
+            raise
+        return self
+
+    @asynccontextmanager
+    async def _live(self) -> AsyncGenerator[None]:
+        async with self._cluster.open():
+            self._inspection.start()
+            yield
+
+    @overload
+    def spawn(
+        self, behavior: Broadcasted[M], name: str | None = None, *, mailbox: Mailbox | None = None
+    ) -> BroadcastRef[M]: ...
+    @overload
+    def spawn(  # type: ignore[overload-overlap] # a DaemonsRef is an ActorRef of envelopes, which mypy does not see
+        self, behavior: Daemons[M], name: str | None = None, *, mailbox: Mailbox | None = None
+    ) -> DaemonsRef[M]: ...
+    @overload
+    def spawn(self, behavior: Behavior[M], name: str | None = None, *, mailbox: Mailbox | None = None) -> ActorRef[M]: ...
+
+    def spawn(self, behavior: Behavior[M], name: str | None = None, *, mailbox: Mailbox | None = None) -> ActorRef[M]:
+        """Start an actor at the top of the tree, or actors of the whole cluster, such as those of `Behaviors.sharded`.
+
+        See `ActorSystem.spawn`. Actors of the whole cluster need a name, the same on every node.
+
+        Raises:
+            UnsupportedTypeError: a message type cannot be sent, or the message types of actors of the whole cluster are not
+                known. Then annotate the function.
+        """
+        return self._cluster.actors.spawn(behavior, name, mailbox=mailbox)
+
+    def serve(self, cls: Callable[P, Entity[Any] | Workflow[Any, Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Let this node run the entities or workflows of a class. They are distributed over all nodes that serve it.
+
+        Parameters:
+            cls: a subclass of `Entity` or `Workflow`.
+            args: arguments for its constructor, which runs for each start of an entity, and for each replay. They are not
+                copied.
+            kwargs: further arguments, by name.
+
+        Raises:
+            UsageError: the system has no store, the arguments do not fit the constructor, a public method is not async, or
+                the state has no defaults.
+            UnsupportedTypeError: a method lacks an annotation, or the state, an argument or a result cannot be encoded.
+            NameInUseError: this node already has a type with the same name.
+            SystemClosedError: the system is not running.
+
+        Examples:
+            >>> system.serve(Account)
+            >>> system.serve(Order, payments)
+        """
+        if is_workflow(cls):
+            self._cluster.workflows.serve(cls, args, kwargs)
+            self._serve_schedule(cls)
+        elif Entity in getattr(cls, "__mro__", ()):
+            self._cluster.entities.serve(cls, args, kwargs)
+        else:
+            refuse("the first argument of serve", cls, "a subclass of Entity or Workflow")
+
+    def _serve_schedule(self, cls: object) -> None:
+        self._cluster.schedules.serve(cls)
+
+    @property
+    def schedules(self) -> Schedules:
+        """Sets, lists, pauses, triggers and deletes the schedules of the cluster."""
+        return Schedules(self._entities, self._cluster.schedules.wait_declared)
+
+    @property
+    def _entities(self) -> EntityGateway:
+        return self._cluster.entities.gateway
+
+    @property
+    def node_id(self) -> str:
+        """The id of the node. With ``port=0``, the default id contains the chosen port only once the system has started."""
+        return self._runtime.node_id
+
+    @property
+    def address(self) -> ActorAddress:
+        """The address of the node. With ``port=0``, it contains the chosen port only once the system has started."""
+        return self._runtime.address_of("/", 0)
+
+    def resolve(self, uri: str | ActorAddress) -> ActorRef[Any]:
+        """Return the ref of an actor by its address, on this node or another. This call sends nothing.
+
+        Parameters:
+            uri: ``casty://system@host:port/path``, or the `address` of a ref. Without uid and incarnation, the ref reaches
+                the actor that runs at the path when a message arrives. With them, it reaches this one actor only.
+
+        Raises:
+            SettingsError: the string is not an actor address.
+            UsageError: the address belongs to a system with another name.
+
+        Examples:
+            >>> greeter: ActorRef[Greet] = system.resolve("casty://shop@10.0.0.2:25520/greeter")
+        """
+        return self._cluster.node.refs.resolve(uri)
+
+    async def wait_for(self, n: int, *, timeout: float = 60.0) -> None:
+        """Wait until ``n`` members are up, and all members have the same view of the cluster.
+
+        This also waits until the shards of all types of this node are distributed over the members. After that, no shard
+        moves until a member joins, leaves or fails. Only shards whose entities are still working after
+        `ShardingSettings.hand_off_timeout` move later.
+
+        Parameters:
+            n: number of members, including this node.
+            timeout: time limit in seconds.
+
+        Raises:
+            WaitTimeoutError: there were fewer members in time, their views differ, or shards are still moving.
+            NodeDownedError: this node was declared down.
+            SystemClosedError: the node has left the cluster, or the system is not running.
+            SettingsError: ``n`` is not a whole number from 1, or the timeout is negative or not a number.
+        """
+        await self._cluster.life_cycle.wait_for(n, timeout=timeout)
+
+    @property
+    def cluster_state(self) -> ClusterState:
+        """The cluster as this node sees it."""
+        return self._cluster.cluster.state
+
+    @property
+    def members(self) -> tuple[Member, ...]:
+        """All members, including this node, sorted by address. Empty before this node has joined a cluster."""
+        return self._cluster.cluster.members
+
+    @property
+    def leader(self) -> Member | None:
+        """The member that carries out changes of the membership; None if there is none."""
+        return self._cluster.cluster.state.leader
+
+    @property
+    def self_node(self) -> Member:
+        """This node as a member. Before it has joined a cluster, its status is `joining`."""
+        return self._cluster.cluster.self_node
+
+    @property
+    def health(self) -> Health:
+        """Whether this node should get requests, for a probe of your own. The state of the store does not count.
+
+        - ``"joining"``: it is not up yet, or joins again after it was declared down.
+        - ``"ready"``: it is up.
+        - ``"leaving"``: its shutdown or `leave` has started.
+        - ``"left"``: it has left, or is down for ever.
+        - ``"ended"``: its block has ended.
+        """
+        return self._cluster.life_cycle.health
+
+    async def leave(self) -> None:
+        """Leave the cluster, and wait until the other members have confirmed it. The system keeps running without a cluster.
+
+        First, singletons, shards and clients move away. Then the node accepts no clients. The end of the block does the
+        same. While a member is unreachable and not declared down, the others cannot confirm. Use ``anyio.move_on_after`` to
+        limit the wait; the node still leaves.
+
+        Raises:
+            SystemClosedError: the system is not running.
+        """
+        await self._cluster.life_cycle.leave()
+
+    def down(self, node: Member | str) -> None:
+        """Declare a member down. If that node was created with ``on_downed="rejoin"``, it joins again as a new member.
+
+        Parameters:
+            node: the member, or its node id. It may be this node.
+
+        Raises:
+            UsageError: there is no such member.
+        """
+        self._cluster.life_cycle.down(node)
+
+    async def barrier(self, name: str, n: int, *, timeout: float = 60.0) -> None:
+        """Wait at a barrier until ``n`` parties have arrived, on any nodes of the cluster. Then all of them continue.
+
+        Each call is one party, and a node may have several. A barrier needs no preparation. It can be used again: the next
+        ``n`` parties are the next round. A party no longer counts after its timeout or cancellation, or when its node is
+        removed from the cluster. It does not count while its node is unreachable. If a party times out or is cancelled, or
+        a node crashes or is cut off, just when a round is complete, some parties may continue without the others.
+
+        Services and subscriptions that a node has registered before the barrier may reach other nodes a moment later.
+
+        Parameters:
+            name: name of the barrier: 1 to 255 ASCII letters, digits or ``_.~:@$+=,;!*'()&%-``, as for actors.
+            n: number of parties, the same in all calls.
+            timeout: time limit in seconds; ``math.inf`` for no limit.
+
+        Raises:
+            WaitTimeoutError: fewer parties have arrived in time.
+            UsageError: this node has 20 000 parties, subscriptions and registrations already.
+            NodeDownedError: this node was declared down.
+            SystemClosedError: the node has left the cluster, or the system is not running.
+            SettingsError: other parties wait with a different ``n``, ``n`` is not a whole number from 1, the timeout
+                is negative or not a number, or the name is not allowed.
+
+        Examples:
+            >>> await system.barrier("loaded", 3)  # on each of three nodes: none continues before all have loaded
+        """
+        await self._cluster.life_cycle.barrier(name, n, timeout=timeout)
+
+    @property
+    def pubsub(self) -> PubSub:
+        """The topics of the cluster, and the actors that can be reached by their path.
+
+        Examples:
+            >>> system.pubsub.subscribe(NEWS, listener)
+            >>> system.pubsub.publish(NEWS, News("it works"))
+        """
+        return self._cluster.topics
+
+    @property
+    def data(self) -> SharedData:
+        """Flags, counters, registers, sets and maps of which every node has a copy.
+
+        Examples:
+            >>> banned = system.data.set("banned", item_type=str)
+            >>> await banned.add("ann")
+        """
+        return SharedData(self._cluster.data)
+
+    @property
+    def inspector(self) -> Inspector:
+        """Queries for operators about the whole cluster: members, busy and stuck entities, dead letters and the store.
+
+        Examples:
+            >>> print((await system.inspector.entity("Account", "ann")).state)
+        """
+        return Inspector(self._inspection.handle)
+
+    async def _reports_of_workers(self, host: str, port: int | None) -> list[NodeReport]:
+        """Return the metrics of this node, and of the nodes in the other worker processes of the same web server.
+
+        ``host`` and ``port`` are the address on which that web server listens.
+        """
+        reports = [self.report()]
+        if self._runtime.running and self.health in ("ready", "leaving"):  # otherwise, it has no members to ask
+            request = GetWorkers(self._runtime.env.host_name(), host, port)
+            reports += unpack(await self._inspection.handle(request), list[NodeReport])
+        return reports
+
+    def client_receptionist(self, name: str = "receptionist") -> ClientReceptionist:
+        """Return the registry of the actors that clients reach by `ClusterClient.send`, `send_to_all` and `publish`.
+
+        The events `ClusterClientUp` and `ClusterClientUnreachable` report the clients of this node.
+
+        Parameters:
+            name: name of the registry, the same on all nodes. You can use several registries for several kinds of clients.
+
+        Raises:
+            SettingsError: the name is not allowed.
+
+        Examples:
+            >>> system.client_receptionist().register_service(system.spawn(greeter(), "greeter"))
+        """
+        return self._cluster.topics.clients.receptionist(name)
+
+    def entity_ref(self, shard_type: str, entity_id: str) -> ActorRef[Any]:
+        """Return the ref of an entity on any node. The entity need not run.
+
+        Parameters:
+            shard_type: name under which the type was spawned, on this node or another member.
+            entity_id: id of the entity.
+
+        Raises:
+            UnknownActorError: the type was not spawned on this node, and there is no other member. If no member hosts the
+                type, asks fail with this error after 3 seconds, and other messages become dead letters.
+            UsageError: the id is not a string, or is empty.
+            SystemClosedError: the system is not running.
+
+        Examples:
+            >>> system.entity_ref("cart", "user-1").tell(AddItem("tea"))
+        """
+        return self._cluster.actors.entity_ref(shard_type, entity_id)
+
+    def entity_home(self, shard_type: str, entity_id: str) -> Member | None:
+        """Return the member that hosts the shard of an entity; None if the shard is moving or has no host.
+
+        Raises:
+            UnknownActorError: this node does not know the type.
+            UsageError: the id is not a string, or is empty.
+        """
+        return self._cluster.actors.entity_home(shard_type, entity_id)
+
+    def shard_homes(self, shard_type: str) -> tuple[Member | None, ...]:
+        """Return the member that hosts each shard of a type; None if the shard is moving or has no host.
+
+        Raises:
+            UnknownActorError: this node does not know the type.
+        """
+        return self._cluster.actors.shard_homes(shard_type)
+
+    def region_state(self, shard_type: str) -> RegionState:
+        """Return the running entities of a sharded type on this node. `report` is cheaper.
+
+        Raises:
+            UnknownActorError: the type was not spawned on this node.
+
+        Examples:
+            >>> system.region_state("cart").shards
+            {3: (), 7: ("user-1", "user-9")}
+        """
+        return self._cluster.actors.region_state(shard_type)
+
+    def _report(self) -> NodeReport:
+        return report_node(self._cluster, self._inspection.queues)
+
+    def access_statistics(self) -> AccessStatistics:
+        """Return the numbers of incoming connections and of refused ones, by reason."""
+        return self._cluster.node.admission.statistics()
+
+    def peer_statistics(self) -> tuple[PeerStatistics, ...]:
+        """Return the numbers of messages and connections for each other node, sorted by address.
+
+        A node that is neither connected nor needed is left out after some time.
+        """
+        return self._cluster.node.peers.statistics()
+
+    def membership_statistics(self) -> MembershipStatistics:
+        """Return the number of changes of the membership, and of the messages that were sent for them.
+
+        Raises:
+            SystemClosedError: the system is not running.
+        """
+        self._runtime.check_running()
+        return self._cluster.cluster.statistics()
+
+    @property
+    def protocol_errors(self) -> int:
+        """The number of connections that were closed because of what the other end has sent. The log names the reasons."""
+        return self._cluster.node.protocol_errors
+
+
+def _refuse_ref(code: int, payload: memoryview) -> ActorRef[Any]:
+    raise DecodeError("the state contains a ref, which only a ClusteredActorSystem can read")
+
+
+def _message_codec(runtime: ActorRuntime, codec: Codec) -> StateCodec:
+    """Create the codec for the messages of stored timers, which may contain local actor refs and reply refs.
+
+    A ref whose actor or ask no longer exists is decoded as the ref for dead letters.
+    """
+
+    def write_ref(ref: ActorRef[Any]) -> tuple[int, bytes] | None:
+        return refs.pack_address(ref.address) if isinstance(ref, LocalRef | ReplySlot | DeadLetterRef) else None
+
+    def read_ref(code: int, payload: memoryview) -> ActorRef[Any]:
+        if code != refs.ADDRESS:
+            return _refuse_ref(code, payload)
+        address = refs.unpack_address(payload)
+        ref = runtime.find_ask(address.incarnation) or runtime.lookup(address.path)
+        return ref if ref is not None and ref.address == address else runtime.dead_letters
+
+    return StateCodec(codec, write_ref, read_ref)
+
+
+def shutdown_on_signals(system: ActorSystem, *signals: signal.Signals) -> SignalScope:
+    """Return an ``async with`` block that ends when the process receives SIGTERM or SIGINT. Then the system stops.
+
+    Do not use it in the lifespan function of a web framework: it would end only that function, and not the web server.
+
+    Parameters:
+        system: the system. Open the block inside the block of the system.
+        signals: other signals to wait for, instead of these two and, on Windows, SIGBREAK.
+
+    Returns:
+        An async context manager. It yields an object whose ``received`` is the signal, or None.
+
+    Raises:
+        SettingsError: an argument is not a signal.
+
+    Examples:
+        >>> async with ActorSystem("shop") as system, shutdown_on_signals(system):
+        ...     system.spawn(cart(), "cart")
+        ...     await trio.sleep_forever()
+    """
+    check_given("system", system, ActorSystem)
+    for number in signals:
+        if not isinstance(number, signal.Signals):
+            refuse("signals", number, "members of signal.Signals")
+    runtime = system._runtime  # pyright: ignore[reportPrivateUsage] # of this very module
+    return SignalScope(runtime, signals or (signal.SIGINT, *termination_signals()))

@@ -1,0 +1,156 @@
+"""Copies the content of a store into an empty one, for ``state copy``. All functions block.
+
+The copy reads the source in one transaction, so it gets one snapshot while nodes continue. It writes the target in one
+transaction, too. Before that, it marks the target as incomplete, so that no node takes it for a new, empty store.
+
+The tables and columns come from the layout of SQLite; PostgreSQL has the same ones. So a new table or column is copied,
+unless this module names it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Final, TypeAlias
+
+from casty_trio._stores.bulk_access import BulkAccess, Row, open_bulk_access
+from casty_trio._stores.layout import check_layout
+from casty_trio._stores.sqlite.store import MEMORY, MIGRATIONS, Database
+from casty_trio._stores.state_store import StateStore
+from casty_trio.errors import SettingsError
+
+Progress: TypeAlias = Callable[[str, int, int], None]
+"""Gets the name of a table, the number of its rows that are copied, and the number of all its rows."""
+
+NOT_COPIED: Final = frozenset({"casty_store", "casty_cluster", "casty_member", "casty_deletion"})
+"""The tables that are not copied: the store's id, the cluster's secret, its members, and the notices of deletions.
+
+So nodes of the source cannot mix with nodes of the copy. Of ``casty_cluster``, only the name of the system is copied.
+"""
+
+CLAIM_COLUMNS: Final = frozenset({"cluster", "term", "number", "claim", "interrupted"})
+"""The columns of ``casty_entity`` that describe its owner. They are 0 in the copy, so any node can claim the row."""
+
+HAS_COMMIT: Final = "(revision, last_commit) <> (origin, 0) OR state IS NOT NULL"
+"""Selects the rows of ``casty_entity`` that are copied. All other rows contain only a claim."""
+
+ACTIVITY: Final = frozenset({"casty_message", "casty_outbox", "casty_running"})
+"""The tables that make nodes act by themselves: messages, timers, the outbox and remembered entities."""
+
+COUNTERS: Final = frozenset({"casty_age", "casty_removed"})
+"""The tables that may have rows in an empty store."""
+
+LAYOUT: Final = len(MIGRATIONS)
+
+BATCH_ROWS: Final = 10_000
+BATCH_BYTES: Final = 4 * 2**20
+"""A batch of copied rows ends at `BATCH_ROWS` rows or at this size. Only one batch is in memory."""
+
+
+@dataclass(frozen=True)
+class Table:
+    """A table that is copied."""
+
+    name: str
+    columns: tuple[str, ...]
+
+    def select(self) -> str:
+        """The ``SELECT`` statement that reads this table from the source.
+
+        For the table of actors, it clears the claims, and leaves out the rows that have had no commit.
+        """
+        if self.name != "casty_entity":
+            return f"SELECT {', '.join(self.columns)} FROM {self.name}"
+        values = (f"0 AS {column}" if column in CLAIM_COLUMNS else column for column in self.columns)
+        return f"SELECT {', '.join(values)} FROM {self.name} WHERE {HAS_COMMIT}"
+
+
+def copied_tables() -> list[Table]:
+    """Return the names and columns of the tables to copy, as the latest schema version defines them."""
+    with closing(Database(MEMORY, float)) as database:
+        database.create_tables()
+        execute = database.connection.execute
+        names = execute("SELECT name FROM sqlite_master WHERE type = 'table' AND name GLOB 'casty_*'").fetchall()
+        return [
+            Table(name, tuple(column for (column,) in execute("SELECT name FROM pragma_table_info(?)", (name,))))
+            for (name,) in names
+            if name not in NOT_COPIED
+        ]
+
+
+def copy_store(source: StateStore, target: StateStore, *, messages: bool, now: float, progress: Progress) -> int:
+    """Copy a store, and return the number of members that the source had in the snapshot.
+
+    Parameters:
+        source: a `SqliteStore` or `PostgresStore`. It is only read.
+        target: a second such store that is missing, empty, or an incomplete copy.
+        messages: whether to copy what makes nodes act by themselves: messages, timers, the outbox and remembered entities.
+        now: the time in seconds since 1970. New events of the copy get positions above this time in microseconds. So
+            readers miss none of them, even if they have seen events that a restored backup lacks.
+        progress: called before the first batch of each table, and after each batch.
+
+    Raises:
+        SettingsError: the target is not empty, or a store has another class.
+        StoreLayoutError: the source has no tables or is an incomplete copy, or a store has another layout.
+    """
+    tables = copied_tables()
+
+    def fill() -> None:
+        _check_empty(writer, tables)  # again, now that nobody else can write
+        for name in (*COUNTERS, *NOT_COPIED - {"casty_store"}):
+            writer.execute(f"DELETE FROM {name}")
+        system = reader.execute("SELECT system, 0, 0, '' FROM casty_cluster")
+        writer.insert("casty_cluster", ("system", "version", "id", "secrets"), system)
+        for table in tables:
+            if messages or table.name not in ACTIVITY:
+                _copy_table(table, reader, writer, progress)
+        writer.set_last_position(max(reader.last_position(), int(now * 1e6)))
+        writer.execute(f"UPDATE casty_store SET layout = {LAYOUT}, id = {writer.RANDOM_ID}")
+
+    def mark_incomplete() -> None:
+        _check_empty(writer, tables)
+        writer.execute(f"UPDATE casty_store SET layout = {-LAYOUT}")
+
+    with open_bulk_access(source, read_only=True) as reader:
+        check_layout(reader.layout(), LAYOUT)
+        reader.start_snapshot()
+        [(members,)] = reader.execute("SELECT count(*) FROM casty_member")
+        with open_bulk_access(target, read_only=False) as writer:
+            if writer.layout() != -LAYOUT:
+                writer.migrate()
+            _check_empty(writer, tables)  # without a lock first, which would disturb the nodes of a wrong target
+            names = ["casty_cluster", "casty_member", *(table.name for table in tables)]
+            writer.write_alone(names, mark_incomplete)
+            writer.write_alone(names, fill)
+    return int(members)
+
+
+def _check_empty(writer: BulkAccess, tables: Iterable[Table]) -> None:
+    for name in (*(table.name for table in tables), "casty_member"):
+        if name not in COUNTERS and writer.execute(f"SELECT 1 FROM {name} LIMIT 1"):
+            raise SettingsError(f"the target is not empty ({name} has rows): copy into a new file, database or schema")
+
+
+def _copy_table(table: Table, reader: BulkAccess, writer: BulkAccess, progress: Progress) -> None:
+    [(total,)] = reader.execute(f"SELECT count(*) FROM ({table.select()}) AS copied")
+    copied = 0
+    progress(table.name, copied, total)
+    with closing(reader.read(table.select())) as rows:
+        for batch in _batches(rows):
+            writer.insert(table.name, table.columns, batch)
+            copied += len(batch)
+            progress(table.name, copied, total)
+
+
+def _batches(rows: Iterable[Row]) -> Iterator[list[Row]]:
+    batch: list[Row] = []
+    size = 0
+    for row in rows:
+        batch.append(row)
+        size += sum(len(value) for value in row if isinstance(value, bytes | str))
+        if len(batch) >= BATCH_ROWS or size >= BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch

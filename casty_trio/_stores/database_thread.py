@@ -1,0 +1,230 @@
+"""Calls the blocking library of a database in a thread, for `SqliteStore` and `PostgresStore`."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack, closing, suppress
+from functools import partial
+from queue import SimpleQueue
+from socket import socket, socketpair  # noqa: TID251 - for the thread of a database, which simulations refuse
+from typing import Any, Generic, Protocol, TypeAlias, TypeVar
+
+import anyio
+from anyio.lowlevel import current_token
+from outcome import Outcome, capture
+
+from casty_trio._actors.tracing.switch import untraced
+from casty_trio._base.env import RealEnv, default_env, start_thread
+from casty_trio.errors import UsageError
+
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+
+class Closable(Protocol):
+    """An open connection of the database's library."""
+
+    def close(self) -> None: ...
+
+
+C = TypeVar("C", bound=Closable)
+
+
+class SentCall(Protocol[T_co]):
+    """A call that was started without blocking. The connection is busy until `result` has returned.
+
+    Attributes:
+        socket: becomes readable when the database replies.
+        is_sent: whether the whole request has been sent.
+    """
+
+    socket: int
+    is_sent: bool
+
+    def poll(self) -> bool:
+        """Read what has arrived, and return whether `result` would return without blocking."""
+        ...
+
+    def result(self) -> T_co:
+        """Block until the call has ended, and return its result."""
+        ...
+
+
+class DatabaseConnection(Generic[C]):
+    """Calls the library of a database in a thread, one call at a time. Several event loops may use it one after the other.
+
+    A cancelled caller waits until its call has ended, unless the connection only reads. `Task.cancel` of asyncio ends the
+    wait immediately. The call runs to its end in each case, and the next call starts after it.
+
+    Parameters:
+        name: name of the database, for errors.
+        connect: opens a connection; called in the thread, with whether it only reads.
+        timeout: seconds after which a call is given up, because the database or its disk hangs.
+        connect_time: further seconds for ``connect``. If there are any, a cancelled caller does not wait for ``connect``.
+    """
+
+    def __init__(self, name: str, connect: Callable[[bool], C], timeout: float, *, connect_time: float = 0) -> None:
+        self._name = name
+        self._connect = connect
+        self._timeout = timeout
+        self._connect_time = connect_time
+        self._locks: dict[object, anyio.Lock] = {}  # only that of the last event loop
+        self._thread: DatabaseThread | None = None
+        self._connection: C | None = None
+        self._may_write = False
+        self._problem = "is not open"  # the reason why there is no connection
+
+    @property
+    def current(self) -> C | None:
+        """The open connection, which another thread may be using."""
+        return self._connection
+
+    async def open(self, prepare: Callable[[C], T], *, read_only: bool = False) -> T:
+        """Connect again, and call a function with the new connection. If it fails, the connection is closed."""
+        if default_env.get() is not RealEnv:
+            raise UsageError("a virtual clock does not wait for the threads of a database: simulate with a MemoryStore")
+        async with self._turn():
+            await self._disconnect()
+            thread = self._thread = DatabaseThread()
+            self._may_write = not (read_only or self._connect_time)
+            try:
+                connecting = thread.call(lambda: thread.resources.enter_context(closing(self._connect(read_only))))
+                self._connection = await self._in_time(connecting, self._connect_time)
+                self._may_write = not read_only
+                return await self._call(partial(prepare, self._connection))
+            except BaseException:
+                await self._disconnect()
+                raise
+
+    async def close(self) -> None:
+        """Disconnect after the current call. A cancelled caller waits, too: otherwise, the connection would stay open."""
+        with anyio.CancelScope(shield=True):
+            try:
+                async with self._turn():
+                    await self._disconnect()
+            except anyio.get_cancelled_exc_class():  # `Task.cancel` ignores the shield, but arrives only once
+                await self.close()
+                raise
+
+    async def run(self, work: Callable[[C], T], start: Callable[[C], SentCall[T] | None] | None = None) -> T:
+        """Call a function with the connection.
+
+        Parameters:
+            work: the function; called in the thread.
+            start: starts the same work without blocking, or returns None if it cannot; called in the event loop. If it
+                returns a call, ``work`` is not used.
+
+        Raises:
+            ConnectionError: there is no connection.
+            TimeoutError: the function has not returned in time. The connection is closed when the function returns.
+        """
+        async with self._turn():
+            if self._connection is None:
+                raise ConnectionError(f"{self._name} {self._problem}")
+            assert self._thread is not None  # there is a connection
+            # `start` saves two switches between threads, which is a fifth faster for one caller.
+            if start is not None and not self._thread.pending and (sent := start(self._connection)) is not None:
+                return await self._in_time(self._thread.finish(sent))
+            return await self._call(partial(work, self._connection))
+
+    def _turn(self) -> anyio.Lock:
+        loop = current_token().native_token
+        if loop not in self._locks:  # a lock works only on the kind of event loop that has created it
+            self._locks = {loop: anyio.Lock(fast_acquire=True)}  # a round of the scheduler would delay each commit
+        return self._locks[loop]
+
+    async def _call(self, function: Callable[[], T]) -> T:
+        assert self._thread is not None  # the callers have checked it
+        return await self._in_time(self._thread.call(function))
+
+    async def _in_time(self, call: Awaitable[T], extra_time: float = 0) -> T:
+        """Await a call of the database. After the timeout, give up the connection, and raise a `TimeoutError`."""
+        timeout = self._timeout + extra_time
+        # A write runs to its end even if its caller is cancelled, so the caller waits for it. Nobody has to wait for a read.
+        with anyio.move_on_after(timeout, shield=self._may_write):
+            return await call
+        self._stop_thread(f"has not replied for {timeout:g} s")
+        raise TimeoutError(f"{self._name} {self._problem}")
+
+    async def _disconnect(self) -> None:
+        if self._thread is not None:
+            try:
+                if self._may_write or not self._thread.pending:  # nobody has to wait for a cancelled read
+                    await self._call(self._thread.resources.close)
+            finally:
+                self._stop_thread("is not open")
+
+    def _stop_thread(self, problem: str) -> None:
+        if self._thread is not None:
+            self._thread.stop()
+            self._thread, self._connection, self._problem = None, None, problem
+
+
+ThreadCall: TypeAlias = tuple[Callable[[], Any], list[Outcome[Any]]]
+"""A function, and the list to which the thread adds its result."""
+
+
+class DatabaseThread:
+    """A thread that calls functions, one after the other.
+
+    It wakes the caller through a pair of sockets. With `anyio.to_thread`, an ask of a durable actor would take at least a
+    tenth longer.
+
+    Attributes:
+        resources: the thread closes them at its end, also if nobody waits for it any more.
+        stop: lets the thread end after its current call. The garbage collector calls it, too.
+        pending: the number of calls whose end the event loop has not seen yet.
+    """
+
+    def __init__(self) -> None:
+        self.resources: ExitStack = ExitStack()
+        self.pending: int = 0
+        self._calls: SimpleQueue[ThreadCall | None] = SimpleQueue()
+        self._signals, sender = socketpair()
+        self.stop: Callable[[], object] = weakref.finalize(self, _stop_serving, self._calls, self._signals)
+        start_thread(partial(_serve, self._calls, sender, self.resources), "casty_trio (database)")
+
+    async def call(self, function: Callable[[], T]) -> T:
+        """Call a function in the thread. If the caller is cancelled, the function runs nevertheless."""
+        results = self._submit(function)
+        while self.pending:  # the calls of cancelled callers come first
+            await anyio.wait_readable(self._signals)
+            self.pending -= len(self._signals.recv(self.pending))
+        return results.pop().unwrap()
+
+    async def finish(self, sent: SentCall[T]) -> T:
+        """Wait for the result of a call that the event loop has sent.
+
+        The thread takes over if the request or the result is large, or if the caller is cancelled.
+        """
+        if sent.is_sent:
+            try:
+                await anyio.wait_readable(sent.socket)
+            except BaseException:
+                self._submit(sent.result)
+                raise
+            if sent.poll():
+                return sent.result()
+        return await self.call(sent.result)
+
+    def _submit(self, function: Callable[[], T]) -> list[Outcome[T]]:
+        results: list[Outcome[T]] = []
+        self._calls.put((function, results))
+        self.pending += 1
+        return results
+
+
+def _serve(calls: SimpleQueue[ThreadCall | None], sender: socket, resources: ExitStack) -> None:
+    """Run the queued functions in the thread of a database until None arrives, and send one byte after each result."""
+    with untraced(), suppress(Exception), sender, resources:  # no caller waits for a failure to close them
+        for function, results in iter(calls.get, None):
+            results.append(capture(function))
+            del function  # it may refer to the store, which would then never be collected
+            with suppress(OSError):  # the caller has given up
+                sender.send(b"\0")
+
+
+def _stop_serving(calls: SimpleQueue[ThreadCall | None], signals: socket) -> None:
+    calls.put(None)
+    signals.close()

@@ -1,0 +1,192 @@
+"""The table of members for programs outside the cluster: clients read it, and an operator replaces its secret."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from os import PathLike
+from typing import Final
+
+import anyio
+
+from casty_trio._base.failures import describe_error
+from casty_trio._cluster.membership.member_table import MemberChange, MemberRow, MemberTable
+from casty_trio._stores.state_store import StateStore
+from casty_trio._stores.store_urls import parse_store
+from casty_trio._stores.system_name import wrong_store_error
+from casty_trio.errors import CastyError, DiscoveryError, SettingsError, StoreLoginError, WrongStoreError
+
+CLOSE_TIMEOUT: Final = 2.0
+
+ROTATION_TIMEOUT: Final = 10.0
+"""Seconds that nodes have to read a new secret before the old one is removed. They read the table every second."""
+
+POLL_INTERVAL: Final = 0.25
+
+
+class StoreDirectory:
+    """Reads the addresses of the nodes and their secrets from a store.
+
+    Each read opens a connection and closes it again, because a database allows far fewer connections than there may be
+    clients.
+
+    Parameters:
+        store: the store, the path of a SQLite file, or a connection string of PostgreSQL.
+        system: the name of the cluster.
+        on_secrets: called with the secrets after each read.
+
+    Attributes:
+        has_cluster: whether a read has shown that nodes of this cluster use the store, or have used it.
+    """
+
+    def __init__(
+        self, store: StateStore | str | PathLike[str], system: str, on_secrets: Callable[[Sequence[str]], None]
+    ) -> None:
+        self._store = parse_store(store)
+        self._system = system
+        self._on_secrets = on_secrets
+        self._secrets: tuple[str, ...] = ()
+        self._turn = anyio.Lock()
+        self.has_cluster: bool = False
+
+    @property
+    def secrets(self) -> tuple[str, ...]:
+        """The shared secrets with which nodes accept connections, as they were last read from the store."""
+        return self._secrets
+
+    def without_connection(self) -> AbstractAsyncContextManager[object]:
+        """Return the lock that each read holds. While the caller holds it, this object has no connection to the store."""
+        return self._turn
+
+    async def addresses(self) -> list[tuple[str, int]]:
+        """Return the addresses of the members. Some may have died.
+
+        Raises:
+            DiscoveryError: the store cannot be read, or has no member of this cluster. If it belongs to another system, the
+                cause is a `WrongStoreError`.
+        """
+        async with self._turn:
+            table = await self._read()
+        if table.other_system:
+            error = wrong_store_error(self._store, table.other_system, self._system)
+            raise DiscoveryError(str(error)) from error
+        if not table.version:
+            raise DiscoveryError(_no_cluster(self._store, self._system))
+        found = [row.address for row in table.rows if row.joined]
+        if not found:
+            raise DiscoveryError(f"no node of {self._system!r} is running on {self._store!r}")
+        return found
+
+    async def find_cluster(self) -> bool:
+        """Return whether nodes of this cluster have ever used the store. This reads the store unless that is known.
+
+        Raises:
+            WrongStoreError: the store belongs to another system.
+            StoreLoginError: the store refuses the password.
+        """
+        try:
+            if not self.has_cluster:
+                await self.addresses()
+        except DiscoveryError as error:
+            if isinstance(error.__cause__, WrongStoreError | StoreLoginError):
+                raise error.__cause__ from None
+        return self.has_cluster
+
+    async def has_newer_secrets(self, refused: tuple[str, ...]) -> bool:
+        """Read the cluster's secrets again, and return whether they differ from those that a node has just ``refused``.
+
+        The result is False if the store cannot be read.
+        """
+        async with self._turn:
+            if self._secrets == refused:  # otherwise, another task has just read it
+                try:
+                    await self._read()
+                except DiscoveryError:
+                    return False  # the caller reports the refusal
+        return self._secrets != refused
+
+    @asynccontextmanager
+    async def open_for_cluster(self) -> AsyncGenerator[StateStore]:
+        """Open the store for reading, and check that this cluster has used it. Other reads wait until the block ends.
+
+        The errors are those of `existing_table`.
+        """
+        async with self._turn, _opened(self._store) as store:
+            await existing_table(store, self._system)
+            yield store
+
+    async def _read(self) -> MemberTable:
+        try:
+            async with _opened(self._store) as store:
+                table = await store.members(self._system)
+        except Exception as error:  # each database has its own exceptions
+            reason = str(error) if isinstance(error, CastyError) else describe_error(error)
+            raise DiscoveryError(f"{self._store!r} cannot be read: {reason}") from error
+        self.has_cluster = bool(table.version) and not table.other_system
+        self._secrets = table.secrets
+        self._on_secrets(table.secrets)
+        return table
+
+
+@asynccontextmanager
+async def _opened(original: StateStore) -> AsyncGenerator[StateStore]:
+    store = original.duplicate() or original  # a node of this process may use the original
+    try:
+        await store.open_read_only()
+        yield store
+    finally:
+        with anyio.move_on_after(CLOSE_TIMEOUT, shield=True):  # a cancelled read must not leave its connection open
+            await store.close()
+
+
+def _no_cluster(store: StateStore, system: str) -> str:
+    return f"{store!r} has no cluster named {system!r}: check both names, or start a node"
+
+
+async def existing_table(store: StateStore, system: str) -> MemberTable:
+    """Read the table of members of the cluster with the name ``system`` from an open store.
+
+    Raises:
+        SettingsError: no node of this cluster has ever used the store.
+        WrongStoreError: the store belongs to another system.
+    """
+    table = await store.members(system)
+    if table.other_system:
+        raise wrong_store_error(store, table.other_system, system)
+    if not table.version:
+        raise SettingsError(_no_cluster(store, system))
+    return table
+
+
+async def rotate_secret(store: StateStore, system: str, new: str) -> list[MemberRow]:
+    """Replace the secret in an open store. Both secrets are valid until the nodes have read the new one.
+
+    Returns:
+        The nodes that have not read it in time. They make no new connections until they reach the store again.
+
+    Raises:
+        SettingsError: there is no such cluster, or another rotation has started meanwhile.
+    """
+    await _change_secrets(store, system, lambda secrets: (new, *secrets[:1]))
+    behind = (await store.members(system)).rows
+    # A node reads the table between two increments of its counter.
+    targets = {row.uid: row.counter + 2 for row in behind}
+    deadline = anyio.current_time() + ROTATION_TIMEOUT
+    while behind and anyio.current_time() < deadline:
+        await anyio.sleep(POLL_INTERVAL)
+        behind = tuple(row for row in (await store.members(system)).rows if row.counter < targets.get(row.uid, 0))
+
+    def remove_old(secrets: tuple[str, ...]) -> tuple[str, ...]:
+        if secrets[:1] != (new,):
+            raise SettingsError("another rotation of the secret has started meanwhile, and will finish the work")
+        return (new,)
+
+    await _change_secrets(store, system, remove_old)
+    return list(behind)
+
+
+async def _change_secrets(store: StateStore, system: str, change: Callable[[tuple[str, ...]], tuple[str, ...]]) -> None:
+    while True:  # an attempt fails only if a node has just joined or left
+        table = await existing_table(store, system)
+        if await store.change_members(system, MemberChange(table.version, table.cluster, change(table.secrets))):
+            return

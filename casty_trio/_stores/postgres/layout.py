@@ -1,0 +1,163 @@
+"""Finds the schema of a store in PostgreSQL, and applies migrations to its tables; see `_stores.layout`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from psycopg.errors import InsufficientPrivilege
+
+from casty_trio._base.logs import library_logger
+from casty_trio._base.postgres_schema import CREATE_SCHEMA, DEFAULT_SCHEMA
+from casty_trio._stores.layout import MIGRATE, refuse_unknown_layout
+from casty_trio._stores.postgres.connection import PostgresConnection, qualify, quote
+from casty_trio.errors import StoreLayoutError
+
+_log = library_logger("store")
+
+OPEN_TO: Final = """
+SELECT DISTINCT CASE granted.grantee WHEN 0 THEN 'PUBLIC' ELSE granted.grantee::regrole::text END
+FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace, aclexplode(c.relacl) AS granted
+WHERE n.nspname = ? AND starts_with(c.relname, ?) AND c.relkind = 'r' AND CASE granted.grantee WHEN 0 THEN true ELSE
+    granted.grantee <> c.relowner AND pg_get_userbyid(granted.grantee) <> current_user
+    AND has_schema_privilege(granted.grantee, n.oid, 'USAGE')
+    AND EXISTS (
+        SELECT FROM pg_default_acl d, aclexplode(d.defaclacl) AS usual
+        WHERE d.defaclrole = c.relowner AND d.defaclnamespace IN (0, n.oid) AND d.defaclobjtype = 'r'
+            AND (usual.grantee, usual.privilege_type) = (granted.grantee, granted.privilege_type)
+    )
+END ORDER BY 1
+"""
+"""Lists PUBLIC if it has rights on the tables, and the other roles that can use the tables through default grants."""
+
+HAS_MIGRATED: Final = "SELECT xmin = pg_current_xact_id()::xid FROM casty_store"
+"""Whether the current transaction has applied a migration. Another node may have been faster."""
+
+LOCK: Final = """\
+SET LOCAL lock_timeout = 0;
+SELECT pg_advisory_xact_lock(7215110331);
+SET LOCAL lock_timeout = '2s';
+SET LOCAL statement_timeout = 0;
+"""
+"""Waits for other nodes that migrate. A migration may take long, but must not wait long for a table: all nodes would wait
+behind it."""
+
+STORE_TABLE: Final = """\
+CREATE TABLE IF NOT EXISTS casty_store (
+    one boolean PRIMARY KEY DEFAULT true CHECK (one), id text NOT NULL, layout integer NOT NULL
+);
+INSERT INTO casty_store (id, layout) VALUES (md5(random()::text || clock_timestamp()::text), 0) ON CONFLICT DO NOTHING;
+"""
+
+MIGRATION: Final = """\
+DO $migration$ BEGIN IF (SELECT layout FROM casty_store) = {layout} - 1 THEN
+{statements};
+UPDATE casty_store SET layout = {layout};
+END IF; END $migration$;
+"""
+"""Applies one migration. It does nothing if another node has applied the migration while this node waited for `LOCK`."""
+
+GRANT: Final = r"""DO $grant$ DECLARE relation record; BEGIN
+FOR relation IN
+    SELECT oid::regclass AS name, relkind FROM pg_class
+    WHERE relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = {table}::regclass)
+        AND relname LIKE 'casty\_%' AND relkind IN ('r', 'S')
+LOOP
+    EXECUTE format(
+        'GRANT %s ON %s TO %I', CASE relation.relkind WHEN 'r' THEN 'SELECT, INSERT, UPDATE, DELETE' ELSE 'ALL' END,
+        relation.name, {role}
+    );
+END LOOP; END $grant$;
+"""
+
+
+def default_schema(connection: PostgresConnection) -> str:
+    """Return the schema for a store that was created without ``schema=``.
+
+    Raises:
+        StoreLayoutError: only other schemas have a store. If ``schema=`` was forgotten, all actors would start anew.
+    """
+    stores = schemas_with_store(connection)
+    if stores and DEFAULT_SCHEMA not in stores:
+        raise StoreLayoutError(
+            f"the database has a store in {', '.join(stores)}, but none in {DEFAULT_SCHEMA}: name the schema of this store "
+            "with schema=, or with ?schema= in the connection string"
+        )
+    return DEFAULT_SCHEMA
+
+
+def warn_about_grants(connection: PostgresConnection) -> None:
+    """Log a warning if PUBLIC or default grants open the tables. An explicit grant to a role is taken as intended."""
+    if roles := [role for (role,) in connection.execute(OPEN_TO, [connection.schema, "casty_"])]:
+        _log.warning(
+            "the tables of the store in the schema %s are open to %s. They contain all states and the secret of the "
+            "cluster: revoke these rights",
+            connection.schema,
+            ", ".join(roles),
+        )
+
+
+def read_layout(connection: PostgresConnection) -> int:
+    """Return the number of migrations that were applied to the tables; 0 if they are missing or emptied."""
+    if connection.schema not in schemas_with_store(connection):
+        return 0
+    [(layout,)] = connection.execute("SELECT coalesce(max(layout), 0) FROM casty_store")
+    return int(layout)
+
+
+def migrate(connection: PostgresConnection, migrations: Sequence[str]) -> None:
+    """Apply the missing migrations. If there are none, this takes no lock, and needs no right to change anything.
+
+    Raises:
+        StoreLayoutError: the layout is newer, or the role may not change the tables.
+    """
+    script = _script(connection, migrations)
+    if not script:
+        return
+    stores = schemas_with_store(connection)
+    is_new = read_layout(connection) == 0
+    try:
+        [(has_migrated,)] = connection.execute_script(script + HAS_MIGRATED)
+    except InsufficientPrivilege as error:
+        raise StoreLayoutError(
+            f"this role may not create or change the tables ({error.diag.message_primary}): let an administrator run the "
+            f"statements that `{MIGRATE} STORE --sql` prints, or name a schema of this role with schema="
+        ) from error
+    if not (is_new and has_migrated):
+        return
+    if stores and connection.schema not in stores:
+        _log.warning("created an empty store in the schema %s; other stores are in %s", connection.schema, ", ".join(stores))
+    else:
+        _log.info(
+            "created an empty store in the schema %s of the database %s", connection.schema, connection.driver.info.dbname
+        )
+
+
+def migration_script(connection: PostgresConnection, migrations: Sequence[str]) -> str:
+    """Return the missing migrations for an administrator, with the rights that the role of the connection needs."""
+    script = _script(connection, migrations)
+    if not script:
+        return ""
+    query = "SELECT current_user::text, quote_literal(current_user), quote_literal(?::text)"
+    [(role, role_text, table_text)] = connection.execute(query, [qualify("casty_store", connection.schema)])
+    grants = f"GRANT USAGE ON SCHEMA {quote(connection.schema)} TO {quote(role)};\n"
+    grants += GRANT.format(table=table_text, role=role_text)
+    return f"BEGIN ISOLATION LEVEL READ COMMITTED;\n{qualify(script, connection.schema)}{grants}COMMIT;\n"
+
+
+def _script(connection: PostgresConnection, migrations: Sequence[str]) -> str:
+    found = read_layout(connection)
+    refuse_unknown_layout(found, len(migrations))
+    if found == len(migrations):
+        return ""
+    script = LOCK + CREATE_SCHEMA.format(schema=connection.schema)
+    if found == 0:
+        script += STORE_TABLE
+    for layout, statements in enumerate(migrations[found:], found + 1):
+        script += MIGRATION.format(layout=layout, statements=statements.strip().removesuffix(";"))
+    return script
+
+
+def schemas_with_store(connection: PostgresConnection) -> list[str]:
+    query = "SELECT schemaname::text FROM pg_tables WHERE tablename = ? ORDER BY 1"
+    return [schema for (schema,) in connection.execute(query, ["casty_store"])]

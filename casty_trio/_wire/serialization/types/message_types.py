@@ -1,0 +1,252 @@
+"""Reads message types from annotations, such as the ``Message`` in ``-> Behavior[Message]`` of a factory.
+
+`Behaviors` calls these functions while the caller's frame still exists. So string annotations (``from __future__ import
+annotations``) can use names that are local to a function: they are looked up in the function's closure, its globals, and
+then in the frames of the callers, nearest first. If an annotation cannot be resolved, the result is empty, and a caller that
+needs a type raises an error. From Python 3.14 on, annotations are evaluated when they are read. Then one that cannot be
+resolved does not affect the others. Only source text of the program is evaluated, never text from another node.
+"""
+
+from __future__ import annotations
+
+import builtins
+import functools
+import inspect
+import sys
+import types
+import typing
+from collections import ChainMap
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
+from typing import Any, Union, cast, get_args, get_origin
+
+from casty_trio._base.interfaces.context import Behavior
+
+MAX_SCOPES = 20
+"""Maximum number of scopes in which names are looked up: enough for a few decorators and wrappers."""
+
+UNRESOLVABLE = (NameError, AttributeError, TypeError, SyntaxError, ValueError, LookupError)
+"""Exceptions that the evaluation of a program's annotation may raise."""
+
+_QUALIFIERS = {
+    f"{module}.{name}"
+    for module in ("typing", "typing_extensions")
+    for name in ("Required", "NotRequired", "ReadOnly", "Final", "ClassVar")
+}
+_AWAITABLES = (Awaitable, Coroutine)
+
+own_annotations: Callable[[Any], dict[str, Any]]
+signature_of: Callable[..., inspect.Signature]
+
+if sys.version_info >= (3, 14):
+    from annotationlib import Format
+
+    # Without this format, one name that is imported only for type checkers makes all annotations of its owner unreadable.
+    own_annotations = functools.partial(inspect.get_annotations, format=Format.FORWARDREF)
+    signature_of = functools.partial(inspect.signature, annotation_format=Format.FORWARDREF)
+else:
+    own_annotations = inspect.get_annotations
+    signature_of = inspect.signature
+
+
+def class_annotation(cls: type, name: str) -> Any:
+    """Evaluate the annotation of one attribute of a class or of its bases. The other annotations may be unresolvable.
+
+    Raises:
+        KeyError: the attribute has no annotation.
+        NameError: its annotation cannot be resolved. It may also raise the other exceptions in `UNRESOLVABLE`.
+    """
+    for owner in cls.__mro__:
+        annotations = own_annotations(owner)
+        if name in annotations:
+            namespace = {"__annotations__": {name: annotations[name]}, "__module__": owner.__module__}
+            parameters = {each.__name__: each for each in getattr(owner, "__type_params__", ())}
+            module = getattr(sys.modules.get(owner.__module__), "__dict__", {})
+            scopes = ChainMap(parameters, module, dict(vars(owner)))  # in ``date: date = None``, the type is the global
+            return typing.get_type_hints(type("Holder", (), namespace), module, scopes, include_extras=True)[name]
+    raise KeyError(name)
+
+
+def is_qualifier(origin: object) -> bool:
+    """Whether the origin of an annotation is ``Required``, ``ReadOnly``, ``Final`` or the like."""
+    return origin is not None and str(origin) in _QUALIFIERS  # by name, because typing_extensions has its own
+
+
+def strip_annotation(annotation: Any) -> Any:
+    """Remove aliases, ``NewType``, ``Annotated``, ``Required`` and ``Final`` from an annotation.
+
+    Raises:
+        NameError: the value of a ``type`` alias cannot be resolved.
+    """
+    while True:
+        origin = get_origin(annotation)
+        if _is_alias(annotation):
+            annotation = annotation.__value__
+        elif _is_alias(origin):
+            annotation = origin.__value__[get_args(annotation)]
+        elif isinstance(annotation, typing.NewType):
+            annotation = annotation.__supertype__
+        elif origin is typing.Annotated or is_qualifier(origin):
+            annotation = get_args(annotation)[0]
+        else:
+            return type(None) if annotation is None else annotation
+
+
+def union_members(annotation: object) -> tuple[Any, ...]:
+    """Return the members of a union, including those of nested unions and aliases. Any other type is its own only member.
+
+    Examples:
+        >>> union_members(int | None)
+        (<class 'int'>, <class 'NoneType'>)
+    """
+    found: dict[Any, None] = {}
+    _collect_members(annotation, found, set())
+    return tuple(found)
+
+
+def factory_message_types(factory: object) -> tuple[Any, ...]:
+    """Read the message types from the return annotation ``-> Behavior[Message]`` of a factory.
+
+    Parameters:
+        factory: a function, method, partial, or object with ``__call__``.
+
+    Returns:
+        The members of ``Message``; () if there is no annotation, or if it cannot be resolved.
+
+    Examples:
+        >>> from casty_trio._actors.behaviors.behavior import Behavior
+        >>> def cart(entity_id: str) -> "Behavior[int | str]": ...
+        >>> factory_message_types(cart)
+        (<class 'int'>, <class 'str'>)
+    """
+    return _read(_behaviour_messages, factory, "return")
+
+
+def handler_message_types(handler: Callable[..., object]) -> tuple[Any, ...]:
+    """Read the message types from the annotation of a handler's second parameter, ``(ctx, message: Message)``.
+
+    Parameters:
+        handler: a function, method, partial, or object with ``__call__``.
+
+    Returns:
+        The members of ``Message``; () if there is no annotation, or if it cannot be resolved.
+
+    Examples:
+        >>> def receive(ctx: object, message: "int | str") -> None: ...
+        >>> handler_message_types(receive)
+        (<class 'int'>, <class 'str'>)
+    """
+    return parameter_types(handler, 1)
+
+
+def channel_message_types(run: Callable[..., object]) -> tuple[Any, ...]:
+    """Read the message types from a function's second parameter, ``(ctx, mailbox: MailboxReceiveChannel[Message])``."""
+    channels = parameter_types(run, 1)
+    return tuple(each for channel in channels for argument in get_args(channel) for each in _registrable(argument))
+
+
+def parameter_types(target: Any, position: int) -> tuple[Any, ...]:
+    """The members of the annotation of a function's parameter at ``position``; () if it is missing or unresolvable."""
+    try:
+        names = tuple(signature_of(target).parameters)
+    except UNRESOLVABLE:
+        return ()
+    return _read(_registrable, target, names[position]) if len(names) > position else ()
+
+
+def resolved_annotation(target: object, name: str) -> tuple[Any, ...]:
+    """Read the annotation of a parameter, or of ``"return"``, as a tuple of one type; () if it is missing or unknown."""
+    return _read(lambda found: (found,), target, name)
+
+
+def _is_alias(value: object) -> bool:
+    # By name, because `typing` has this class only from Python 3.12 on, and typing_extensions has its own.
+    return type(value).__name__ == "TypeAliasType"
+
+
+def _collect_members(annotation: object, found: dict[Any, None], seen: set[int]) -> None:
+    annotation = strip_annotation(annotation)
+    if not is_union(annotation):
+        found[annotation] = None
+    elif id(annotation) not in seen:
+        seen.add(id(annotation))
+        for member in get_args(annotation):
+            _collect_members(member, found, seen)
+
+
+def is_union(annotation: object) -> bool:
+    """Whether an annotation is ``A | B`` or ``Union[A, B]``."""
+    return get_origin(annotation) in (Union, types.UnionType)
+
+
+def union_of(members: Iterable[Any]) -> Any:
+    """Create a union of types that are only known at run time."""
+    union: Any = Union  # type checkers allow no variable in ``Union[...]``
+    return union[tuple(members)]
+
+
+def _read(read: Callable[[Any], Iterable[Any]], target: object, name: str) -> tuple[Any, ...]:
+    """Evaluate the annotation of the parameter ``name`` (or ``"return"``) of the function ``target``.
+
+    Returns the types that ``read`` extracts from it; () if it is missing or cannot be resolved.
+    """
+    function = _function(target)
+    if function is None or name not in (annotations := own_annotations(function)):
+        return ()
+    scopes: list[Any] = [_closure(function), function.__globals__, vars(builtins)]
+    # `get_type_hints` also resolves strings inside generics, but needs an object with annotations.
+    holder = types.SimpleNamespace(__annotations__={"it": annotations[name]})
+    frame: types.FrameType | None = None
+    while len(scopes) < MAX_SCOPES:
+        try:
+            found = typing.get_type_hints(holder, function.__globals__, ChainMap(*scopes), include_extras=True)["it"]
+            return tuple(read(found))
+        except UNRESOLVABLE:
+            frame = frame or inspect.currentframe()
+            frame = None if frame is None else frame.f_back
+            if frame is None:
+                break
+            scopes.append(frame.f_locals)  # only where it is needed, because the frame keeps this copy of its variables
+    return ()
+
+
+def _function(target: Any) -> Any:
+    """The function below partials, decorators with ``__wrapped__``, methods and callable objects; None if there is none."""
+    while not isinstance(target := inspect.unwrap(target), types.FunctionType):
+        if isinstance(target, functools.partial):
+            target = cast("Any", target).func
+        elif inspect.ismethod(target):
+            target = target.__func__
+        elif inspect.isroutine(target) or isinstance(target, type) or not callable(target):
+            return None
+        else:
+            target = cast("Any", type(target)).__call__  # a call looks it up on the class, too
+    return target
+
+
+def _closure(function: types.FunctionType) -> Mapping[str, object]:
+    cells = getattr(function, "__closure__", None) or ()
+    names = function.__code__.co_freevars if cells else ()
+    found: dict[str, object] = {}
+    for name, cell in zip(names, cells, strict=True):
+        try:
+            found[name] = cell.cell_contents
+        except ValueError:  # the enclosing function has not bound it yet
+            continue
+    return found
+
+
+def _behaviour_messages(annotation: object) -> Iterator[Any]:
+    """Yield the ``Message`` of every ``Behavior[Message]`` in a return annotation, also inside awaitables."""
+    for member in union_members(annotation):
+        origin, arguments = get_origin(member), get_args(member)
+        if origin in _AWAITABLES:
+            yield from _behaviour_messages(arguments[-1])
+        elif inspect.isclass(origin) and arguments and issubclass(origin, Behavior):
+            yield from _registrable(arguments[0])
+
+
+def _registrable(annotation: object) -> Iterator[Any]:
+    for member in union_members(annotation):
+        # Any, object and free type variables are not classes that could be registered.
+        if member is not Any and member is not object and not isinstance(member, typing.TypeVar):
+            yield member

@@ -1,0 +1,236 @@
+"""`TypeRegistry`, the message types that a codec has registered, by class and by wire name.
+
+A peer can only name types that are registered here, or that `message` has named. Nothing is imported because a peer names
+it: a peer must not be able to run code in this process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path, PurePath
+from typing import Any, TypeVar, get_args
+
+import msgspec
+
+from casty_trio._base.failures import escaped
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._wire.serialization.types.encoding_errors import MESSAGE_TYPE, name_of, unsupported_type
+from casty_trio._wire.serialization.types.pydantic_models import generic_origin, is_from_pydantic
+from casty_trio._wire.serialization.types.type_inspection import (
+    TypeInfo,
+    TypeInspector,
+    TypeKind,
+    fields_of,
+    is_data,
+    msgspec_accepts,
+    parts_with_places,
+    subclasses,
+)
+from casty_trio._wire.serialization.types.type_names import named_class, wire_name
+from casty_trio.errors import (
+    UnknownTypeNameError,
+    UnsupportedTypeError,
+)
+
+
+class RegisteredType(msgspec.Struct, frozen=True, eq=False):
+    """How the values of one registered class are encoded.
+
+    Attributes:
+        cls: the class.
+        name: its wire name.
+        write: turns values into plain ones for msgspec.
+        encode: encodes values.
+        decode: decodes values.
+        untagged: the data classes inside the values that are encoded without their class name.
+        is_bounded: whether the class limits the depth of its values.
+        may_use_hooks: whether values may contain parts that the user's hooks encode.
+        has_containers: whether values may contain containers that the program has created.
+    """
+
+    cls: type
+    name: str
+    write: Callable[[Any], Any]
+    encode: Callable[[Any], bytes]
+    decode: Callable[[Any], Any]
+    untagged: frozenset[type]
+    is_bounded: bool
+    may_use_hooks: bool
+    has_containers: bool
+
+
+class TypeRegistry:
+    """The classes that one codec can encode and decode.
+
+    Parameters:
+        inspector: describes the structure of types.
+        prepare: creates the entry of a class, from the class and its annotation.
+
+    Attributes:
+        by_class: the entry of each registered class. `Codec` reads it directly for each message.
+        by_name: the same entries by their wire names.
+    """
+
+    def __init__(self, inspector: TypeInspector, prepare: Callable[[type, Any], RegisteredType]) -> None:
+        self.by_class: dict[type, RegisteredType] = {}
+        self.by_name: dict[str, RegisteredType] = {}
+        self._inspector = inspector
+        self._prepare = prepare
+        self._undeclared: set[type] = set()  # classes that were only registered because a value was encoded
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The wire names of all registered types, sorted."""
+        return tuple(sorted(self.by_name))
+
+    def register(self, types: Iterable[object]) -> bool:
+        """Register types with all classes in them; after an error, none. See `Codec.register` for result and errors."""
+        fresh: dict[type, Any] = {}
+        is_complete = True
+        for annotation in types:
+            is_complete = self._gather(annotation, fresh) and is_complete
+        if not fresh:
+            return is_complete
+        self._check_names(fresh)
+        for annotation in fresh.values():
+            # If msgspec refuses a type that seemed native, this type and all that contain it are encoded in parts.
+            if self._inspector.native(annotation) and not msgspec_accepts(annotation):
+                self._inspector.mark_refused(annotation)
+        entries: list[RegisteredType] = []
+        for cls, annotation in fresh.items():
+            try:
+                entries.append(self._prepare(cls, annotation))
+            except (TypeError, ValueError) as problem:  # such as impossible constraints in an `Annotated`
+                if isinstance(problem, UnsupportedTypeError):
+                    raise
+                raise unsupported_type(MESSAGE_TYPE, annotation, f"msgspec refuses it: {problem}") from problem
+        self.by_class.update({entry.cls: entry for entry in entries})
+        self.by_name.update({entry.name: entry for entry in entries})
+        return is_complete
+
+    def register_undeclared(self, cls: type) -> RegisteredType:
+        """Register the class of a value that is being encoded, although no annotation has named the class."""
+        entry = self._register_class(cls)
+        self._undeclared.add(cls)
+        return entry
+
+    def register_named(self, name: str) -> RegisteredType:
+        """Register the class that `message` has given a wire name, or raise an `UnknownTypeNameError`."""
+        cls = named_class(name)
+        if cls is not None:
+            return self._register_class(cls)
+        raise UnknownTypeNameError(
+            f"no type is registered here under the wire name '{escaped(name)}': if both programs define this class, move it "
+            "to one module that both import; if you have moved or renamed it, give it this name with @message; otherwise "
+            "import its module, and name it with @message, in the annotation of its handler or sharded factory, or in "
+            "messages=[...] of a node or client; or update this node, if others run a newer version"
+        )
+
+    def class_named(self, name: str) -> type | None:
+        """Return the class with a wire name; None if it is not registered or named by `message`."""
+        entry = self.by_name.get(name)
+        return named_class(name) if entry is None else entry.cls
+
+    def nested_classes(self, types: Iterable[Any]) -> dict[Any, Any]:
+        """Map each class inside the fields of ``types`` to a type that contains it. ``types`` themselves are no keys."""
+        outer = [self._inspector.info(each) for each in types]
+        bases = [info for info in outer if info.kind is TypeKind.OPEN]
+        outer += [self._inspector.info(each) for base in bases for each in self._related_types(base)]
+        found = {part.cls: info.annotation for info in outer for part in self._inspector.reach(info.annotation)}
+        for info in outer:
+            found.pop(info.cls, None)
+        return found
+
+    def field_keys(self, annotation: Any) -> set[str]:
+        """Return the names on the wire of all fields in the classes of a registered type."""
+        parts = self._inspector.reach(annotation)
+        return {field.key for part in parts if is_data(part.cls) for field in fields_of(part.annotation)}
+
+    def is_declared(self, cls: type) -> bool:
+        """Whether a class was registered through an annotation, so that the program can decode it after a restart.
+
+        A class that was only registered because one of its values was encoded does not count.
+        """
+        return ActorRef in cls.__mro__ or (cls in self.by_class and cls not in self._undeclared) or self.is_sent_as_str(cls)
+
+    def is_sent_as_str(self, cls: type) -> bool:
+        """Whether a class derives from `str`, and has no encoding of its own, as an enum or a class with hooks has."""
+        return str in cls.__mro__ and not self.is_sendable(cls)
+
+    def is_registered(self, cls: type) -> bool:
+        return cls in self.by_class
+
+    def is_sendable(self, cls: type) -> bool:
+        """Whether a class is registered, or could be registered as the class of a value."""
+        with suppress(UnsupportedTypeError):
+            return cls in self.by_class or self._inspector.info(cls).kind is not TypeKind.OPEN
+        return False
+
+    def _register_class(self, cls: type) -> RegisteredType:
+        """Register a class at its first use, and return its entry."""
+        if ActorRef in cls.__mro__:
+            return self.by_class[ActorRef]
+        if self.is_sent_as_str(cls):
+            return self.by_class[str]
+        self.register([cls])
+        entry = self.by_class.get(cls)
+        if entry is None:  # `object`, or a base class without fields
+            raise UnsupportedTypeError(
+                f"a plain {name_of(cls)} cannot be sent: it has no fields; send an object of a subclass"
+            )
+        return entry
+
+    def _gather(self, annotation: Any, fresh: dict[type, Any]) -> bool:
+        """Add the unregistered classes in a type to ``fresh``, with their annotations.
+
+        Returns False if the type contains a base class that may get further subclasses.
+        """
+        todo, seen = [(annotation, MESSAGE_TYPE)], dict[int, TypeInfo]()
+        while todo:
+            further, place = todo.pop()
+            info = self._inspector.info(further, place)
+            if id(info) in seen:
+                continue
+            seen[id(info)] = info
+            cls = info.cls
+            self._undeclared.discard(cls)
+            is_class = isinstance(cls, type) and cls is not object and info.kind is not TypeKind.OPEN
+            if is_class and cls not in self.by_class and cls not in fresh:
+                fresh[cls] = cls if info.kind is not TypeKind.CUSTOM else info.annotation
+                todo.append((fresh[cls], place))
+            todo += [*parts_with_places(info, place), *((known, place) for known in self._related_types(info))]
+        return all(info.kind is not TypeKind.OPEN or info.cls is object for info in seen.values())
+
+    def _related_types(self, info: TypeInfo) -> Iterator[Any]:
+        """Yield the types that have to be registered together with the type ``info``, although they are not its fields.
+
+        For ``ActorRef[M]``, this is ``M``. For a base class without fields, these are its subclasses. For a container that
+        a user's hook encodes, these are the types of its items.
+        """
+        if info.kind is TypeKind.REF:
+            yield from (handled for handled in get_args(info.annotation) if not isinstance(handled, TypeVar))
+        elif info.kind is TypeKind.DATA and not is_from_pydantic(generic_origin(info.cls)):
+            yield from {generic_origin(info.cls)} - {info.cls}  # ``Page(items=[1])`` is no object of ``Page[int]``
+        elif info.kind is TypeKind.OPEN and info.cls is not object and not is_from_pydantic(info.cls):
+            # The newest class of each name: the first one stays alive if a decorator replaces it or its module is reloaded.
+            yield from {(wire_name(each), name_of(each)): each for each in subclasses(info.cls) if is_data(each)}.values()
+        elif info.kind is TypeKind.WRAPPED and info.cls in (Path, PurePath):
+            yield type(info.cls())  # such as `PosixPath`, for the values of a typed dict
+        elif info.kind is TypeKind.CUSTOM:
+            # As a whole message, the container is encoded with items of `Any`, whose classes must be registered.
+            for part in get_args(info.annotation):
+                with suppress(UnsupportedTypeError):  # the hook may be for the container alone
+                    self._inspector.reach(part)
+                    yield part
+
+    def _check_names(self, fresh: Iterable[type]) -> None:
+        taken = {name: entry.cls for name, entry in self.by_name.items()}
+        for cls in fresh:
+            name = wire_name(cls)
+            other = taken.setdefault(name, cls)
+            if other is not cls:
+                raise UnsupportedTypeError(
+                    f"{cls!r} and {other!r} are two classes of one wire name, {name!r}: define the class once, at the top "
+                    'of a module, or name each with @message("..."); after a reload, use a new client or system'
+                )

@@ -1,0 +1,46 @@
+"""Finds out beforehand whether a deploy would pause a workflow. A replay does no I/O, so this has no effect."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, NoReturn
+
+from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._workflows.execution_factory import ExecutionFactory
+from casty_trio._workflows.handle import ProxyHandle
+from casty_trio._workflows.journal import Journal
+from casty_trio._workflows.records import JournalEntry, WorkflowState
+from casty_trio._workflows.workflow import Workflow
+from casty_trio._workflows.workflow_type import WorkflowType
+from casty_trio.errors import UsageError
+
+
+def pause_after_replay(
+    workflow_type: WorkflowType,
+    construct: Callable[[Workflow[Any, Any]], None],
+    gateway: EntityGateway,
+    workflow_id: str,
+    state: WorkflowState,
+    entries: Iterable[JournalEntry],
+) -> str:
+    """Replay a journal, and return the reason why the workflow would pause; empty if it would continue.
+
+    This is a dry run of new code: no step runs, and nothing is stored. ``construct`` calls ``__init__`` of the workflow
+    object with the arguments of ``serve``.
+    """
+    executions = ExecutionFactory(workflow_type, construct, gateway, partial(ProxyHandle[Any, Any], gateway, timeout=None))
+    silent = logging.LoggerAdapter(logging.Logger(__name__, logging.CRITICAL + 1))  # noqa: LOG001 - it has no handlers
+    journal = Journal(state.run_id, entries)
+    execution = executions.new_execution(workflow_id, journal, silent, _no_system)
+    try:
+        for _ in execution.replay(journal.entries[-1].at):
+            pass
+        return "" if execution.pause is None else execution.pause.reason
+    finally:
+        execution.close()
+
+
+def _no_system() -> NoReturn:
+    raise UsageError("run uses self.ctx.system, which a check does not have: use it only in steps")

@@ -1,0 +1,51 @@
+"""Creates executions of a workflow class: for its entities, and for the check of a deploy."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+from casty_trio._base.interfaces.context import System
+from casty_trio._base.interfaces.workflow_handle import WorkflowHandle
+from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._workflows.context import ContextDependencies, WorkflowContext
+from casty_trio._workflows.journal import Journal
+from casty_trio._workflows.replay.execution import Execution
+from casty_trio._workflows.steps.decorator import encode_result
+from casty_trio._workflows.workflow import Workflow
+from casty_trio._workflows.workflow_type import WorkflowType
+from casty_trio.errors import CastyError
+
+
+class ExecutionFactory(NamedTuple):
+    """Creates an `Execution`, one pass through ``run``, whenever a workflow of one class starts or is replayed.
+
+    Attributes:
+        construct: calls ``__init__`` of the new workflow object with the arguments of ``serve``.
+        handle: returns the handle for a workflow class and an id.
+    """
+
+    type: WorkflowType
+    construct: Callable[[Workflow[Any, Any]], None]
+    gateway: EntityGateway
+    handle: Callable[[Any, str], WorkflowHandle[Any, Any]]
+
+    def new_execution(
+        self, workflow_id: str, journal: Journal, log: logging.LoggerAdapter[logging.Logger], system: Callable[[], System]
+    ) -> Execution:
+        options = self.type.options
+        node = ContextDependencies(options.name, workflow_id, self.gateway, self.type.steps, log, system, self.handle)
+        return Execution(journal, partial(self._run, node), self.gateway.errors, options.retired)
+
+    async def _run(self, node: ContextDependencies, execution: Execution, encoded: bytes) -> bytes:
+        cls, run = self.type.cls, self.type.run
+        try:
+            argument = self.type.argument.decode(encoded, stored=True)
+        except CastyError as error:
+            execution.refuse(f"its argument cannot be read, so let the annotation allow the stored value: {error}", error)
+        instance = cls.__new__(cls)
+        instance.ctx = WorkflowContext(execution, node)
+        self.construct(instance)
+        return encode_result(run.title, run.result, await instance.run(argument))

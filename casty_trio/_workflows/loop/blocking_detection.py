@@ -1,0 +1,89 @@
+"""Finds the mistakes in the ``run`` of a workflow that never reach its `WorkflowLoop`: blocking I/O, and endless loops.
+
+An audit hook (PEP 578) sees sockets, threads and subprocesses before they have an effect. The watchdog's thread interrupts a
+callback that does not return, as the deadlock detector of Temporal's Python SDK does.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import sys
+from collections.abc import Iterator
+from functools import cache
+from types import FrameType
+from typing import Final
+
+from casty_trio._workflows.loop.workflow_loop import USE_A_STEP, LoopMistake, WorkflowLoop, running_workflow_loop
+
+MAX_BLOCKING_TIME: Final = 3.0
+"""Seconds for which ``run`` may compute without waiting, or starting an operation or a task."""
+
+EVENTS: Final = {
+    **dict.fromkeys(("socket.connect", "socket.bind", "socket.sendto", "socket.getaddrinfo"), "a socket"),
+    **dict.fromkeys(("subprocess.Popen", "os.system", "os.posix_spawn", "os.fork"), "a subprocess"),
+    **dict.fromkeys(("_thread.start_new_thread", "_thread.start_joinable_thread"), "a thread"),
+}
+
+EXEMPT: Final = ("importlib", "logging", "opentelemetry", "sentry_sdk", "pydevd", "pdb", "bdb")
+"""Modules that may do I/O inside a workflow's ``run``, because that I/O cannot change a replay."""
+
+
+class EndlessCode(LoopMistake):
+    """Raised in a ``run`` that blocks its node. The message is fixed, because another thread can raise only a class."""
+
+    def __str__(self) -> str:
+        return (
+            f"run has blocked its node for {MAX_BLOCKING_TIME:g} s: wait with anyio.sleep, and move long computations and "
+            "blocking calls into a step"
+        )
+
+
+@cache
+def refuse_blocking_io() -> None:
+    """Install the audit hook that refuses sockets, threads and subprocesses in a workflow's ``run``, once per process."""
+    sys.addaudithook(_audit)
+
+
+def _audit(event: str, arguments: object) -> None:
+    if event in EVENTS and (loop := running_workflow_loop()) is not None and not _is_exempt(sys._getframe(1)):  # pyright: ignore[reportPrivateUsage] # it is documented
+        reason = f"run uses {EVENTS[event]}: {USE_A_STEP}"
+        loop.mistake = loop.mistake or LoopMistake(reason)
+        raise RuntimeError(reason)  # an `Exception`, so that the library cleans up; the loop runs nothing after this task
+
+
+def _frames_on_loop(frame: FrameType | None) -> Iterator[FrameType]:
+    """The frames from this one up to `WorkflowLoop.run`, or up to the start of the thread."""
+    while frame is not None:
+        yield frame
+        frame = None if frame.f_code is WorkflowLoop.run.__code__ else frame.f_back
+
+
+def _is_exempt(frame: FrameType | None) -> bool:
+    return any(str(each.f_globals.get("__name__")).lstrip("_").startswith(EXEMPT) for each in _frames_on_loop(frame))
+
+
+class EndlessCodeDetector:
+    """Interrupts the ``run`` of a workflow that blocks the event loop, for example in an endless loop.
+
+    It adds up the intervals of its checks instead of reading a clock, so a pause of the whole process does not count.
+    """
+
+    def __init__(self) -> None:
+        self._progress: object = None
+        self._seconds = 0.0
+
+    def check(self, frame: FrameType | None, interval: float) -> None:
+        """Raise `EndlessCode` in the blocked thread if its ``run`` has made no progress for `MAX_BLOCKING_TIME` seconds.
+
+        The watchdog calls this every ``interval`` seconds, with the innermost frame of that thread.
+        """
+        frames = list(_frames_on_loop(frame))
+        loop = frames[-1].f_locals.get("self") if frames and frames[-1].f_code is WorkflowLoop.run.__code__ else None
+        if not isinstance(loop, WorkflowLoop) or _is_exempt(frame):
+            self._progress = None
+            return
+        progress = id(loop), loop.progress
+        self._seconds, self._progress = self._seconds + interval if progress == self._progress else 0.0, progress
+        if self._seconds >= MAX_BLOCKING_TIME and loop.running_task is not None:
+            self._seconds, loop.mistake = 0.0, loop.mistake or EndlessCode()
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(loop.thread), ctypes.py_object(EndlessCode))

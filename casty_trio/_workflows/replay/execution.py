@@ -1,0 +1,702 @@
+"""One pass through the program's ``run``, as a state machine without I/O: entries go in; operations and one timer come out.
+
+`Execution.apply` changes something on the private loop, and lets it run until all tasks wait. Then it looks at the new
+`Request`s of the tasks. Each one is found in the journal, or is *wanted*: the entity stores it with `Execution.open_wanted`.
+
+| Phase | Meaning | Next phases |
+| --- | --- | --- |
+| `REPLAYING` | applies stored entries | all |
+| `RUNNING` | has found all stored operations, and takes new entries | `ENDED`, `PAUSED`, `CLOSED` |
+| `ENDED` | ``run`` and all its tasks have ended | `PAUSED` in a replay, `CLOSED` |
+| `PAUSED` | cannot continue; only a new execution can | `CLOSED` |
+| `CLOSED` | has left the memory | none |
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+import re
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from contextvars import Context, ContextVar
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from functools import partial
+from itertools import islice
+from typing import Any, Final, NamedTuple, NoReturn
+
+from casty_trio._base.failures import describe_error, leaf_errors
+from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
+from casty_trio._durable.entities.application_errors import ErrorCodec, application_error_in
+from casty_trio._durable.entities.messages import Raised, Returned
+from casty_trio._wire.serialization.types.type_names import wire_name
+from casty_trio._workflows.journal import Journal
+from casty_trio._workflows.loop.blocking_detection import refuse_blocking_io
+from casty_trio._workflows.loop.workflow_loop import CancelledError, LoopMistake, OperationWait, WorkflowLoop, WorkflowTask
+from casty_trio._workflows.records import CANCELLED, JournalEntry, Operation, OperationKind, cancelled, decode_error
+from casty_trio._workflows.replay.matching import Arguments, StoredOperations, is_retired
+from casty_trio._workflows.steps.decorator import encode_error
+from casty_trio.errors import ApplicationError, CastyError, EncodeError, StepFailedError, UsageError
+
+MAX_SKIPPED: Final = 100
+"""The maximum number of timers that a replay fires early to reach one stored operation.
+
+It also limits how often the dry run in `Execution._run_to_end` delivers cancellations.
+"""
+
+REMEDY: Final = (
+    "If a deploy has changed run, put the change under 'if self.ctx.patched(\"name\")', name a removed step in retired=, or "
+    "roll back. Otherwise, take the time and random values from self.ctx, and sort sets. resume(force=True) continues anyway"
+)
+
+TRIO_ERRORS: Final = re.compile(
+    "must be called from async context|Task got bad yield|can't be called outside of a trio|'RunContext' object"
+)
+
+last_operation: Final[ContextVar[int]] = ContextVar("casty_trio.last_operation", default=0)
+"""The number of the last operation of the task. A new task starts with that of its creator."""
+
+
+class ExecutionPhase(Enum):
+    REPLAYING = auto()
+    RUNNING = auto()
+    ENDED = auto()
+    PAUSED = auto()
+    CLOSED = auto()
+
+
+REPLAYING, RUNNING, ENDED, PAUSED, CLOSED = ExecutionPhase
+
+NEXT_PHASES: Final = {
+    REPLAYING: {RUNNING, ENDED, PAUSED, CLOSED},
+    RUNNING: {ENDED, PAUSED, CLOSED},
+    ENDED: {CLOSED},
+    PAUSED: {CLOSED},
+    CLOSED: {CLOSED},
+}
+
+
+class PauseReason(NamedTuple):
+    """The reason why a workflow cannot continue, and the exception for the log."""
+
+    reason: str
+    error: BaseException | None = None
+
+
+class End(NamedTuple):
+    """The status and the outcome with which ``run`` has ended."""
+
+    status: WorkflowStatus
+    outcome: Returned | Raised
+    reason: str = ""
+
+
+@dataclass(eq=False, slots=True)
+class Request:
+    """A step, a call, a child or a ``receive`` that a task of ``run`` has requested, and whose outcome it awaits.
+
+    Attributes:
+        work: tells the entity how to perform it. The execution does not look at it.
+        target: the type and the id of a child; the id is empty if it is derived.
+        number: the number of its `Operation`; 0 until it is stored or found.
+        cancels: 0 until its task is cancelled; then 1, and one more for each interruption of a clean-up.
+    """
+
+    kind: OperationKind
+    name: str
+    arguments: Arguments = field(default_factory=Arguments)
+    work: Any = None
+    target: tuple[str, str] | None = None
+    number: int = 0
+    after: int = 0
+    cancels: int = 0
+    outcome: OperationWait = field(init=False)
+
+
+class Execution:
+    """One pass through ``run`` on a private event loop. It takes journal entries, and collects the requested operations.
+
+    Parameters:
+        journal: the stored entries. The entity appends further ones, and then calls `apply`.
+        main: calls ``run`` with the encoded argument, and returns the encoded result.
+        errors: encodes and decodes errors.
+        retired: the names of the operations that a deploy has removed; see `Workflow`.
+
+    Attributes:
+        open: the requests whose operations are stored and have not ended, by number.
+        wanted: the requests that are not stored yet.
+        cancelled: the open requests that were cancelled since the entity has last cleared this.
+        end: how ``run`` has ended, in the phase `ENDED`.
+        pause: the reason, in the phase `PAUSED`.
+        warnings: lines for the log, which the entity takes.
+    """
+
+    def __init__(
+        self,
+        journal: Journal,
+        main: Callable[[Execution, bytes], Awaitable[bytes]],
+        errors: ErrorCodec,
+        retired: Collection[str] = (),
+    ) -> None:
+        refuse_blocking_io()
+        self.journal: Journal = journal
+        self.phase: ExecutionPhase = REPLAYING
+        self.loop: WorkflowLoop = WorkflowLoop(journal.entries[0].at)
+        self.open: dict[int, Request] = {}
+        self.wanted: dict[Request, None] = {}
+        self.cancelled: dict[Request, None] = {}
+        self.end: End | None = None
+        self.pause: PauseReason | None = None
+        self.warnings: list[str] = []
+        self.unawaited: dict[object, Any] = {}  # the coroutines of operations that ``run`` has not awaited yet
+        self._main, self._errors, self._retired = main, errors, retired
+        self._stored = StoredOperations(journal.entries, retired)
+        self._task: WorkflowTask[bytes] | None = None
+        self._fresh: dict[Request, None] = {}  # made since the loop was last idle
+        self._early: dict[int, tuple[int, JournalEntry]] = {}  # outcomes that no task has taken yet, with their order
+        self._deliverable: list[tuple[int, int]] = []  # a heap of (order, number) for those outcomes whose tasks wait
+        self._patches: dict[str, bool] = {}
+        self._new_patches: list[str] = []
+        self._in_doubt: dict[tuple[str, bytes], list[int]] = {}  # steps that have ended with an unknown outcome
+        self._applied = self._cancels = self._missed_timers = 0
+        self._seen = 0  # the number of entries that an earlier execution has applied
+        self._skipped: set[float] = set()  # the times of the timers that were fired early
+        self._has_changed_wait = self._has_repeated = self._is_finishing = self._is_forced = False
+        self._may_skip = True
+        self._is_trial = False
+        self._checked_failures = 0
+        self._checked_exception: BaseException | None = None
+        self._unknown_errors: list[int] = []
+
+    def _enter(self, phase: ExecutionPhase) -> None:
+        assert phase in NEXT_PHASES[self.phase], (self.phase, phase)
+        self.phase = phase
+
+    @property
+    def timer(self) -> float:
+        """The time of the next timer; infinity without one."""
+        return self.loop.timers.earliest
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether the log lines of ``run`` should be dropped now.
+
+        That is so during a replay, while the workflow is unloaded, and in a dry run that tests whether ``run`` handles an
+        exception.
+        """
+        return self.phase is CLOSED or self._is_trial or self._repeats_history
+
+    @property
+    def _repeats_history(self) -> bool:
+        return self.phase is REPLAYING and self._applied <= self._seen
+
+    # --- The replay ---------------------------------------------------------------------------------------------------
+
+    def replay(self, now: float, *, is_new: bool = False, force: bool = False) -> Iterator[None]:
+        """Pass the stored entries to ``run``, until it is back where it was.
+
+        The generator yields after each entry, so that the caller can let other tasks of the node run.
+
+        Parameters:
+            now: the current time. Entries that were stored while the workflow was paused get the time of its resume, so that
+                a timeout which starts after them does not expire immediately.
+            is_new: whether the journal has only the start, which ``run`` has not seen yet.
+            force: continue although the code differs from the journal. `left_over` then lists the unmatched operations.
+        """
+        entries, opened = list(self.journal.entries), 0
+        self._seen = max((position for position, entry in enumerate(entries, 1) if entry.timers >= 0), default=0)
+        self._is_forced, self._may_skip = force, not force
+        if is_new:
+            self._enter(RUNNING)
+        times = [now]
+        for entry in reversed(entries):
+            times.append(times[-1] if entry.timers < 0 else entry.at)
+        for position, (entry, at) in enumerate(zip(entries, times[:0:-1], strict=True), 1):
+            self.apply(entry, at)
+            if entry.kind == "deploy":
+                self._skip_waits(partial(self._misses_one_of, opened))
+                self._repeat_cancelled()
+                self._skipped.clear()  # an earlier replay has accepted them
+            opened += len(entry.opened)
+            if position == len(entries):
+                self._skip_waits(partial(self._misses_one_of, opened))
+            if position == self._seen and not (force or is_new):
+                self._check_timers(entry)
+                self._checked_failures = len(self.loop.failed_tasks)
+            yield
+        if self.phase is REPLAYING and self._stored.missing and not force:
+            self._pause_for_difference(self._describe_left_over())
+        if self.phase is REPLAYING:
+            self._has_repeated = self._repeat_cancelled()
+        if self.phase is REPLAYING:
+            self._enter(RUNNING)
+            self._settle(lambda: None)
+
+    @property
+    def left_over(self) -> tuple[int, ...]:
+        """The numbers of the stored operations that do not fit the current code, and that a forced resume skips.
+
+        The replay has not requested them, or the class of their stored error is unknown.
+        """
+        return (*self._stored.missing, *self._unknown_errors)
+
+    @property
+    def moved(self) -> tuple[int, ...] | None:
+        """The numbers of the operations that changed code has requested in another order than the journal has.
+
+        A tuple means that the replay has taken a new path. The caller stores it in a ``deploy`` entry of the journal, so
+        that later replays take that path, too. The tuple is empty if the replay has only fired timers early, or requested
+        cancelled operations again. None means that the path is unchanged.
+        """
+        return tuple(self._stored.moved) if self._stored.moved or self._skipped or self._has_repeated else None
+
+    def _misses_one_of(self, count: int) -> bool:
+        """Whether the replay has yet to request one of the first ``count`` operations of the journal."""
+        return next(iter(self._stored.missing), math.inf) <= count
+
+    def _skip_waits(self, is_needed: Callable[[], bool]) -> None:
+        """Fire the timers of ``run`` early during a replay, one by one, while ``is_needed`` returns True.
+
+        This skips a sleep that a deploy has added or lengthened before an operation that is already in the journal.
+        """
+        for _ in range(MAX_SKIPPED):
+            # The timer might be the timeout of a wanted operation, which would expire before the operation has started.
+            if self.wanted or not (self.phase is REPLAYING and self._may_skip and self.timer < math.inf and is_needed()):
+                return
+            self._skipped.add(self.timer)
+            self._has_changed_wait = True
+            self._settle(partial(self.loop.fire, self.timer))
+
+    def _repeat_cancelled(self) -> bool:
+        """Request those operations again that the journal shows as cancelled, but for which the new code still waits.
+
+        Returns whether there were any.
+        """
+        numbers = [number for number in self._early if number in self.open]
+        for number in numbers:
+            request, _ = self.open.pop(number), self._early.pop(number)
+            self._mark_in_doubt(request)
+            request.number, request.after, self._fresh[request] = 0, number, None
+        if numbers:
+            self._settle(lambda: None)
+        return bool(numbers)
+
+    def _check_timers(self, entry: JournalEntry) -> None:
+        """Pause the workflow if the replayed code no longer waits for a timer that was running when ``entry`` was stored.
+
+        ``entry`` is the journal entry that the replay has just applied.
+        """
+        self._may_skip, timers = not entry.timers, self.loop.timers
+        if self.phase is not REPLAYING or self._stored.missing or not entry.timers:
+            return
+        if timers.count == entry.timers:
+            # Only the start times are compared. So the length of a wait may change, but no wait replaces another one that
+            # started later.
+            is_lost = timers.starts != entry.timer_starts
+        else:  # harmless if a deploy has only added or removed a timeout
+            has_moved_on = timers.count < entry.timers and bool(self.wanted or self._is_finishing)
+            is_lost = has_moved_on or self._has_changed_wait
+        # Without this pause, a step that a deploy has moved behind a running sleep would cut the sleep short, and a removed
+        # sleep would release the next step days early.
+        if is_lost or (entry.next_timer in self._skipped and not self._missed_timers):
+            self._pause_for_difference("waits for a timer")
+
+    def _pause_for_difference(self, stored: str) -> None:
+        """Pause because the replay differs from the journal. ``stored`` completes the sentence "its journal ..."."""
+        wanted = _names([request.name for request in islice(self.wanted, 4)])
+        now = f"wants {wanted}" if wanted else "has ended" if self._is_finishing else "waits elsewhere"
+        is_same_name = any(request.name == each.name for request in islice(self.wanted, 4) for each in self._first_missing())
+        how = " with other arguments, or at another place," if is_same_name else ","
+        self._set_pause(PauseReason(f"run {now}{how} but its journal {stored}. {REMEDY}"))
+
+    def _first_missing(self) -> list[Operation]:
+        return list(islice(self._stored.missing.values(), 4))
+
+    def _describe_left_over(self) -> str:
+        return f"has {_names([each.name for each in self._first_missing()])}"
+
+    # --- Entries ------------------------------------------------------------------------------------------------------
+
+    def apply(self, entry: JournalEntry, at: float) -> None:
+        """Pass a journal entry to ``run``, and let its tasks run until all of them wait.
+
+        The workflow's clock advances to ``at``, in seconds since 1970.
+        """
+        if self.phase not in (REPLAYING, RUNNING):
+            return
+        self._applied += 1
+        if entry.number and self.phase is REPLAYING:
+            self._skip_waits(partial(self._is_behind, entry))
+        # The clock moves before tasks wake, so an outage does not expire a timeout that starts after it.
+        self.loop.now = at
+        if not entry.number or entry.kind == "refused":
+            self._settle(partial(self._change, entry))
+        elif self.phase in (REPLAYING, RUNNING):
+            self._early[entry.number] = self._applied, entry
+            self._offer(entry.number)
+            self._settle(self._next_change())
+
+    def _is_behind(self, entry: JournalEntry) -> bool:
+        """Whether a replay has to fire a timer early before ``run`` can take the outcome in ``entry``.
+
+        This happens if a deploy has added a sleep before the operation, or has lengthened the timeout that cancelled it.
+        """
+        if entry.number in self._stored.missing:
+            return not self.open
+        request = self.open.get(entry.number)
+        if entry.kind == "cancelled" and request is not None and not request.cancels and self._missed_timers:
+            self._missed_timers -= 1  # a deploy has lengthened a timeout that has expired
+            return True
+        return False
+
+    def _change(self, entry: JournalEntry) -> None:
+        """Apply an entry that delivers no outcome: start ``run``, fire a timer, or cancel the tasks."""
+        loop = self.loop
+        if entry.kind == "start":
+            self._task = loop.create_task(self._main(self, entry.value), name="run", context=Context())
+        elif entry.kind == "timer" and entry.due in loop.timers:
+            loop.fire(entry.due)
+        elif entry.kind == "timer":  # a deploy has changed the wait
+            self._has_changed_wait = True
+            self._missed_timers += self.timer > entry.due
+            if self.timer <= entry.due:
+                loop.fire(self.timer)
+        elif entry.kind == "cancel":
+            self._cancels += 1
+            if loop.cancel_all(interrupts_clean_up=self._cancels > 1) and not self.is_silent:
+                self.warnings.append("cancel() was called again, and has interrupted the clean-up of run")
+
+    def _offer(self, number: int) -> None:
+        """Schedule the delivery of the stored outcome of the operation ``number`` to the task that awaits it.
+
+        Nothing happens if there is no outcome or no such task yet. A stored cancellation is delivered only after the task
+        has been cancelled in this execution, too.
+        """
+        request, (order, entry) = self.open.get(number), self._early.get(number, (0, None))
+        if request is not None and entry is not None and (entry.kind != "cancelled" or request.cancels):
+            heapq.heappush(self._deliverable, (order, number))
+
+    def _deliver(self, number: int) -> None:
+        """Wake the task that waits for an operation, with the stored outcome or with its cancellation."""
+        if number not in self._early:
+            return
+        request, (_, entry) = self.open.pop(number), self._early.pop(number)
+        self.cancelled.pop(request, None)
+        is_cancelled = entry.kind == "cancelled" or (entry.error is not None and entry.error.classes == CANCELLED)
+        if is_cancelled or (entry.error is not None and entry.error.classes[0] == wire_name(StepFailedError)):
+            self._mark_in_doubt(request)
+        if is_cancelled and request.outcome.request is not None:
+            request.outcome.cancel()
+        else:
+            request.outcome.set(entry)
+
+    def _mark_in_doubt(self, request: Request) -> None:
+        """Record that a step may or may not have had its effect.
+
+        The next step with the same name and arguments reuses its call id.
+        """
+        if request.kind == "step":
+            first = self.journal.operations[request.number].repeats or request.number
+            self._in_doubt.setdefault((request.name, request.arguments.key), []).append(first)
+
+    def _settle(self, change: Callable[[], object] | None) -> None:
+        """Let the tasks of ``run`` run, and deliver stored outcomes to them, until all of them are blocked.
+
+        ``change`` is called first, on the workflow's event loop, for example to fire a timer. With None, nothing happens.
+        """
+        while change is not None and self.phase in (REPLAYING, RUNNING):
+            self.loop.run(change)
+            self._find_fresh()
+            change = self._next_change()
+
+    def _find_fresh(self) -> None:
+        """Look up in the journal the operations that the tasks have requested since the last call.
+
+        Those that are not found are new. They go to `wanted`, from where the entity stores and starts them.
+        """
+        fresh, self._fresh = self._fresh, {}
+        for request in fresh:
+            operation = self._stored.take(request.name, request.arguments, request.after)
+            if operation is None:
+                self.wanted[request] = None
+                continue
+            request.number, self.open[operation.number] = operation.number, request
+            in_doubt = self._in_doubt.get((request.name, request.arguments.key), []) if operation.repeats else []
+            if operation.repeats in in_doubt:
+                in_doubt.remove(operation.repeats)
+            self._offer(operation.number)
+
+    def _next_change(self) -> Callable[[], object] | None:
+        """Decide what happens next when all tasks of ``run`` are blocked.
+
+        Returns a function that wakes tasks, for example by delivering an outcome. Returns None if ``run`` has to wait for
+        the next journal entry, or if this call has ended or paused the execution.
+        """
+        loop, task = self.loop, self._task
+        if loop.mistake is not None:
+            self._set_pause(_pause_for(loop.mistake))
+        elif task is not None and task.done() and not self._is_finishing:
+            self._is_finishing = True
+            return self._finish(task)
+        elif self._deliverable:
+            return partial(self._deliver, heapq.heappop(self._deliverable)[1])
+        elif self.phase is RUNNING and self._is_finishing and not loop.tasks:
+            self._end()
+        elif self.phase is RUNNING or self._applied < len(self.journal.entries):
+            return self._check_stuck()
+        return None
+
+    def _check_stuck(self) -> Callable[[], object] | None:
+        """Handle a deadlock: tasks of ``run`` wait, but no operation or timer is left that could wake them.
+
+        If a cancellation was postponed during a clean-up, this returns the function that delivers it. In all other cases, it
+        returns None. A deadlock without such a cancellation pauses the workflow. A replay is never paused by this check.
+        """
+        if self.open or self.wanted or self.loop.timers or not self.loop.tasks:
+            return None
+        if self.loop.holds_cancellation:
+            return self.loop.release_held
+        if self.phase is RUNNING:
+            self._set_pause(
+                PauseReason(
+                    "run waits for something that nothing can bring about, such as an event or a lock of other code: wait "
+                    "with self.ctx.receive or anyio.sleep, and do I/O in a step"
+                )
+            )
+        return None
+
+    # --- The end ------------------------------------------------------------------------------------------------------
+
+    def _finish(self, task: WorkflowTask[bytes]) -> Callable[[], object] | None:
+        """Record the outcome of ``task``, the main task of ``run``, and return a function that cancels the remaining tasks.
+
+        If the task has raised an unexpected exception, the workflow pauses, and the result is None.
+        """
+        ending = self._ending_of(task)
+        if isinstance(ending, PauseReason):
+            self._set_pause(ending)
+            return None
+        self.end = ending
+        if ending.status == "completed" and not self.is_silent and any(not each.was_cancelled for each in self.loop.tasks):
+            self.warnings.append("run has returned while some of its tasks still ran, so they are cancelled: await them")
+        return self.loop.cancel_remaining
+
+    def _ending_of(self, task: WorkflowTask[bytes]) -> End | PauseReason:
+        error = task.failure()
+        if error is None:
+            return End("completed", Returned(task.result()))
+        if self._cancels and all(isinstance(each, CancelledError) for each in leaf_errors(error)):
+            return End("cancelled", cancelled("the workflow was cancelled"))
+        if (application_error := application_error_in(error)) is None:
+            return _pause_for(error)
+        try:
+            return End("failed", encode_error(self._errors, application_error), describe_error(application_error))
+        except EncodeError as problem:
+            return PauseReason(str(problem), problem)
+
+    def _end(self) -> None:
+        """Mark the execution as ended, after its last task has finished.
+
+        It pauses instead if a task has raised an unexpected exception that nobody retrieved, or if an operation was never
+        awaited.
+        """
+        lost = [task.failure() for task in self.loop.failed_tasks if not task.is_observed and task is not self._task]
+        bugs = [error for error in lost if error is not None and application_error_in(error) is None]
+        forgotten = [each for each in self.unawaited.values() if getattr(each, "cr_frame", None) is not None]
+        if bugs:
+            self._set_pause(PauseReason(f"a task that run has never awaited has raised {describe_error(bugs[0])}", bugs[0]))
+        elif forgotten and self.end is not None and self.end.status == "completed":
+            self._set_pause(PauseReason(f"{forgotten[0].__qualname__}(...) was never awaited: await it"))
+        else:
+            self._enter(ENDED)
+
+    def _set_pause(self, pause: PauseReason) -> None:
+        self.pause = pause
+        self._enter(PAUSED)
+
+    def close(self) -> None:
+        """End all tasks. Nothing that they do from now on is stored (F5)."""
+        self._enter(CLOSED)
+        self.loop.close()
+        for coroutine in self.unawaited.values():
+            coroutine.close()
+        for collection in (self.unawaited, self.open, self.wanted, self.cancelled, self._fresh):
+            collection.clear()
+        self._task = None
+
+    # --- For the entity -----------------------------------------------------------------------------------------------
+
+    def pause_if_bug_escapes(self) -> None:
+        """Pause the workflow if a task has raised an unexpected exception that ``run`` will not catch (F7).
+
+        The pause comes before a task group can cancel the task's siblings and start their compensations. A dry run in a copy
+        of the execution shows whether ``run`` catches the exception.
+        """
+        failures = [task.failure() for task in self.loop.failed_tasks[self._checked_failures :]]
+        self._checked_failures = len(self.loop.failed_tasks)
+        if self.cancelled and self._task is not None and (handled := self._task.clean_up()) is not self._checked_exception:
+            failures.append(handled)  # the body of the group has raised it
+            self._checked_exception = handled
+        suspects = {cls for failure in failures for cls in _classes_of_bugs(failure)}
+        if not (suspects and (self.cancelled or self.wanted)):
+            return
+        trial = Execution(self.journal, self._main, self._errors, self._retired)
+        try:
+            pause = trial._run_to_end(self.loop.now)
+        finally:
+            trial.close()
+        if pause is not None and suspects & _classes_of_bugs(pause.error):
+            self._set_pause(pause)
+
+    def _run_to_end(self, now: float) -> PauseReason | None:
+        """Replay the journal as a dry run, to test whether ``run`` catches the exception of a failed task.
+
+        Call it only on a throwaway execution. Cancelled operations end immediately, and nothing is stored. Returns the
+        reason if the dry run pauses; otherwise None.
+        """
+        self._is_trial = True
+        for _ in self.replay(now):
+            pass
+        for _ in range(MAX_SKIPPED):
+            numbers = [number for number, request in self.open.items() if request.cancels]
+            for number in numbers:
+                self.apply(JournalEntry("cancelled", now, number), now)
+            if not numbers:
+                self._settle(self.loop.interrupt_cancelled)
+        return self.pause
+
+    def open_wanted(self, at: float, child_id: Callable[[int, str], str]) -> list[Operation]:
+        """Turn the requests that are not stored yet into numbered operations of the journal, and return them.
+
+        ``at`` is their start time. ``child_id`` derives the id of a child workflow from its number and its call id.
+        """
+        try:
+            stored_forms = [request.arguments.stored_form() for request in self.wanted]
+        except CastyError as error:
+            self._set_pause(PauseReason(str(error), error))
+            return []
+        journal, opened = self.journal, list[Operation]()
+        for name in self._new_patches:
+            opened.append(Operation(len(journal.operations) + 1, "patch", name))
+            journal.add_operation(opened[-1], at)
+        for request, stored_form in zip(self.wanted, stored_forms, strict=True):
+            in_doubt = self._in_doubt.get((request.name, request.arguments.key)) if self._in_doubt else None
+            number, repeats = len(journal.operations) + 1, in_doubt.pop(0) if in_doubt else 0
+            new = partial(Operation, number, request.kind, request.name, *stored_form, request.after, repeats)
+            target = request.target and (
+                request.target[0],
+                request.target[1] or child_id(number, journal.next_call_id(new())),
+            )
+            opened.append(new(target))
+            journal.add_operation(opened[-1], at)
+            request.number, self.open[number] = number, request
+            if is_retired(opened[-1], self._retired):
+                self._stored.optional.add(number)
+        self.wanted.clear()
+        self._new_patches.clear()
+        return opened
+
+    @property
+    def wants_something(self) -> bool:
+        return bool(self.wanted or self._new_patches)
+
+    # --- For the code on the loop -------------------------------------------------------------------------------------
+
+    def refuse(self, reason: str, error: BaseException | None = None) -> NoReturn:
+        """Pause the workflow because ``run`` has misused the API.
+
+        It raises `LoopMistake`, a `BaseException`, because an `Exception` might start the program's compensation.
+        """
+        try:
+            self.loop.refuse(reason)
+        except LoopMistake as mistake:
+            raise mistake from error
+
+    def patched(self, name: str) -> bool:
+        """Whether ``run`` takes the new branch of ``ctx.patched``: the journal has the patch, or the call is no replay."""
+        if name not in self._patches:
+            is_new = not self._repeats_history and name not in self._stored.patches
+            self._patches[name] = is_new or name in self._stored.patches
+            self._new_patches += [name] if is_new else []
+        return self._patches[name]
+
+    async def perform(self, request: Request, what: str, decode: Callable[[bytes], Any], deadline: float = math.inf) -> Any:
+        """Request an operation from a task of ``run``, and wait for it. Returns its decoded result, or raises its error.
+
+        ``what`` names the result in the error message if it cannot be decoded. At ``deadline``, in seconds since 1970, the
+        operation is cancelled, and the result is None.
+        """
+        request.after = last_operation.get()
+        request.outcome = OperationWait(
+            partial(self._on_cancel, request), is_open_ended=request.kind in ("receive", "result")
+        )
+        self._fresh[request] = None
+        timer = None if deadline == math.inf else self.loop.call_at(deadline, self._on_cancel, request, False)
+        try:
+            entry: JournalEntry | None = await request.outcome.wait()
+        finally:
+            if timer is not None:
+                timer.cancel()
+            if request.number and request.number not in self._stored.optional:
+                last_operation.set(request.number)
+        if entry is None or entry.kind == "cancelled":
+            return None
+        if entry.error is not None:
+            raise self._error_of(entry.number, entry.error)
+        try:
+            return decode(entry.value)
+        except CastyError as error:
+            self.refuse(f"{what} cannot be read, so let the annotation allow the stored value: {error}", error)
+
+    def _error_of(self, number: int, raised: Raised) -> Exception:
+        error = decode_error(self._errors, raised)
+        if raised.classes in (CANCELLED, ()) or wire_name(type(error)) == raised.classes[0]:
+            return error
+        if self._is_forced:
+            self._unknown_errors.append(number)
+        elif number not in self._stored.optional:
+            self.refuse(
+                f"the class {raised.classes[0]} of a stored error is not found, so run could not catch it: import it, or "
+                'keep its name with @message("..."). resume(force=True) raises its nearest base class'
+            )
+        return error
+
+    def _on_cancel(self, request: Request, is_again: bool) -> None:
+        """Request the cancellation of an operation, because its task was cancelled or its deadline has come.
+
+        ``is_again`` is True for a repeated cancellation, which also interrupts a clean-up.
+        """
+        request.cancels += 1 + (is_again and not request.cancels)
+        if request.number:
+            # The task continues only with the entry that ends the operation. So the journal decides between the result and
+            # the cancellation, and the result of a step that has acted is not lost.
+            self.cancelled[request] = None
+            self._offer(request.number)
+        else:  # it is not stored, so it ends without an entry
+            self._fresh.pop(request, None)
+            self.wanted.pop(request, None)
+            if request.outcome.request is None:
+                request.outcome.set(None)
+            else:
+                request.outcome.cancel()
+
+
+def _names(names: list[str]) -> str:
+    return ", ".join(names[:3]) + (" and more" if len(names) > 3 else "")
+
+
+def _classes_of_bugs(error: BaseException | None) -> set[type]:
+    leaves = () if error is None else leaf_errors(error)
+    return {type(each) for each in leaves if isinstance(each, Exception) and not isinstance(each, ApplicationError)}
+
+
+def _pause_for(error: BaseException) -> PauseReason:
+    """The reason for a pause after an unexpected exception in ``run``, with a hint for common causes."""
+    if isinstance(error, LoopMistake | UsageError):
+        return PauseReason(str(error), error)
+    text = f"run has raised {describe_error(error)}"
+    if TRIO_ERRORS.search(text):
+        text += ". Trio's own functions do not work in run: use anyio.sleep, anyio.create_task_group and so on, or a step"
+    elif isinstance(error, CancelledError):
+        text += ", although nobody has cancelled the workflow. It may have awaited a task that it had cancelled"
+    return PauseReason(text, error)

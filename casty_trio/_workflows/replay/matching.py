@@ -1,0 +1,215 @@
+"""Matches the operations of a replay with the stored ones, by name and arguments (F8).
+
+A position would break at each reordering. A name and a count alone would give one task the result of another.
+
+Equal operations, such as a ``receive`` in a loop, are told apart by the preceding operation of their task, and then by their
+order. If no encoding is equal, the arguments are compared after decoding, because their classes may have changed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Collection, Sequence
+from functools import lru_cache
+from hashlib import sha256
+from itertools import islice
+from typing import Any, Final, NamedTuple, TypeAlias, cast
+
+import msgspec
+
+from casty_trio._actors.asks.idempotency_keys import DIGEST_BYTES, fingerprint
+from casty_trio._durable.entities.entity_type import Method
+from casty_trio._wire.serialization.stored.state_codec import encode
+from casty_trio._workflows.records import JournalEntry, Operation
+from casty_trio.errors import CastyError
+
+MAX_STORED_BYTES: Final = 8 * 1024
+"""The size up to which arguments are stored. Larger ones are hashed."""
+
+MAX_COMPARED: Final = 100
+"""The number of stored operations with the same name whose arguments are decoded for one comparison."""
+
+Identity: TypeAlias = tuple[str, bytes]
+
+_decode_map: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
+
+
+class Arguments(NamedTuple):
+    """The arguments of a step, a call or a child, by which a replay finds that operation in the journal.
+
+    Attributes:
+        encoded: a MessagePack map of the encoded values.
+        method: the signature with which they are decoded; None if they are plain values.
+    """
+
+    encoded: bytes = b""
+    method: Method | None = None
+
+    @classmethod
+    def of(cls, values: dict[str, bytes], method: Method | None = None) -> Arguments:
+        return cls(encode({name: msgspec.Raw(values[name]) for name in sorted(values)}) if values else b"", method)
+
+    @property
+    def is_large(self) -> bool:
+        return len(self.encoded) > MAX_STORED_BYTES
+
+    @property
+    def key(self) -> bytes:
+        return sha256(self.encoded).digest()[:DIGEST_BYTES] if self.is_large else self.encoded
+
+    def stored_form(self) -> tuple[bytes, bytes, bytes]:
+        """Return what the journal stores of these arguments, as ``(encoded, digest, field_hashes)``.
+
+        Above `MAX_STORED_BYTES`, only ``digest`` is filled. Otherwise, ``digest`` is empty, and ``field_hashes`` identifies
+        the field names of the arguments' classes.
+        """
+        if self.is_large:
+            return b"", self.key + fingerprint(self._decode(self.encoded)), b""
+        return self.encoded, b"", b"" if self.method is None else _hashes_of(self.method.field_keys)
+
+    def comparison(self) -> Callable[[Operation], bool]:
+        """Return a predicate that tells whether a stored operation has these arguments, compared after decoding.
+
+        The bytes may differ although the values are equal, because a deploy has changed their classes.
+        """
+        values = self._decode(self.encoded)
+        digest = fingerprint(values)
+
+        def is_same(stored: Operation) -> bool:
+            if stored.digest:
+                return stored.digest[DIGEST_BYTES:] == digest
+            try:
+                earlier = self._decode(stored.arguments)
+                return fingerprint(earlier) == digest or self._only_adds_fields(stored, earlier, values)
+            except CastyError:
+                return False
+
+        return is_same
+
+    def _decode(self, encoded: bytes) -> dict[str, Any]:
+        parts, method = {name: bytes(raw) for name, raw in _decode_map(encoded or b"\x80").items()}, self.method
+        if method is None:
+            return parts
+        known = parts.keys() & method.parameters.keys()  # a deploy may have removed a parameter
+        return method.without_defaults({name: method.parameters[name].decode(parts[name], stored=True) for name in known})
+
+    def _only_adds_fields(self, stored: Operation, earlier: dict[str, Any], values: dict[str, Any]) -> bool:
+        """Whether the current arguments differ from the stored ones only in fields that a deploy has added to their classes.
+
+        ``earlier`` are the decoded arguments of ``stored``, and ``values`` the current ones.
+        """
+        if self.method is None or earlier.keys() != values.keys():
+            return False
+        known = {stored.fields[start : start + 2] for start in range(0, len(stored.fields), 2)}
+        added, codecs = {key for key in self.method.field_keys if _hash_of(key) not in known}, self.method.parameters
+
+        def plain(name: str, value: object) -> object:
+            return _without(msgspec.msgpack.decode(codecs[name].encode(value)), added)
+
+        return bool(added) and all(plain(name, earlier[name]) == plain(name, values[name]) for name in values)
+
+
+def _hash_of(key: str) -> bytes:
+    return sha256(key.encode()).digest()[:2]
+
+
+@lru_cache(maxsize=1024)
+def _hashes_of(keys: frozenset[str]) -> bytes:
+    return b"".join(sorted(map(_hash_of, keys)))
+
+
+def _without(value: object, keys: set[str]) -> object:
+    """Copy nested dicts and lists, and leave out the given keys on all levels."""
+    if isinstance(value, dict):
+        return {key: _without(each, keys) for key, each in cast("dict[object, object]", value).items() if key not in keys}
+    return [_without(each, keys) for each in cast("list[object]", value)] if isinstance(value, list) else value
+
+
+def identity_of(operation: Operation) -> Identity:
+    return operation.name, operation.arguments or operation.digest[:DIGEST_BYTES]
+
+
+class StoredOperations:
+    """The operations of a journal that one replay has not found yet.
+
+    Parameters:
+        entries: the journal.
+        retired: the names of the steps that are gone.
+
+    Attributes:
+        missing: the operations that the replay still has to find, by number.
+        optional: the numbers of the operations that no replay has to find.
+        patches: the names for which ``patched`` was true.
+        moved: the operations that this replay has found after another operation than before.
+    """
+
+    def __init__(self, entries: Sequence[JournalEntry], retired: Collection[str]) -> None:
+        operations = [operation for entry in entries for operation in entry.opened]
+        refused = {entry.number for entry in entries if entry.kind == "refused"}
+        self.patches: set[str] = {each.name for each in operations if each.kind == "patch"}
+        self.optional: set[int] = refused | {each.number for each in operations if is_retired(each, retired)}
+        self.optional.update(number for entry in entries if entry.kind == "resume" for number in entry.numbers)
+        self.missing: OrderedDict[int, Operation] = OrderedDict()
+        self.moved: list[int] = []
+        self._movable = {number for entry in entries if entry.kind == "deploy" for number in entry.numbers}
+        self._by_name: dict[str, OrderedDict[int, Operation]] = {}
+        self._by_place: dict[tuple[Identity, int | None], deque[Operation]] = {}
+        self._by_identity: dict[Identity, Operation] = {}
+        self._equals: Counter[Identity] = Counter()
+        self._after: dict[int, int] = {}
+        for operation in operations:
+            self._after[operation.number] = (
+                self._after[operation.after] if operation.after in self.optional else operation.after
+            )
+            if operation.kind != "patch" and operation.number not in refused:
+                self._add(operation)
+
+    def _add(self, operation: Operation) -> None:
+        number, identity = operation.number, identity_of(operation)
+        if number not in self.optional:
+            self.missing[number] = operation
+        self._by_name.setdefault(operation.name, OrderedDict())[number] = operation
+        self._by_place.setdefault((identity, self._after[number]), deque()).append(operation)
+        if number in self.optional or number in self._movable:
+            self._by_place.setdefault((identity, None), deque()).append(operation)
+        self._by_identity[identity] = operation
+        self._equals[identity] += 1
+
+    def take(self, name: str, arguments: Arguments, after: int) -> Operation | None:
+        """Remove and return the stored operation with this ``name`` and these ``arguments``; None if there is none.
+
+        ``after`` is the number of the requesting task's previous operation. It decides between several matches.
+        """
+        unfound = self._by_name.get(name)
+        if not unfound:
+            return None
+        found = self._find((name, arguments.key), after, unfound)
+        if found is None and arguments.method is not None:
+            is_same = arguments.comparison()
+            identities = dict.fromkeys(identity_of(each) for each in islice(unfound.values(), MAX_COMPARED))
+            similar = (identity for identity in identities if is_same(self._by_identity[identity]))
+            found = next(filter(None, (self._find(identity, after, unfound) for identity in similar)), None)
+        if found is not None:
+            del unfound[found.number]
+            self.missing.pop(found.number, None)
+        return found
+
+    def _find(self, identity: Identity, after: int, unfound: dict[int, Operation]) -> Operation | None:
+        for place in (after, None):
+            equals = self._by_place.get((identity, place))
+            while equals:
+                if (operation := equals.popleft()).number in unfound:
+                    return operation
+        if self._equals[identity] == 1 and (only := self._by_identity[identity]).number in unfound:
+            self.moved.append(only.number)
+            return only
+        return None
+
+
+def is_retired(operation: Operation, retired: Collection[str]) -> bool:
+    """Whether ``retired=`` of the class names an operation. For calls and children, the entity id may be left out."""
+    if not retired:
+        return False
+    type_name, slash, rest = operation.name.partition("/")
+    method = f".{rest.rpartition('.')[2]}" if operation.kind in ("call", "result") else ""
+    return operation.name in retired or (bool(slash) and type_name + method in retired)

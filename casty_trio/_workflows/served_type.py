@@ -1,0 +1,32 @@
+"""`ServedType`, which a node passes to the entities of one workflow class."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from casty_trio._actors.metrics.meters import WorkflowMeter
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._workflows.execution_factory import ExecutionFactory
+from casty_trio._workflows.queue_place import QueuePlaces
+from casty_trio._workflows.result_queries import WorkflowResults
+from casty_trio._workflows.set_aside_calls import SetAsideCalls
+from casty_trio._workflows.steps.limits import NodeLimits
+from casty_trio._workflows.workflow_type import WorkflowType
+
+
+class ServedType(NamedTuple):
+    """The parts of a node that the workflows of one class use.
+
+    Attributes:
+        entity_ref: returns the ref for the name of a type and an id, also while no node serves the type.
+    """
+
+    type: WorkflowType
+    executions: ExecutionFactory
+    entity_ref: Callable[[str, str], ActorRef[Any]]
+    results: WorkflowResults
+    set_aside: SetAsideCalls
+    limits: NodeLimits
+    meter: WorkflowMeter
+    places: QueuePlaces

@@ -1,0 +1,267 @@
+"""`step`, which marks the functions of a workflow that do I/O, and the encoding of their arguments and results."""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextvars import ContextVar
+from datetime import timedelta
+from functools import partial, wraps
+from typing import Any, Final, Literal, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
+
+import msgspec
+
+from casty_trio._base.env import default_env
+from casty_trio._base.restart_strategies import Backoff
+from casty_trio._base.validation import (
+    check_callable,
+    check_count,
+    check_flag,
+    check_given,
+    check_instance,
+    check_seconds,
+    refuse,
+)
+from casty_trio._durable.entities.application_errors import ErrorCodec
+from casty_trio._durable.entities.entity_type import Method
+from casty_trio._durable.entities.messages import Raised
+from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCodec
+from casty_trio._wire.serialization.stored.state_codec import StateCodec
+from casty_trio._wire.serialization.types.message_types import signature_of
+from casty_trio._workflows.records import MAX_BYTES
+from casty_trio._workflows.steps.rate import Rate
+from casty_trio.errors import ApplicationError, EncodeError, SettingsError
+
+P = ParamSpec("P")
+T = TypeVar("T")
+# With a `ParamSpec` in both overloads, mypy makes a step untyped if its annotations contain `Any`.
+F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
+
+
+class StepKeywords(TypedDict, total=False):
+    """The options of `step` as a dict, for code that passes them on."""
+
+    attempts: float
+    timeout: float | timedelta
+    backoff: Backoff
+    shield: bool
+    on_failure: Literal["pause", "raise"]
+    rate: Rate | None
+    limit_per_node: int | None
+
+
+class StepOptions(msgspec.Struct, frozen=True):
+    """The options of one step; `step` describes them."""
+
+    attempts: float = 16
+    timeout: float = 300.0
+    backoff: Backoff = Backoff(1.0, 60.0)
+    shield: bool = False
+    on_failure: str = "pause"
+    rate: Rate | None = None
+    limit_per_node: int | None = None
+
+    @property
+    def has_limits(self) -> bool:
+        return self.rate is not None or self.limit_per_node is not None
+
+    @classmethod
+    def of(cls, keywords: Mapping[str, Any]) -> StepOptions:
+        """Check the keywords of a step, or raise a `SettingsError`."""
+        for name in keywords.keys() - cls.__struct_fields__:
+            raise SettingsError(f"a step has no option {name!r}: its options are {', '.join(cls.__struct_fields__)}")
+        given: dict[str, Any] = {**keywords, "timeout": as_seconds(keywords.get("timeout", 300.0))}
+        options = cls(**given)
+        check_count("attempts", options.attempts, 1, math.inf)
+        check_seconds("timeout", options.timeout, positive=True)
+        check_given("backoff", options.backoff, Backoff)
+        check_flag("shield", options.shield)
+        if options.on_failure not in ("pause", "raise"):
+            refuse("on_failure", options.on_failure, '"pause" or "raise"')
+        check_instance("rate", options.rate, Rate)
+        if options.limit_per_node is not None:
+            check_count("limit_per_node", options.limit_per_node, 1)
+        return options
+
+
+class StepDefinition(msgspec.Struct, frozen=True, eq=False):
+    """A function that is decorated with `step`, and its options.
+
+    Attributes:
+        owner: the name of its class; empty if it has no ``self``.
+    """
+
+    function: Callable[..., Any]
+    name: str
+    owner: str
+    options: StepOptions
+    key: Callable[..., object] | None = None
+
+
+StepCaller = Callable[[StepDefinition, tuple[Any, ...], dict[str, Any]], Coroutine[Any, Any, Any]]
+
+step_caller: Final[ContextVar[StepCaller | None]] = ContextVar("casty_trio.step_caller", default=None)
+"""The function that turns the call of a step into an operation of the current workflow; None outside workflows."""
+
+
+class StepDecorator(Protocol):
+    """The type of the decorator that ``@step(...)`` returns when it is called with options."""
+
+    @overload
+    def __call__(self, function: F, /) -> F: ...  # type: ignore[overload-overlap] # async functions match first
+    @overload
+    def __call__(self, function: Callable[P, T], /) -> Callable[P, Coroutine[None, None, T]]: ...
+
+
+@overload
+def step(function: F, /) -> F: ...  # type: ignore[overload-overlap] # async functions match first
+@overload
+def step(function: Callable[P, T], /) -> Callable[P, Coroutine[None, None, T]]: ...
+@overload
+def step(
+    *, name: str | None = None, key: Callable[..., object] | None = None, **options: Unpack[StepKeywords]
+) -> StepDecorator: ...
+def step(
+    function: Callable[..., Any] | None = None,
+    /,
+    *,
+    name: str | None = None,
+    key: Callable[..., object] | None = None,
+    **options: Unpack[StepKeywords],
+) -> Any:
+    """Mark a method or a function as a step: it may do I/O, and its result is stored.
+
+    A finished step never runs again. An interrupted one does, with the same ``ctx.call_id``. An `ApplicationError` is
+    stored like a result, and other failures are retried. A plain ``def`` runs in a thread, and is awaited like any other
+    step. Outside a workflow, a step is an ordinary async function.
+
+    Parameters:
+        function: the function, if the decorator has no parentheses. Its parameters and its result need annotations.
+        name: the name in the journal. By default, the name of the function.
+        key: gets the arguments, without ``self``, and returns a value that a replay compares instead of the arguments.
+
+    Other Parameters:
+        attempts: the number of failures after which it gives up; 16 by default, which last about ten minutes.
+            ``math.inf`` is no limit. A crash and a `RetryAfter` are no failures.
+        timeout: seconds or a `timedelta` after which an attempt is cancelled, and has failed; five minutes by default.
+        backoff: the delays between attempts, from one second to a minute by default. They are stored, so they may be long.
+        shield: whether the step finishes although its task is cancelled. The cancellation then comes at the next wait.
+        on_failure: after the last attempt, ``"pause"`` (the default) keeps the step open until ``resume()`` or a deploy.
+            With ``"raise"``, ``run`` gets a `StepFailedError`.
+        rate: a `Rate` that limits the attempts in the whole cluster.
+        limit_per_node: the number of attempts of this step that run on one node at the same time. A thread counts until it
+            has ended. Waiting for this limit or for ``rate`` is no failure, and can be cancelled even with ``shield``.
+
+    Raises:
+        SettingsError: a value is not allowed.
+
+    Examples:
+        >>> class Checkout(Workflow[Order, Receipt]):
+        ...     @step(attempts=5, timeout=30)
+        ...     async def charge(self, order: Order) -> Receipt:
+        ...         return await self.payments.charge(order, key=self.ctx.call_id)
+    """
+    checked = StepOptions.of(options)
+    if name is not None and not (isinstance(name, str) and name.isidentifier()):
+        refuse("the name of a step", name, "a name that a method could have")
+    if key is not None:
+        check_callable("the key of @step", key)
+
+    def decorate(function: Callable[..., Any]) -> Callable[..., Coroutine[Any, Any, Any]]:
+        check_callable("the function of @step", function)
+        has_self = next(iter(signature_of(function).parameters), "") in ("self", "cls")
+        owner = ["", *function.__qualname__.split(".")][-2] if has_self else ""
+        definition = StepDefinition(function, name or function.__name__, owner or "self" * has_self, checked, key)
+
+        @wraps(function)
+        def call(*args: object, **kwargs: object) -> Coroutine[Any, Any, Any]:
+            if (caller := step_caller.get()) is not None:
+                return caller(definition, args, kwargs)
+            return (
+                function(*args, **kwargs)
+                if is_async(function)
+                else default_env.get()().run_sync(partial(function, *args, **kwargs))
+            )
+
+        vars(call)["_casty_step"] = definition
+        return call
+
+    return decorate if function is None else decorate(function)
+
+
+def step_of(member: object) -> StepDefinition | None:
+    """The step behind a member of a class; None if it is no step."""
+    attributes: Mapping[str, StepDefinition] = getattr(member, "__dict__", {})
+    return attributes.get("_casty_step")
+
+
+def is_async(function: Callable[..., object]) -> bool:
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(inspect.unwrap(function))
+
+
+def as_seconds(time: float | timedelta) -> float:
+    return time.total_seconds() if isinstance(time, timedelta) else time
+
+
+class StepCodecs:
+    """Encodes the arguments and results of the steps of one workflow class. It reads each function once."""
+
+    def __init__(self, codec: StateCodec) -> None:
+        self._codec = codec
+        self._methods: dict[object, Method] = {}
+        self._results: dict[object, AnnotationCodec] = {}
+
+    def method_of(self, definition: StepDefinition) -> Method:
+        """Return the codecs for the parameters and the result of a step.
+
+        Raises a `UsageError` if an annotation is missing, or its values cannot be stored.
+        """
+        function = definition.function
+        code = getattr(inspect.unwrap(function), "__code__", function)  # `run` may define the function in each replay
+        if code not in self._methods:
+            self._methods[code] = Method(definition.owner, function.__name__, function, self._codec)
+        return self._methods[code]
+
+    def result_of(self, annotation: object) -> AnnotationCodec:
+        """The codec for the result type of a function that is passed to ``ctx.step``."""
+        if annotation not in self._results:
+            self._results[annotation] = AnnotationCodec(self._codec, "casty_trio", "step", "result", annotation)
+        return self._results[annotation]
+
+
+def encode_result(title: str, codec: AnnotationCodec, result: object) -> bytes:
+    """Encode the result of ``run`` or of a step. ``title`` names that function in error messages.
+
+    Raises:
+        EncodeError: it does not fit the annotation, or is too large.
+    """
+    try:
+        encoded = codec.encode(result, check=True)
+    except EncodeError as error:
+        raise EncodeError(f"the result of {title} cannot be stored, so correct it or its annotation: {error}") from error
+    try:
+        return check_size(encoded)
+    except EncodeError as error:
+        raise EncodeError(f"the result of {title} cannot be stored, because {error}") from error
+
+
+def encode_error(errors: ErrorCodec, error: ApplicationError) -> Raised:
+    """Encode the error of ``run`` or of a step.
+
+    Raises:
+        EncodeError: one of its attributes cannot be sent, or it is too large.
+    """
+    try:
+        raised = errors.encode(error)
+        check_size(b"".join([raised.text.encode(), raised.args, *raised.fields.values()]))
+    except (EncodeError, UnicodeError) as problem:
+        raise EncodeError(f"its {type(error).__name__} cannot be stored: {problem}") from problem
+    return raised
+
+
+def check_size(encoded: bytes) -> bytes:
+    """Return a value for the journal, or raise an `EncodeError` if it is too large."""
+    if len(encoded) > MAX_BYTES:
+        raise EncodeError(f"it has {len(encoded)} bytes, and the limit is {MAX_BYTES}: store it elsewhere, and pass its key")
+    return encoded

@@ -1,0 +1,286 @@
+"""The entity that lends the permits of one `Rate` to the nodes (J5). `rate_waiters.py` is the side of a node.
+
+A rate has ``count`` permits. Each one is free, *lent* to a node for a short time, or *used*. A used permit becomes free one
+period after its use. Nodes report when they have used their permits, so a slow network costs little of the rate. If a node
+stops reporting, its permits count as used at the end of their loan.
+
+A token bucket would allow twice the count in one window, and a permit that arrives late could be used with later ones.
+
+The permits are in memory. The store has a *reservation* instead: the uses so far, and all that the entity may lend in the
+next seconds. Its successor counts the whole reservation as used. So the rate holds even while both of them run.
+Without it, each deploy would forget a daily rate, or the successor would have to wait for a day.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections.abc import AsyncIterator, Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+import msgspec
+
+from casty_trio._actors.base_runtime import BaseRuntime
+from casty_trio._durable.entities.entity import Entity
+from casty_trio._durable.entities.resources import resource
+from casty_trio._wire.serialization.types.type_names import message
+from casty_trio._workflows.steps.rate import Rate
+
+RATE_TYPE: Final = "casty_trio.Rate"
+
+MARGIN: Final = 0.02
+MAX_MARGIN: Final = 1.0
+"""The maximum number of seconds by which `MARGIN` lengthens the period of a rate.
+
+The margin allows for requests that take different times to reach the limited service.
+"""
+
+BURST: Final = 0.2
+"""The fraction of `Rate.count` that one node may hold as unused permits. It also limits bursts of evenly spread permits."""
+
+MAX_SPREAD_PERIOD: Final = 10.0
+"""Permits are spread evenly if `Rate.per` is below this many seconds. Otherwise, they may all be used together."""
+
+RESERVED_TIME: Final = 3.0
+"""One commit of the limiter reserves the permits for this many seconds in advance.
+
+A higher value saves commits, but steps wait longer after the limiter has moved to another node.
+"""
+
+CLOCK_SKEW: Final = 1.0
+"""Seconds by which the clock of the node that hosts the limiter next may be ahead of this node's clock."""
+
+MAX_DELAY: Final = 60.0
+"""The maximum number of seconds between two requests of a node whose steps wait. So the limiter is not passivated."""
+
+MAX_LATENESS: Final = 1.0
+"""Seconds by which a node's next request may be overdue before the limiter stops saving permits for its waiting steps."""
+
+GROUPS_PER_PERIOD: Final = 500
+"""Permits used within ``per / GROUPS_PER_PERIOD`` seconds share one entry. This bounds the memory for a large rate."""
+
+
+class PermitReport(msgspec.Struct, frozen=True):
+    """The message in which a node tells a rate limiter how many permits it has used, holds and wants.
+
+    A permit lets one step attempt start. A report replaces the previous one, so a lost one does no harm.
+
+    Attributes:
+        node: the uid of the node.
+        number: grows with each report of the node.
+        count: the attempts that the rate allows in one period.
+        per: the seconds of that period.
+        used: for each permit that it has used since its last reply, the seconds since then.
+        held: the number of its unused permits.
+        waiting: the times since which its first steps wait. Those with a permit come first. So the order needs no
+            stored queue, and survives a move of the limiter.
+        loan: seconds for which it wants the permits. The node counts them from the moment at which it sends the report.
+    """
+
+    node: int
+    number: int
+    count: int
+    per: float
+    used: list[float]
+    held: int
+    waiting: list[float]
+    loan: float
+
+
+class Grant(msgspec.Struct, frozen=True):
+    """The reply to a `PermitReport`.
+
+    Attributes:
+        permits: the permits that the node may use, including those that it has reported as held.
+        delay: seconds until it should report again, if steps still wait.
+    """
+
+    permits: int
+    delay: float
+
+
+@message("casty_trio.RateState")
+class Reservation(msgspec.Struct, frozen=True):
+    """The stored state of a rate limiter: an upper bound of the permits that were used, or may be used in the next seconds.
+
+    It consists of pairs of a time and a number of permits. After a crash or a move, the limiter counts them as used at that
+    time.
+    """
+
+    uses: tuple[tuple[float, int], ...] = ()
+
+    def shifted(self, seconds: float) -> Reservation:
+        return Reservation(tuple((time + seconds, count) for time, count in self.uses))
+
+
+@dataclass
+class _Borrower:
+    """A node that holds or wants permits of a rate.
+
+    Its permits are valid until ``expires``. ``due`` is the time at which it should contact the limiter again.
+    """
+
+    rate: Rate
+    number: int = 0
+    held: int = 0
+    expires: float = 0.0
+    due: float = 0.0
+    waiting: list[float] = field(default_factory=list[float])
+
+
+class PermitPool:
+    """Divides the permits of one rate among the nodes. A permit lets one step attempt start. This class does no I/O.
+
+    Attributes:
+        reservation: an upper bound of the used permits, for a restart. Store it before a `Grant` is sent.
+        rates: the definitions of the nodes that wait. They differ during a deploy, and then the lowest one applies.
+    """
+
+    def __init__(self, reservation: Reservation) -> None:
+        self.reservation: Reservation = reservation
+        self.rates: set[Rate] = set()
+        self._uses = sorted(reservation.uses)
+        self._used = sum(count for _, count in self._uses)
+        self._nodes: dict[int, _Borrower] = {}
+        self._reserved, self._reserved_until = 0, -math.inf
+        self._spread_until = -math.inf  # when the permits so far would have been lent at even intervals
+
+    def lend(self, report: PermitReport, now: float) -> Grant:
+        """Record which permits a node has used and wants, and grant it free ones.
+
+        The steps that have waited longest in the whole cluster are served first.
+        """
+        own_rate = Rate(report.count, per=report.per)
+        node = self._nodes.setdefault(report.node, _Borrower(own_rate))
+        if report.number <= node.number:  # repeated or overtaken
+            return Grant(node.held, 0.0)
+        node.held = min(report.held, node.held) if now < node.expires else 0
+        node.rate, node.number, node.due, node.waiting = own_rate, report.number, now, report.waiting[node.held :]
+        active = {uid: each for uid, each in self._nodes.items() if now <= each.due + MAX_LATENESS}
+        self.rates = {each.rate for each in active.values()}
+        rate = min(self.rates, key=lambda each: (each.count / each.per, each.count))
+        self._add_uses((now - age for age in report.used), rate)
+        self._forget(now - _period(rate), node)
+        line = sorted((since, uid) for uid, each in active.items() for since in each.waiting)
+        ranks = [rank for rank, (_, uid) in enumerate(line) if uid == report.node]
+        new = min(bisect_left(ranks, self._available(rate, now)), max(0, _burst(rate) - node.held))
+        node.held, node.waiting = node.held + new, node.waiting[new:]
+        self._spread_until = max(self._spread_until, now) + new * rate.per / rate.count
+        if node.held:
+            node.expires = max(node.expires, now + report.loan)
+            self._reserve(new, node.expires, rate, now)
+        delay = self._delay(ranks[new] - new + 1, rate, now) if node.waiting else 0.0
+        node.due = now + delay
+        return Grant(node.held, delay)
+
+    def _add_uses(self, times: Iterable[float], rate: Rate) -> None:
+        uses, width = self._uses, rate.per / GROUPS_PER_PERIOD
+        for time in times:
+            index = bisect_left(uses, (time - time % width, 0))
+            if index < len(uses) and uses[index][0] < time - time % width + width:
+                uses[index] = max(time, uses[index][0]), uses[index][1] + 1
+            else:
+                uses.insert(index, (time, 1))
+            self._used += 1
+
+    def _forget(self, before: float, caller: _Borrower) -> None:
+        """Free the permits that were used or have expired by ``before``, the start of the rate's current window.
+
+        This also removes the nodes that have not reported in the window. ``caller``, the node whose report is being handled,
+        is never removed.
+        """
+        while self._uses and self._uses[0][0] <= before:
+            self._used -= self._uses.pop(0)[1]
+        # Expired permits count like used ones, because their node may have used them without reporting it.
+        for uid, each in list(self._nodes.items()):
+            if each is not caller and max(each.expires, each.due + MAX_LATENESS) <= before:
+                del self._nodes[uid]
+            elif each.expires <= before:
+                each.held = 0
+
+    def _free(self, rate: Rate) -> int:
+        return rate.count - self._used - sum(each.held for each in self._nodes.values())
+
+    def _available(self, rate: Rate, now: float) -> int:
+        if rate.per >= MAX_SPREAD_PERIOD:
+            return self._free(rate)
+        ahead = max(0.0, self._spread_until - now) * rate.count / rate.per
+        return min(self._free(rate), math.floor(_burst(rate) - ahead + 0.01))  # times are not exact
+
+    def _delay(self, needed: int, rate: Rate, now: float) -> float:
+        """The seconds until ``needed`` permits may be available; at most one period or `MAX_DELAY`."""
+        missing, time = needed - self._free(rate), now
+        for used_at, count in self._uses:
+            if missing <= 0:
+                break
+            missing, time = missing - count, used_at + _period(rate)
+        if missing > 0:  # they are lent, and may come back unused
+            time = max(time, now + rate.per / 4)
+        if rate.per < MAX_SPREAD_PERIOD:
+            time = max(time, self._spread_until + (needed - _burst(rate)) * rate.per / rate.count)
+        return min(time - now, _period(rate), MAX_DELAY)
+
+    def _reserve(self, new: int, expires: float, rate: Rate, now: float) -> None:
+        """Make sure that ``self.reservation`` covers ``new`` further permits, which are valid until ``expires``.
+
+        The reservation is the stored upper bound of used permits, from which the limiter continues after a crash. If it does
+        not cover them, its replacement also includes the permits for the next `RESERVED_TIME` seconds.
+        """
+        if new <= self._reserved and expires <= self._reserved_until:
+            self._reserved -= new
+            return
+        self._reserved = math.floor(RESERVED_TIME * rate.count / rate.per)
+        self._reserved_until = until = max(self._reserved_until, expires + RESERVED_TIME)
+        loans = [(until if now < each.expires else each.expires, each.held) for each in self._nodes.values()]
+        lent = [(time + CLOCK_SKEW, count) for time, count in [*loans, (until, self._reserved)] if count]
+        self.reservation = Reservation((*self._uses, *lent))
+
+
+def _period(rate: Rate) -> float:
+    return rate.per + min(rate.per * MARGIN, MAX_MARGIN)
+
+
+def _burst(rate: Rate) -> int:
+    return math.ceil(rate.count * BURST)
+
+
+@dataclass
+class _LimiterMemory:
+    """The data that a limiter keeps between its calls. The first call creates the pool from the stored state."""
+
+    pool: PermitPool | None = None
+
+
+class RateLimiterEntity(Entity[Reservation], name=RATE_TYPE, num_shards=16):
+    """The cluster-wide limiter of one rate: it grants nodes permits to start step attempts. Its id is the rate's name.
+
+    Only the stored times depend on the wall clock, which may jump.
+    """
+
+    def __init__(self, runtime: BaseRuntime, clock: Callable[[], float]) -> None:
+        self._runtime = runtime
+        self._clock = clock
+
+    @resource
+    async def _memory(self) -> AsyncIterator[_LimiterMemory]:
+        yield _LimiterMemory()
+
+    async def lend(self, report: PermitReport) -> Grant:
+        """Grant a node permits for its waiting steps.
+
+        Permits are stored as used in batches and in advance, so most calls need no commit.
+        """
+        now = self._clock()
+        offset = self._runtime.env.wall_time() - now
+        pool = self._memory.pool = self._memory.pool or PermitPool(self.state.shifted(-offset))
+        before, grant = pool.reservation, pool.lend(report, now)
+        if pool.reservation is not before:
+            self.state = pool.reservation.shifted(offset)
+        if len(pool.rates) > 1 and self._runtime.repeat_log.allows("definitions of a rate"):
+            self.ctx.log.warning(
+                "nodes define the rate %r as %s, so the lowest applies: unless a deploy runs, give it one definition",
+                self.ctx.id,
+                " and as ".join(sorted(map(str, pool.rates))),
+            )
+        return grant

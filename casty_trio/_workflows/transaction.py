@@ -1,0 +1,373 @@
+"""One transaction of a workflow: it appends entries, lets ``run`` respond, and performs the operations that are new.
+
+The execution is ahead of the commit. So all that leaves the transaction is held back: messages are stored with it, and steps
+start after it (F1, F3).
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Final, NamedTuple
+
+from casty_trio._base.env import Env
+from casty_trio._base.held_calls import hold
+from casty_trio._durable.entities.application_errors import ErrorCodec
+from casty_trio._durable.entities.messages import Raised, Returned
+from casty_trio._workflows.failure_reports import WorkflowFailureReporter
+from casty_trio._workflows.journal import REPLIED, Journal
+from casty_trio._workflows.outgoing_messages import WorkflowMessenger
+from casty_trio._workflows.records import JournalEntry, OpenOperation, Operation, StepFailure, WorkflowState, short_text
+from casty_trio._workflows.replay.execution import ENDED, RUNNING, Execution, PauseReason, Request
+from casty_trio._workflows.step_retries import retry_or_give_up
+from casty_trio._workflows.steps.attempts import Attempt, StepAttempts, StepWork
+from casty_trio._workflows.steps.usage import Usage, UsageRecorder, add_usage
+
+OPENED_PER_ENTRY: Final = 100
+"""The maximum number of operations in one entry. A larger fan-out continues in entries of the kind ``more``."""
+
+
+MAX_SUMMARY: Final = 10
+"""The maximum number of open operations that the state lists, so that a commit costs the same in a fan-out of any size."""
+
+MAX_IMMEDIATE: Final = 1_000
+"""The number of new journal entries at which a transaction stops firing due timers, and leaves them to the next one."""
+
+MAX_PARENT_ID: Final = 200
+"""The maximum number of characters that the derived id of a child takes from its parent's id."""
+
+
+@dataclass(eq=False)
+class LoadedRun:
+    """The parts of a workflow that are in memory only.
+
+    Attributes:
+        execution: None while the workflow is paused.
+        startable: the open steps that have no attempt, and wait for no back-off.
+        receives: the open receives.
+        pause: a reason for a pause from outside the execution, such as a full journal.
+    """
+
+    journal: Journal
+    execution: Execution | None = None
+    startable: dict[int, None] = field(default_factory=dict[int, None])
+    receives: dict[int, Request] = field(default_factory=dict[int, Request])
+    pause: PauseReason | None = None
+    has_cancelled_children: bool = False
+
+    def close(self) -> None:
+        if self.execution is not None:
+            self.execution.close()
+        self.execution, self.pause = None, None
+        self.startable.clear()
+        self.receives.clear()
+
+
+class Effects(NamedTuple):
+    """The dependencies of one workflow's transactions: its id and settings, and the objects that send messages and log.
+
+    Attributes:
+        env: provides the jitter between attempts. Read its ``rng`` for each draw: `check_workflow` replaces it.
+    """
+
+    workflow_id: str
+    journal_limit: int
+    errors: ErrorCodec
+    env: Env
+    messenger: WorkflowMessenger
+    reporter: WorkflowFailureReporter
+
+
+class WorkflowTransaction:
+    """The changes of one method of a workflow's entity: it appends entries, and performs the operations of ``run``.
+
+    Attributes:
+        now: the time of its entries.
+        entries: the new entries.
+    """
+
+    def __init__(self, state: WorkflowState, run: LoadedRun, attempts: StepAttempts, effects: Effects, now: float) -> None:
+        self.state: WorkflowState = state
+        self.run: LoadedRun = run
+        self.now: float = max(now, run.journal.entries[-1].at) if run.journal.entries else now
+        self.entries: list[JournalEntry] = []
+        self.has_started_steps: bool = False
+        self.attempts: StepAttempts = attempts
+        self._effects = effects
+        self._has_new_receives = True
+
+    @property
+    def running(self) -> Execution | None:
+        """The execution, if ``run`` can take entries; None if it is paused, has ended, or was not replayed."""
+        execution = self.run.execution
+        return execution if execution is not None and execution.phase is RUNNING and self.run.pause is None else None
+
+    # --- Entries ------------------------------------------------------------------------------------------------------
+
+    def append(self, entry: JournalEntry) -> JournalEntry:
+        """Add an entry to the journal, and return it. Unlike `record`, this does not pass it to ``run``."""
+        self.run.journal.add(entry)
+        self.entries.append(entry)
+        return entry
+
+    def record(self, entry: JournalEntry) -> None:
+        """Add an entry, and let ``run`` respond to it."""
+        execution, entry.timers = self.running, -1
+        self.append(entry)
+        if execution is not None:
+            execution.apply(entry, entry.at)
+            self.open_wanted(entry)
+
+    def end_operation(self, number: int, outcome: Returned | Raised | None, attempts: int = 0) -> None:
+        """Append the outcome of the operation ``number`` to the journal, and pass it to ``run``.
+
+        None means that it was cancelled. For a step, ``attempts`` is the number of attempts that it took.
+        """
+        entry = JournalEntry("cancelled", self.now, number, self.run.journal.operations[number].name)
+        if isinstance(outcome, Returned):
+            entry.kind, entry.value = "ok", outcome.value
+        elif outcome is not None:
+            entry.kind, entry.error = "error", outcome
+        entry.attempts = attempts if attempts > 1 else 0
+        if (failure := self.state.failures.pop(number, None)) is not None:
+            entry.usage = failure.usage
+        self.run.startable.pop(number, None)
+        self.run.receives.pop(number, None)
+        if number in self.attempts.unstarted:
+            hold(self.attempts.unstarted.discard, number)
+        self.record(entry)
+
+    def open_wanted(self, entry: JournalEntry) -> None:
+        """Open the operations that ``run`` has requested in response to ``entry``, the last entry of the journal.
+
+        They are written into that entry, together with a summary of the running timers. Calls are sent with the commit,
+        steps become ready to start, and receives wait for messages.
+        """
+        execution, opened = self.run.execution, list[Operation]()
+        assert execution is not None
+        if self.running is not None:
+            execution.pause_if_bug_escapes()
+        if self.running is not None and execution.wants_something and not self._must_wait():
+            opened = [] if self._is_full() else execution.open_wanted(entry.at, self._child_id)
+        entries = [entry]
+        if self.running is None and execution.phase is not ENDED:
+            entry.timers = -1  # after the correction, ``run`` sees it as a new entry
+            return
+        entries += [
+            self.append(JournalEntry("more", entry.at)) for _ in range(OPENED_PER_ENTRY, len(opened), OPENED_PER_ENTRY)
+        ]
+        for index, each in enumerate(entries):
+            each.opened = tuple(opened[index * OPENED_PER_ENTRY : (index + 1) * OPENED_PER_ENTRY])
+            each.timers, each.timer_starts = execution.loop.timers.count, execution.loop.timers.starts
+            each.next_timer = execution.timer if each.timers else 0.0
+        for operation in opened:
+            if operation.kind in REPLIED:
+                self._effects.messenger.send(
+                    self.state, operation, execution.open[operation.number], self.run.journal.call_id(operation.number)
+                )
+            elif operation.kind != "patch":
+                self.track(request := execution.open[operation.number])
+                if request.kind == "step" and request.work.options.has_limits:
+                    self.attempts.unstarted.add(operation.number)
+
+    def track(self, request: Request) -> None:
+        """Register an open ``receive`` as waiting for a message, or an open step as ready to start."""
+        if request.kind == "receive":
+            self.run.receives[request.number], self._has_new_receives = request, True
+        elif request.kind == "step":
+            self.run.startable[request.number] = None
+
+    def _must_wait(self) -> bool:
+        """Whether new operations have to wait, because a failed or cancelled step still runs a thread or its clean-up.
+
+        A compensation must not overtake that work.
+        """
+        return any(number not in self.run.journal.open for number in self.attempts.lingering)
+
+    def _is_full(self) -> bool:
+        """Pause the workflow if its journal has reached ``journal_limit``. Returns whether it has to pause."""
+        limit = self._effects.journal_limit
+        if len(self.run.journal.entries) >= (2 * limit if self.state.cancels else limit):  # leave room for the clean-up
+            self.run.pause = PauseReason(
+                f"its journal is full with {limit} entries: raise journal_limit= in the keywords of the class, and move "
+                "endless work into an entity with a timer"
+            )
+        return self.run.pause is not None
+
+    def _child_id(self, number: int, call_id: str) -> str:
+        """Derive the id of a child workflow from the parent's id, the number of the operation, and its call id."""
+        # The number keeps the children of one commit together in the indexes of the store, so it writes fewer pages.
+        return f"{self._effects.workflow_id[:MAX_PARENT_ID]}/{number}-{call_id[-16:]}"
+
+    def fire_timers(self, until: float) -> None:
+        while (execution := self.running) is not None and execution.timer <= until and len(self.entries) < MAX_IMMEDIATE:
+            self._fire(execution.timer)
+            self.respond()
+
+    def _fire(self, due: float) -> None:
+        self.now = max(self.now, due)
+        if not self._is_full():
+            self.record(JournalEntry("timer", self.now, due=due))
+
+    # --- Operations that can end now ----------------------------------------------------------------------------------
+
+    def respond(self) -> None:
+        """Let ``run`` continue until it is blocked: process cancellations, messages in the inbox, and timers due now."""
+        # This loop puts the last empty `receive` and the end of `run` into one commit, so no message can come between them.
+        while (execution := self.running) is not None:
+            if execution.cancelled:
+                request = next(iter(execution.cancelled))
+                del execution.cancelled[request]
+                self._cancel(request)
+            elif self._receive(execution):
+                continue
+            elif execution.wants_something and not self._must_wait():
+                self.open_wanted(self.append(JournalEntry("more", self.now)))
+            elif self.now in execution.loop.timers and len(self.entries) < MAX_IMMEDIATE:
+                self._fire(self.now)
+            else:
+                return
+
+    def _cancel(self, request: Request) -> None:
+        """Cancel an open operation.
+
+        Calls to entities and started steps with ``shield=True`` are left to finish. A child workflow or a running step is
+        told to cancel, and stays open until it has ended. Any other operation ends as cancelled now.
+        """
+        number, journal = request.number, self.run.journal
+        if request.kind == "child":
+            self._effects.messenger.cancel_child(journal.operations[number], journal.call_id(number), request.cancels)
+        elif request.kind == "call" or (request.kind == "step" and self._is_shielded(request)):
+            return
+        elif (attempt := self.attempts.active.get(number)) is not None and attempt.started:
+            hold(attempt.cancel)  # when it has ended, `_recheck_step` repeats the cancellation
+        else:
+            self.attempts.active.pop(number, None)
+            self.end_operation(number, None)
+
+    def _receive(self, execution: Execution) -> bool:
+        """Give the oldest message that fits to the oldest open receive. Returns whether there was one."""
+        inbox = self.state.inbox
+        for index, message in enumerate(inbox if self._has_new_receives and self.run.receives else ()):
+            if message.after > execution.timer:
+                return False
+            for number, request in self.run.receives.items():
+                if request.work(message.encoded):
+                    self.end_operation(number, Returned(inbox.pop(index).encoded))
+                    return True
+        self._has_new_receives = False
+        return False
+
+    # --- Steps --------------------------------------------------------------------------------------------------------
+
+    def take_results(self) -> None:
+        """Record the results, the failures and the usage of the attempts that have ended."""
+        taken = [attempt for attempt in self.attempts.ended if not attempt.is_taken]
+        for attempt in taken:
+            attempt.is_taken, result = True, attempt.result
+            if attempt.usage:
+                self._add_usage(attempt.number, attempt.usage)
+            if attempt.number not in self.run.journal.open:
+                continue
+            if attempt.is_admitted:
+                self.state.crashes = 0
+            if isinstance(result, Returned | Raised):
+                self.end_operation(attempt.number, result, attempt.attempt)
+            elif result is not None and not self._is_cancelled(attempt.number):
+                error = retry_or_give_up(
+                    self.state, attempt, result, self.now, self._effects.env.rng, self._effects.reporter
+                )
+                if error is not None:
+                    self.end_operation(attempt.number, self._effects.errors.encode(error), attempt.attempt)
+        freed, self.attempts.freed = self.attempts.freed, []
+        for number in (*freed, *(attempt.number for attempt in taken)):
+            self._recheck_step(number)
+        for attempt in taken:  # only after the commit, because a rollback needs the result again
+            hold(self.attempts.ended.pop, attempt, None)
+
+    def _add_usage(self, number: int, usage: Usage) -> None:
+        self.state.usage = add_usage(self.state.usage, usage)
+        if number in self.run.journal.open:  # `end_operation` moves it into the entry
+            failure = self.state.failures.setdefault(number, StepFailure())
+            failure.usage = add_usage(failure.usage, usage)
+
+    def _is_cancelled(self, number: int) -> bool:
+        request = None if self.running is None else self.running.open.get(number)
+        return request is not None and request.cancels > 0 and not self._is_shielded(request)
+
+    def _is_shielded(self, request: Request) -> bool:
+        """Whether a step ignores cancellation: it has ``shield=True``, and may have started."""
+        # A step that has certainly never run needs no protection, and could wait for its rate for a day.
+        return request.work.options.shield and request.number not in self.attempts.unstarted
+
+    def _recheck_step(self, number: int) -> None:
+        """Mark the unfinished step ``number`` as ready for another attempt.
+
+        If the task that awaits the step has been cancelled, this also queues the cancellation of the step again.
+        """
+        if (execution := self.running) is not None and number in execution.open:
+            self.run.startable[number] = None
+            if self._is_cancelled(number):
+                execution.cancelled[execution.open[number]] = None
+
+    def end_backoffs(self, *, resumes: bool = False) -> None:
+        """Mark the failed steps whose back-off is over as ready to start.
+
+        With ``resumes``, all failed steps become ready now, and paused ones get their full number of attempts again.
+        """
+        for number, failure in self.state.failures.items():
+            if resumes or 0 < failure.due <= self.now:
+                failure.due, failure.reason, failure.attempts = 0.0, "", 0 if failure.reason else failure.attempts
+                self._recheck_step(number)
+
+    def ready_steps(self) -> list[Request]:
+        """The steps that can start now."""
+        run, execution, none = self.run, self.running, StepFailure()
+        if execution is None:
+            return []
+        busy = {attempt.number for attempt in self.attempts.ended if not attempt.is_taken}
+        for number in list(run.startable):
+            failure = self.state.failures.get(number, none)
+            if failure.due or failure.reason or number in self.attempts.active or number in busy:
+                del run.startable[number]  # `_recheck_step` adds it again
+        return [execution.open[number] for number in run.startable]
+
+    def start_steps(self, requests: list[Request]) -> None:
+        journal, attempts, none = self.run.journal, list[Attempt](), StepFailure()
+        self.attempts.usage_names.update(self.state.usage)
+        for request in requests:
+            number, work = request.number, request.work
+            assert isinstance(work, StepWork)
+            failure, repeats = self.state.failures.get(number, none), bool(journal.operations[number].repeats)
+            call_id, count = journal.call_id(number), failure.attempts + 1
+            since = journal.open[number] if failure is none else self.now  # steps that keep failing must not starve others
+            trace, recorder = self.state.trace, UsageRecorder(self.attempts.usage_names)
+            attempts.append(
+                Attempt(number, request.name, work, call_id, count, failure.calls, repeats, trace, since, recorder)
+            )
+            self.attempts.active[number] = attempts[-1]
+        self.run.startable.clear()
+        self.has_started_steps = True
+        hold(self.attempts.start, attempts)
+
+    def summarize(self) -> None:
+        """Copy the length of the journal, the oldest open operations and the next timer into the state."""
+        state, journal = self.state, self.run.journal
+        state.entries, state.open_count, state.calls = len(journal.entries), len(journal.open), journal.calls
+        oldest = [(journal.operations[number], at) for number, at in islice(journal.open.items(), MAX_SUMMARY)]
+        state.open = [OpenOperation(each.number, each.kind, _name_of(each), at, self._limit_of(each)) for each, at in oldest]
+        if self.entries:
+            state.changed = self.now
+        if (execution := self.running) is not None:
+            state.timer = execution.timer if execution.timer < math.inf else 0.0
+            for number in [number for number in state.failures if number not in execution.open]:  # a deploy has removed it
+                del state.failures[number]
+
+    def _limit_of(self, operation: Operation) -> str:
+        attempt = self.attempts.active.get(operation.number)
+        return "" if attempt is None else attempt.waits_for
+
+
+def _name_of(operation: Operation) -> str:
+    return short_text(operation.name if operation.target is None else "/".join(operation.target))

@@ -1,0 +1,132 @@
+"""`Workflow`, the base class of long work that survives crashes."""
+
+from __future__ import annotations
+
+import dataclasses
+from abc import ABC, abstractmethod
+from collections.abc import Iterable
+from datetime import timedelta
+from functools import cached_property
+from typing import Any, Final, Generic, TypeAlias, TypedDict, TypeVar, Unpack, cast
+from weakref import WeakKeyDictionary
+
+from msgspec.structs import replace
+
+from casty_trio._base.recurrence import Cron, Every
+from casty_trio._base.validation import refuse
+from casty_trio._durable.entities.class_options import inherit_options
+from casty_trio._workflows.context import WorkflowContext
+from casty_trio._workflows.loop.workflow_loop import CancelledError
+from casty_trio._workflows.queues.queue_options import Queue
+from casty_trio._workflows.steps.decorator import as_seconds
+from casty_trio._workflows.workflow_options import WorkflowOptions
+from casty_trio.errors import UsageError
+
+A = TypeVar("A")
+R = TypeVar("R")
+
+WorkflowCancelled: TypeAlias = CancelledError
+"""Raised in ``run`` and its tasks by ``cancel()`` or a cancel scope. It is ``asyncio.CancelledError`` on every node."""
+
+
+class WorkflowKeywords(TypedDict, total=False):
+    """The keywords of a workflow class, for type checkers."""
+
+    name: str
+    retention: float | timedelta
+    journal_limit: int
+    retired: Iterable[str]
+    queue: Queue | None
+    num_shards: int
+    role: str | None
+    schedule: Cron | Every | None
+
+
+_options: Final[WeakKeyDictionary[type, WorkflowOptions]] = WeakKeyDictionary()
+
+
+class Workflow(ABC, Generic[A, R]):
+    """Long work as ordinary async code, which continues after crashes and deploys.
+
+    `run` decides, and methods with `step` act. The result of each step is stored in a journal. After a crash, a move or a
+    long wait, a new object replays `run`, and finished steps return their stored results. This is the *durable execution*
+    of Temporal and DBOS. As there, `run` must take the same path in each replay. It executes on an event loop of its own,
+    where the task groups, cancel scopes, timeouts, locks and queues of anyio and asyncio are durable.
+
+    The arguments of ``Workflow[...]`` are the types of the argument and the result of `run`. The options are keywords of
+    the class. A subclass inherits them, except for the name and the schedule.
+
+    Other Parameters:
+        name: the name of the type in the cluster and in the store. By default, the name of the class.
+        retention: seconds or a `timedelta` for which an ended workflow is kept; seven days by default.
+        journal_limit: the number of entries at which a workflow pauses; 50 000 by default.
+        retired: the names of steps that a deploy has removed. Replays ignore their entries. A call is named like
+            ``"Stock.reserve"``, a child like ``"Delivery"``, and a receive like ``"receive Approval"``.
+        queue: a `Queue`, which limits the number of workflows that run at the same time.
+        num_shards: the number of groups in which the workflows move between nodes; 100 by default.
+        role: only nodes with this role run the workflows.
+        schedule: a `Cron` or an `Every`, at whose times the cluster starts a workflow. ``run`` takes the planned time as a
+            `datetime`, or None. The schedule has the name of the type; see `Schedules`.
+
+    Raises:
+        SettingsError: an option is unknown, or its value is not allowed.
+
+    Examples:
+        >>> class Reminder(Workflow[str, None], retention=timedelta(days=1)):
+        ...     @step
+        ...     async def remind(self, user: str) -> None:
+        ...         print("Your cart is waiting,", user)
+        ...
+        ...     async def run(self, user: str) -> None:
+        ...         await self.ctx.sleep(timedelta(hours=1))
+        ...         await self.remind(user)
+    """
+
+    def __init_subclass__(cls, **keywords: Unpack[WorkflowKeywords]) -> None:
+        super().__init_subclass__()
+        given: dict[str, Any] = {"schedule": None, **keywords}
+        if "retention" in given:
+            given["retention"] = as_seconds(given["retention"])
+        if "retired" in given:
+            names = given["retired"]
+            given["retired"] = (
+                tuple(cast("Iterable[object]", names)) if isinstance(names, list | tuple | set | frozenset) else (names,)
+            )
+        options = inherit_options(cls, given, _options, WorkflowOptions())
+        options.check()
+        _options[cls] = replace(options, name=options.name or cls.__name__)
+
+    @cached_property
+    def ctx(self) -> WorkflowContext:
+        """The id of the workflow, and its stored operations: calls, waits, the time and random values.
+
+        Raises:
+            UsageError: the program has created the object itself.
+        """
+        name = type(self).__name__  # a node sets the attribute before it calls the constructor
+        raise UsageError(f"only a node can run a {name}: serve the class, and start it through system.workflow({name}, id)")
+
+    @abstractmethod
+    async def run(self, argument: A, /) -> R:
+        """The work. Its annotations define how the argument and the result are stored.
+
+        An `ApplicationError` ends the workflow as failed. Any other exception is a bug, and pauses it.
+        """
+
+
+def is_workflow(cls: object) -> bool:
+    return isinstance(cls, type) and cls in _options
+
+
+def options_of(cls: Any) -> WorkflowOptions:
+    """The options of a workflow class. An unnamed queue gets the name of the workflow type.
+
+    Raises:
+        SettingsError: it is no subclass of `Workflow`.
+    """
+    if not is_workflow(cls):
+        refuse("the type of a workflow", cls, "a subclass of Workflow")
+    options = _options[cls]
+    if options.queue is None or options.queue.name is not None:
+        return options
+    return replace(options, queue=dataclasses.replace(options.queue, name=options.name))  # subclasses do not inherit it

@@ -1,0 +1,37 @@
+"""`WorkflowOptions`, the checked keywords of a workflow class."""
+
+from __future__ import annotations
+
+import msgspec
+
+from casty_trio._base.recurrence import Cron, Every, check_recurrence
+from casty_trio._base.refs.address import check_name
+from casty_trio._base.validation import MAX_SHARDS, check_count, check_instance, check_role, check_seconds, check_text
+from casty_trio._workflows.queues.queue_options import Queue
+
+
+class WorkflowOptions(msgspec.Struct, frozen=True):
+    """The keywords of a workflow class; `Workflow` describes them."""
+
+    name: str = ""
+    retention: float = 7 * 24 * 60 * 60
+    journal_limit: int = 50_000
+    retired: tuple[str, ...] = ()
+    queue: Queue | None = None
+    num_shards: int = 100
+    role: str | None = None
+    schedule: Cron | Every | None = None
+
+    def check(self) -> None:
+        """Raise a `SettingsError` for a value that is not allowed."""
+        if self.name:
+            check_name(self.name, "workflow type")
+        check_seconds("retention", self.retention, positive=True)
+        check_count("journal_limit", self.journal_limit, 1)
+        for name in self.retired:
+            check_text("each name in retired", name)
+        check_instance("queue", self.queue, Queue)
+        check_count("num_shards", self.num_shards, 1, MAX_SHARDS)
+        check_role("role", self.role)
+        if self.schedule is not None:
+            check_recurrence("schedule", self.schedule)

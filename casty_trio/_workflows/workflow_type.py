@@ -1,0 +1,115 @@
+"""Reads ``run`` and the steps of a workflow class, and encodes their arguments and results for one system."""
+
+from __future__ import annotations
+
+import inspect
+from datetime import datetime
+from typing import Any
+
+from casty_trio._base.recurrence import local_time
+from casty_trio._durable.entities.entity_type import Method
+from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCodec
+from casty_trio._wire.serialization.stored.state_codec import StateCodec
+from casty_trio._wire.serialization.types.message_types import union_members
+from casty_trio._wire.serialization.types.type_inspection import runtime_class
+from casty_trio._workflows.records import ScheduledStart
+from casty_trio._workflows.steps.attempts import RunStep
+from casty_trio._workflows.steps.decorator import StepCodecs, check_size, is_async, step_of
+from casty_trio._workflows.steps.rate import Rate
+from casty_trio._workflows.workflow import Workflow, options_of
+from casty_trio._workflows.workflow_options import WorkflowOptions
+from casty_trio.errors import EncodeError, InvalidCallError, UsageError
+
+
+class WorkflowType:
+    """A workflow class, as one node or client uses it.
+
+    Attributes:
+        cls: the class.
+        options: its keywords.
+        run: encodes the result of ``run``.
+        argument: encodes the argument of ``run``.
+        steps: encodes the arguments and the result of each step.
+        step_names: the names of the steps that are its methods.
+        rates: the rates of these steps, by their names.
+        run_step: performs an attempt of a step. ``check_workflow`` replaces it, to crash before and after the attempt.
+
+    Raises:
+        UsageError: the class cannot be served; the error message has the reason.
+    """
+
+    def __init__(self, cls: type[Workflow[Any, Any]], codec: StateCodec) -> None:
+        self.cls: type[Workflow[Any, Any]] = cls
+        self.options: WorkflowOptions = options_of(cls)
+        self.run: Method = _run_method(cls, codec)
+        self.argument: AnnotationCodec = next(iter(self.run.parameters.values()))
+        self.steps: StepCodecs = StepCodecs(codec)
+        self.run_step: RunStep = lambda _, perform: perform()
+        self.rates: dict[str, Rate] = {}
+        owners: dict[str, str] = {}
+        for attribute, member in (item for base in cls.__mro__ for item in vars(base).items()):
+            if (step := step_of(member)) is None:
+                continue
+            if step.name not in owners and step.options.rate is not None:  # otherwise, a subclass has overridden it
+                self.rates[step.name] = step.options.rate
+            if owners.setdefault(step.name, attribute) != attribute:
+                raise UsageError(f"{cls.__name__} has two steps with the name {step.name!r}: give one another name=")
+            self.steps.method_of(step)
+        self.step_names: tuple[str, ...] = tuple(owners)
+        if self.options.schedule is not None:
+            self.check_scheduled_argument("remove schedule=, and pass argument= to system.schedules.set")
+
+    def encode_argument(self, argument: object) -> bytes:
+        """Encode the argument of a start.
+
+        Raises:
+            InvalidCallError: it does not fit the annotation of ``run``, or is too large.
+        """
+        try:
+            return check_size(self.argument.encode(argument, check=True))
+        except EncodeError as error:
+            raise InvalidCallError(f"{self.run} has got a wrong argument: {error}") from error
+
+    def scheduled_argument(self, start: ScheduledStart) -> bytes:
+        """Return the encoded argument of ``run`` for a workflow that a schedule starts.
+
+        This is ``start.argument`` if the schedule has set it. Otherwise, a ``run`` that takes a `datetime` gets the planned
+        time, and any other ``run`` gets None.
+        """
+        if start.argument:
+            return start.argument
+        takes_time = datetime in map(runtime_class, union_members(self.argument.annotation))
+        return self.encode_argument(local_time(start.planned, start.zone) if takes_time else None)
+
+    def check_scheduled_argument(self, remedy: str) -> None:
+        """Raise an `InvalidCallError` unless ``run`` takes a `datetime` or None, which a schedule passes by default.
+
+        ``remedy`` is further advice for the end of the error message.
+        """
+        try:
+            self.scheduled_argument(ScheduledStart("", 0.0, "UTC"))
+        except InvalidCallError:
+            raise InvalidCallError(
+                f"a schedule passes the planned time or None to {self.run}: let it take a datetime or None, or {remedy}"
+            ) from None
+
+
+def _run_method(cls: type[Workflow[Any, Any]], codec: StateCodec) -> Method:
+    name, run = cls.__name__, inspect.getattr_static(cls, "run")
+    if inspect.getattr_static(cls, "ctx") is not vars(Workflow)["ctx"]:
+        raise UsageError(f"{name}.ctx hides self.ctx of every workflow: choose another name")
+    if inspect.isabstract(cls):
+        missing = min(cls.__abstractmethods__)
+        raise UsageError(
+            f"{name} lacks the method {missing}: a workflow needs 'async def run(self, argument)' and its steps"
+        )
+    if step_of(run) is not None:
+        raise UsageError(f"{name}.run is replayed, so it cannot be a step: move its I/O into another method with @step")
+    if not is_async(run):
+        raise UsageError(f"{name}.run has to be an 'async def' that returns its result")
+    method = Method(name, "run", run, codec)
+    if len(method.parameters) != 1:
+        raise UsageError(
+            f"{name}.run takes exactly one argument: put several values into a dataclass, or write '_: None' for none"
+        )
+    return method

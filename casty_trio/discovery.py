@@ -1,0 +1,25 @@
+"""Discovery of nodes, for clients (``contact_points=``) and for nodes that join a cluster (``seed_nodes=``).
+
+A discovery is an async function without arguments that returns host and port of each node. The objects of the classes here
+can be called like such a function, on Trio and asyncio. To add a class, import it here and add it to `DISCOVERIES`.
+"""
+
+from casty_trio._wire.discovery.aws import Ec2Discovery, EcsDiscovery
+from casty_trio._wire.discovery.azure import AzureTableDiscovery
+from casty_trio._wire.discovery.kubernetes import Kubernetes
+from casty_trio._wire.discovery.lookups import Dns, DnsService, Environment, FirstOf, NodeDirectory, Static
+from casty_trio._wire.discovery.text_form import from_text
+
+__all__ = [
+    "AzureTableDiscovery",
+    "Dns",
+    "DnsService",
+    "Ec2Discovery",
+    "EcsDiscovery",
+    "Environment",
+    "FirstOf",
+    "Kubernetes",
+    "NodeDirectory",
+    "Static",
+    "from_text",
+]

@@ -1,0 +1,258 @@
+"""`Outbox`: starts workflows and calls entities with the commit of the user's own transaction.
+
+It encodes a call as ``ctx.tell`` does, and inserts it into ``casty_outbox``. `StoredMessageDelivery` turns the
+committed rows into stored messages, and from there they take the usual way.
+"""
+
+# ruff: noqa: A002 - `id` is the usual name
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from os import PathLike
+from typing import Any, Final, NoReturn, ParamSpec, TypeVar, Unpack, overload
+
+import cattrs
+
+from casty_trio._actors.runtime import ActorRuntime
+from casty_trio._actors.tracing.switch import open_tracer
+from casty_trio._base.env import RealEnv
+from casty_trio._base.interfaces.context import EntityShape
+from casty_trio._base.interfaces.workflow_handle import StartKeywords, WorkflowHandle, WorkflowShape
+from casty_trio._base.settings import Settings, SettingsSection, merge_settings
+from casty_trio._base.validation import check_types, refuse
+from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._durable.entities.proxy import ProxyWrapper, RemoteMethod, new_proxy
+from casty_trio._stores.postgres.store import PostgresStore
+from casty_trio._stores.records import StoredMessage
+from casty_trio._stores.sqlite.store import SqliteStore
+from casty_trio._stores.state_store import StateStore
+from casty_trio._stores.store_urls import parse_store
+from casty_trio._wire.serialization.codec import Codec
+from casty_trio._wire.serialization.stored.state_codec import StateCodec
+from casty_trio._workflows.handle import ProxyHandle
+from casty_trio.errors import SettingsError, UsageError
+from casty_trio.sql._drivers import Driver, async_driver, run_to_end, sync_driver
+from casty_trio.sql._outbox_table import OutboxTable, PostgresOutbox, ProcessLock, RunBlocking, SqliteOutbox
+
+A = TypeVar("A")
+E = TypeVar("E", bound=EntityShape)
+P = ParamSpec("P")
+R = TypeVar("R")
+
+NO_TRANSACTION: Final = (
+    "the outbox needs an open transaction, so that the work starts together with your changes: call it inside "
+    "transaction.atomic(), connection.transaction() or BEGIN, and without the isolation level AUTOCOMMIT"
+)
+
+
+class Outbox:
+    """Starts workflows and calls entities if your own transaction commits. The store has to be in the same database.
+
+    Each method inserts a row in the transaction of a session, and neither commits nor retries. The nodes deliver a row once,
+    within about a second of the commit. Calls for one workflow or entity keep their order. No node has to run meanwhile.
+
+    The async methods take an ``AsyncSession`` or ``AsyncConnection`` of SQLAlchemy, or an async connection of psycopg or
+    asyncpg. Those that end in ``_sync`` take a ``Session`` or ``Connection`` of SQLAlchemy, ``django.db.connection``, or a
+    connection of psycopg or sqlite3. Errors of the database pass unchanged.
+
+    An outbox keeps no connection. Create it at import time, also before a fork, and share it between threads.
+
+    Parameters:
+        store: the ``store=`` of the nodes. Once the tables exist, its role only needs ``USAGE`` on their schema, and
+            ``INSERT`` on ``casty_outbox``.
+        messages: see `ClusteredActorSystem`.
+        converter: see `ClusteredActorSystem`.
+        settings: those of the nodes, if they change the largest message or the traces.
+
+    Raises:
+        SettingsError: the store is neither SQLite nor PostgreSQL.
+
+    Examples:
+        >>> outbox = Outbox("postgresql://shop@db.internal/shop")
+        >>> async with sessions.begin() as session:
+        ...     session.add(OrderRow(id=order.id))
+        ...     await outbox.start(session, Checkout, order.id, order)
+    """
+
+    def __init__(
+        self,
+        store: StateStore | str | PathLike[str],
+        *,
+        messages: Iterable[object] | None = None,
+        converter: cattrs.Converter | None = None,
+        settings: Settings | SettingsSection | None = None,
+    ) -> None:
+        self._store = parse_store(store)
+        self._table = _table_of(self._store)
+        self._env = RealEnv()
+        self._settings = merge_settings(settings)
+        codec = Codec(check_types("messages", messages), converter=converter, max_decoded=self._settings.link.max_decoded)
+        runtime = ActorRuntime("outbox", self._settings, self._env)  # it is never entered
+        self._gateway = EntityGateway(runtime, StateCodec(codec, lambda _: None, _refuse_call), _refuse_call, _refuse_call)
+        self._lock = ProcessLock()  # for the gateway and its codec
+
+    def __repr__(self) -> str:
+        return f"<Outbox of {self._store!r}>"
+
+    @overload
+    def start(
+        self, session: object, cls: type[WorkflowShape[None, Any]], id: str, /, **options: Unpack[StartKeywords]
+    ) -> Coroutine[Any, Any, None]: ...
+    @overload
+    def start(
+        self, session: object, cls: type[WorkflowShape[A, Any]], id: str, argument: A, /, **options: Unpack[StartKeywords]
+    ) -> Coroutine[Any, Any, None]: ...
+    def start(
+        self, session: object, cls: Any, id: str, argument: object = None, /, **options: Unpack[StartKeywords]
+    ) -> Coroutine[Any, Any, None]:
+        """Start a workflow if the transaction commits. Await it. If a workflow with this id exists, nothing happens.
+
+        Parameters:
+            session: the async session or connection of your transaction.
+            cls: the class that a node serves.
+            id: the id of the workflow.
+            argument: the argument of ``run``.
+            options: ``key``, ``priority``, ``delay`` and ``reuse_id``, as for `WorkflowHandle.start`. A delay in seconds
+                counts from the delivery.
+
+        Raises:
+            InvalidCallError: the argument does not fit the annotation of ``run``, or a keyword does not fit the queue.
+            SettingsError: the session is synchronous, or is connected to another database than the store.
+            UsageError: the session is in autocommit mode, and has no open transaction.
+            StoreLayoutError: the tables of the store are missing, and cannot be created.
+            StoreUnavailableError: for its first row, the outbox has got no connection of its own within 10 seconds.
+
+        Examples:
+            >>> await outbox.start(session, Document, "17", job, key="acme")
+        """
+        start: Callable[..., Awaitable[bool]] = self.workflow(cls, id).start
+        return self.tell(session, start, argument, **options)
+
+    @overload
+    def start_sync(
+        self, session: object, cls: type[WorkflowShape[None, Any]], id: str, /, **options: Unpack[StartKeywords]
+    ) -> None: ...
+    @overload
+    def start_sync(
+        self, session: object, cls: type[WorkflowShape[A, Any]], id: str, argument: A, /, **options: Unpack[StartKeywords]
+    ) -> None: ...
+    def start_sync(
+        self, session: object, cls: Any, id: str, argument: object = None, /, **options: Unpack[StartKeywords]
+    ) -> None:
+        """The form of `start` for a synchronous session.
+
+        Examples:
+            >>> with transaction.atomic():
+            ...     order = Order.objects.create(total=30)
+            ...     outbox.start_sync(connection, Checkout, str(order.pk), order.pk)
+        """
+        start: Callable[..., Awaitable[bool]] = self.workflow(cls, id).start
+        self.tell_sync(session, start, argument, **options)
+
+    def send(
+        self, session: object, cls: type[WorkflowShape[Any, Any]], id: str, message: object, /
+    ) -> Coroutine[Any, Any, None]:
+        """Send a message to a workflow if the transaction commits. Await it. It raises the errors of `start`.
+
+        If the workflow does not exist or its inbox is full, the message is set aside. A message for a workflow that has
+        ended is a dead letter.
+
+        Examples:
+            >>> await outbox.send(session, Checkout, order.id, Approval(by="ann"))
+        """
+        return self.tell(session, self.workflow(cls, id).send, message)
+
+    def send_sync(self, session: object, cls: type[WorkflowShape[Any, Any]], id: str, message: object, /) -> None:
+        """The form of `send` for a synchronous session."""
+        self.tell_sync(session, self.workflow(cls, id).send, message)
+
+    def tell(
+        self, session: object, method: Callable[P, Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, None]:
+        """Call a method if the transaction commits, as ``ctx.tell`` does. Await it. It raises the errors of `start`.
+
+        Parameters:
+            session: the async session or connection of your transaction.
+            method: a method of the result of `entity` or `workflow`. The further arguments are for this method.
+
+        Examples:
+            >>> await outbox.tell(session, outbox.entity(Account, "ann").deposit, 30)
+        """
+        # No `async def`: synchronous code would call it without an error, and nothing would start.
+        driver, messages = async_driver(session), self._encode(method, args, kwargs)
+        return self._insert(driver, messages, self._env.run_sync)
+
+    def tell_sync(
+        self, session: object, method: Callable[P, Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
+        """The form of `tell` for a synchronous session."""
+        run_to_end(self._insert(sync_driver(session), self._encode(method, args, kwargs), _call_directly))
+
+    def entity(self, cls: type[E], id: str, /) -> E:
+        """Return a proxy whose methods can be passed to `tell`, but cannot be awaited.
+
+        Raises:
+            UsageError: the class cannot be served, or the id cannot be stored.
+        """
+        with self._lock():
+            proxy: E = new_proxy(self._gateway, cls, id, None, None)
+        return proxy
+
+    def workflow(self, cls: type[WorkflowShape[A, R]], id: str, /) -> WorkflowHandle[A, R]:
+        """Like `entity`, for ``start``, ``send``, ``cancel`` and ``resume`` of a workflow.
+
+        Examples:
+            >>> await outbox.tell(session, outbox.workflow(Checkout, order.id).cancel)
+        """
+        with self._lock():
+            return ProxyHandle[A, R](self._gateway, cls, id, None)
+
+    async def _insert(self, driver: Driver, messages: list[StoredMessage], run_blocking: RunBlocking) -> None:
+        if not await driver.in_transaction():
+            raise UsageError(NO_TRANSACTION)
+        await self._table.insert(driver, messages, run_blocking)
+
+    def _encode(self, method: object, args: tuple[object, ...], kwargs: Mapping[str, object]) -> list[StoredMessage]:
+        with self._lock():
+            if inspect.ismethod(method) and isinstance(method.__self__, ProxyWrapper):
+                calls = method.__self__.as_tell(method.__name__, args, kwargs)
+            elif isinstance(method, RemoteMethod):
+                calls = [(method, method.method.bind(args, kwargs))]
+            elif inspect.iscoroutine(method):
+                method.close()
+                raise UsageError("the outbox takes the method and its arguments, as in (account.deposit, 30): no call")
+            else:
+                refuse("method", method, "a method of outbox.entity(...) or outbox.workflow(...)")
+            return [self._stored_call(remote, values) for remote, values in calls]
+
+    def _stored_call(self, remote: RemoteMethod, values: dict[str, Any]) -> StoredMessage:
+        if remote.target.gateway is not self._gateway:
+            raise UsageError(f"{remote!r} does not belong to this outbox: use outbox.entity(...) or outbox.workflow(...)")
+        with open_tracer(self._settings.traces, self._env, lambda: "outbox") as tracer:
+            return remote.as_stored(values, tracer)
+
+
+def take_rows(outbox: Outbox) -> list[StoredMessage]:
+    """Delete and return the committed rows of an outbox, for a `TestSystem`. This blocks."""
+    return outbox._table.take()  # pyright: ignore[reportPrivateUsage] # only the test kit may do this
+
+
+def _table_of(store: StateStore) -> OutboxTable:
+    if isinstance(store, SqliteStore):
+        return SqliteOutbox(store)
+    if isinstance(store, PostgresStore):
+        return PostgresOutbox(store)
+    raise SettingsError(
+        f"an outbox needs a store in SQLite or PostgreSQL, not {store!r}. In a test, give it the database of your tables, "
+        "and pass it to TestSystem.attach_outbox"
+    )
+
+
+async def _call_directly(function: Callable[[], None]) -> None:
+    function()
+
+
+def _refuse_call(*arguments: object) -> NoReturn:
+    raise UsageError("an outbox reaches no node, and gets no reply: pass the method to outbox.tell, or use a client")

@@ -1,0 +1,439 @@
+"""The node of `check_workflow`: a `TestSystem` that crashes or cancels at a chosen point, and is the same otherwise.
+
+A crash must not change what a correct program computes. So the time stands still unless the scenario moves it, and a random
+value depends on the place that draws it, not on the values before it.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import time  # noqa: TID251 - threads run on real time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple, cast
+
+import anyio
+from anyio.lowlevel import checkpoint
+
+from casty_trio._actors.actor_task import running_task
+from casty_trio._actors.cell import ActorCell
+from casty_trio._actors.runtime import ActorRuntime
+from casty_trio._base.env import Env
+from casty_trio._base.event_loop.worker_threads import has_worker_thread
+from casty_trio._base.interfaces.workflow_handle import UNDER_WAY
+from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._durable.entities.running_method import current_method
+from casty_trio._stores.records import StateCommit
+from casty_trio._stores.sqlite.store import MemoryClock, MemoryStore, reach_memory_store
+from casty_trio._workflows.records import JournalEntry, Phase, WorkflowState
+from casty_trio._workflows.steps.attempts import Attempt, Failed, current_step
+from casty_trio._workflows.stored_timers import REVIEW
+from casty_trio.errors import CastyError
+from casty_trio.testing._event_loops import wait_all_tasks_blocked
+from casty_trio.testing._step_order import SLOW_AFTER, RunningAttempts, StepOrder, TrackedAttempt
+from casty_trio.testing._system import OfflineEnv, TestSystem
+
+NEXT_TIMER: Final = "SELECT min(due) FROM casty_message WHERE set_aside = 0 AND due > now()"
+
+REVIEWED_STATES: Final = "SELECT position, kind, state FROM casty_message JOIN casty_entity USING (kind, id) WHERE name = ?"
+
+
+TICK: Final = 0.25
+"""Virtual seconds between two polls of steps that wait."""
+
+THREAD_TICK: Final = 0.001
+"""Seconds of real time that threads get at each poll."""
+
+CRASHED_CALL: Final = 3.0
+"""Seconds for which a crashed node's call of the store hangs before it fails.
+
+The node ends within this time, so it logs no failure of the store.
+"""
+
+
+class FaultPoint(NamedTuple):
+    """A moment before or after a commit or a step, at which `check_workflow` may crash the node.
+
+    Attributes:
+        text: describes it, such as ``after the step Checkout.charge``.
+        lost_methods: the types of the entities whose methods have run, and are not stored yet.
+        may_cancel: whether workflows may be cancelled here, too.
+    """
+
+    text: str
+    lost_methods: tuple[str, ...] = ()
+    may_cancel: bool = False
+
+
+@dataclass(frozen=True)
+class RunPlan:
+    """The fault and the order of steps for one run of a scenario in `check_workflow`.
+
+    A *point* is a moment before or after a commit or a step.
+
+    Attributes:
+        started: the time at the start, in seconds since 1970.
+        crash_at: the number of the point at which the node crashes; None for no crash.
+        cancel_at: the number of the point at which the workflows are cancelled; None for no cancellation.
+        repeats: for some call ids, the number of attempts that get other random values than in a run without a crash.
+        picks: for each moment at which several finished steps could return, the index of the one that does.
+        follows: the step attempts of an earlier run, whose order this run repeats.
+    """
+
+    started: float
+    backend: str
+    crash_at: int | None = None
+    cancel_at: int | None = None
+    repeats: Mapping[str, int] = field(default_factory=dict[str, int])
+    picks: tuple[int, ...] = ()
+    follows: Sequence[TrackedAttempt] = ()
+
+
+class RunRecord:
+    """Collects what happens in one run of a scenario in `check_workflow`, before and after the crash of its node.
+
+    Attributes:
+        points: the moments so far at which a fault was possible. A crash or a cancellation is at the last one.
+        attempts: counts the attempts that have started, by the title of the step and its call id.
+        step_errors: the failures of attempts.
+        drawing_steps: the call ids of the steps that have drawn random values.
+        states: the stored states of the workflows at the last point, by type and id.
+        cancelled: the types and ids of the workflows that the check cancels.
+        is_over: whether the scenario has ended, so that there are no more points.
+        scenario_scope: stops the scenario at a cancellation.
+    """
+
+    scenario_scope: anyio.CancelScope
+
+    def __init__(self, plan: RunPlan) -> None:
+        self.plan: RunPlan = plan
+        self.order: StepOrder = StepOrder(plan.picks, plan.follows)
+        self.points: list[FaultPoint] = []
+        self.attempts: Counter[tuple[str, str]] = Counter()
+        self.step_errors: list[BaseException] = []
+        self.drawing_steps: set[str] = set()
+        self.states: dict[tuple[str, str], WorkflowState] = {}
+        self.cancelled: list[tuple[str, str]] = []
+        self.is_over: bool = False
+
+    @property
+    def has_crashed(self) -> bool:
+        return self.plan.crash_at is not None and len(self.points) > self.plan.crash_at
+
+    @property
+    def takes_points(self) -> bool:
+        return not (self.has_crashed or self.cancelled or self.is_over)
+
+    def cancellable(self) -> list[tuple[str, str]]:
+        """Return type and id of the workflows that the check may cancel: unfinished, not cancelled, and without a parent."""
+        # A child is cancelled by its parent, and a second `cancel()` would interrupt a clean-up.
+        return [key for key, state in self.states.items() if not (state.has_ended or state.parent or state.cancels)]
+
+    def cancel_points(self) -> list[int]:
+        return [number for number in range(self.order.first_new_point, len(self.points)) if self.points[number].may_cancel]
+
+
+class StandingClock(MemoryClock):
+    """A clock that moves only when its ``time`` is set."""
+
+    time: float = 0.0
+
+    def now(self) -> float:
+        return self.time
+
+
+class CrashingStore(MemoryStore):
+    """A store in memory whose clock moves only when it is set. It calls ``on_commit`` before and after each commit."""
+
+    clock: StandingClock
+    on_commit: Callable[[str, Sequence[StateCommit]], None]
+
+    def _new_clock(self) -> MemoryClock:
+        self.clock = StandingClock()
+        return self.clock
+
+    async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
+        self.on_commit("before", commits)
+        accepted = await super().commit(commits)
+        self.on_commit("after", commits)
+        await reach_memory_store.get()()  # a crashed node does not learn the result
+        return accepted
+
+
+class CrashingNode(TestSystem):
+    """A node that `check_workflow` can crash at any commit or step. Another one then continues with the same store."""
+
+    def __init__(self, store: CrashingStore, record: RunRecord) -> None:
+        self._record, self._standing_clock = record, store.clock
+        self._scope = anyio.CancelScope()
+        self._attempts = RunningAttempts()
+        self._unstored_failures: dict[tuple[str, int], None] = {}  # by `TrackedAttempt.place`
+        self._cancellation: anyio.Event | None = None  # steps wait until it is stored
+        super().__init__(store=store)
+        self.runtime: ActorRuntime = self._runtime
+        self.gateway: EntityGateway = self._entities
+        self._cluster.workflows.limits.waits_for_rates = False
+        store.on_commit = self._on_commit
+        self._database.execute("DELETE FROM casty_member")  # otherwise, it would wait for the crashed node
+
+    def _new_env(self) -> Env:
+        return _RepeatableEnv(self._standing_clock, self._record)
+
+    def serve(self, cls: Any, /, *args: Any, **kwargs: Any) -> None:
+        super().serve(cls, *args, **kwargs)
+        for served in self._cluster.workflows.served.values():
+            served.type.run_step = self._run_step
+
+    def _serve_schedule(self, cls: object) -> None:
+        """Ignore the schedule of a class, because a check runs only the workflows that its scenario starts."""
+
+    async def run(self, on_start: Callable[[], None], on_end: Callable[[], None]) -> None:
+        """Run the node until it crashes. The callbacks are called after its start, and before it stops."""
+        reach_memory_store.set(self._reach_store)
+        try:
+            with self._scope:
+                async with self:
+                    on_start()
+                    try:
+                        await self._release_attempts()
+                    finally:
+                        on_end()
+        except Exception:
+            if not self.has_crashed:
+                raise
+
+    def crash(self) -> None:
+        self._scope.cancel()
+
+    @property
+    def has_crashed(self) -> bool:
+        return self._scope.cancel_called
+
+    async def _reach_store(self) -> None:
+        await checkpoint()
+        if self.has_crashed:
+            await anyio.sleep(CRASHED_CALL)
+            raise ConnectionError("the node has crashed")
+
+    # --- The order of the steps ---------------------------------------------------------------------------------------
+
+    async def settle(self) -> None:
+        """Wait until the node is idle, and each finished step has returned its result to its workflow.
+
+        This does not wait for a step that has run for more than `SLOW_AFTER` virtual seconds.
+        """
+        await super().settle()
+        while self._attempts.held:
+            await self._attempts.wait_for_change()
+            await super().settle()
+
+    async def _release_attempts(self) -> None:
+        """Whenever the node is idle, pass the result of one finished step to its workflow.
+
+        The check holds these results back, so that `StepOrder` can choose their order.
+        """
+        while True:
+            while not self._attempts.held:
+                await self._attempts.wait_for_change()
+            with anyio.move_on_after(SLOW_AFTER), suppress(CastyError):  # the scenario gets the error from its own call
+                await super().settle()
+            if self._cancellation is not None and not self._cancellation.is_set():
+                await self._cancellation.wait()
+            elif held := self._attempts.held:
+                self._record.order.release_one(held, len(self._record.points))
+
+    def _count_busy_steps(self) -> int:
+        return super()._count_busy_steps() - sum(each.is_held or each.is_slow for each in self._attempts)
+
+    async def _wait_for_workflows(self) -> None:
+        await wait_all_tasks_blocked()
+        while self._has_busy_workflows():
+            time.sleep(THREAD_TICK)  # noqa: ASYNC251 - virtual time must not run ahead of a step's thread
+            has_thread = any(has_worker_thread(current_step, each.step) for each in self._attempts)
+            await anyio.sleep(THREAD_TICK if has_thread else TICK)
+            await wait_all_tasks_blocked()
+
+    # --- Time ---------------------------------------------------------------------------------------------------------
+
+    def next_timer(self) -> float:
+        """The time of the store at which the next message is due; infinity without one."""
+        [(due,)] = self._database.execute(NEXT_TIMER)
+        return math.inf if due is None else float(due)
+
+    async def move_to(self, moment: float) -> None:
+        """Set the store's clock to ``moment``, unless a running step finishes first.
+
+        If steps are running, this first waits for as many virtual seconds as the clock would move. A step that finishes
+        during this wait ends the call, and the clock stays unchanged.
+        """
+        if any(self._attempts):
+            with anyio.move_on_after(moment - self._standing_clock.time):
+                await self._attempts.wait_for_change()
+                return
+        await self._persistence.skip_time(int(moment) - int(self._standing_clock.time))
+        # The time is absolute, because a sum of delays would differ between the runs.
+        self._standing_clock.time = moment
+
+    def review_now(self) -> None:
+        """Let the workflows that a crash has interrupted resume without delay, by making their recovery timers due now."""
+        served = self._cluster.workflows.served
+        for position, kind, stored in self._database.execute(REVIEWED_STATES, (REVIEW,)).fetchall():
+            if kind in served and stored is not None and self._decode_state(stored).phase is Phase.WORKING:
+                self._database.execute("UPDATE casty_message SET due = now() WHERE position = ?", (position,))
+
+    def _decode_state(self, stored: bytes) -> WorkflowState:
+        state = self._entities.codec.decode(stored)
+        assert isinstance(state, WorkflowState)
+        return state
+
+    # --- Points -------------------------------------------------------------------------------------------------------
+
+    def _reach(self, text: str, lost_methods: tuple[str, ...] = (), *, may_cancel: bool = False) -> None:
+        """Record the current moment as a point at which `check_workflow` can inject a fault.
+
+        If this run has planned its fault for this point, crash the node or start to cancel the workflows.
+
+        ``text`` describes the point for error messages. ``lost_methods`` names the entity types whose changes a crash would
+        lose. Without ``may_cancel``, the point is used only for crashes.
+        """
+        record = self._record
+        # A crash would save a failed step one back-off, and so change all later times. The step runs again anyway.
+        if not record.takes_points or self._unstored_failures:
+            return
+        record.points.append(point := FaultPoint(text, lost_methods, may_cancel and bool(record.cancellable())))
+        if record.has_crashed:
+            self.crash()
+        elif point.may_cancel and record.plan.cancel_at is not None and len(record.points) > record.plan.cancel_at:
+            record.cancelled, self._cancellation = record.cancellable(), anyio.Event()
+            record.scenario_scope.cancel()
+
+    async def cancel_workflows(self) -> None:
+        """Cancel the workflows that were running when this run reached the point at which it tests a cancellation.
+
+        Steps that wait for this cancellation continue afterwards. Before the run has reached that point, this does nothing.
+        """
+        for type_name, workflow_id in self._record.cancelled:
+            await self.workflow(self._cluster.workflows.served[type_name].type.cls, workflow_id).cancel()
+        if self._cancellation is not None:
+            await wait_all_tasks_blocked()
+            self._cancellation.set()
+
+    def _on_commit(self, when: str, commits: Sequence[StateCommit]) -> None:
+        if not self._record.takes_points:
+            return
+        names, lost_methods, waits = list[str](), list[str](), False
+        for commit in commits:
+            key = commit.claim.kind, commit.claim.entity_id
+            names.append("/".join(key))
+            if key[0] not in self._cluster.workflows.served:
+                lost_methods += key[:1] if when == "before" else ()
+            elif commit.state is not None:
+                state, entries = self._decode_state(commit.state), [self._decode_entry(each) for each in commit.events]
+                if when == "after":
+                    self._record.states[key] = state
+                    waits |= state.phase is Phase.WAITING and bool(entries)
+                    for number in [*(entry.number for entry in entries), *_failed_steps(state)]:
+                        self._unstored_failures.pop((names[-1], number), None)
+                names[-1] += _describe(state, entries)
+        self._reach(f"{when} the commit of {' and '.join(names)}", tuple(lost_methods), may_cancel=waits)
+
+    def _decode_entry(self, stored: bytes) -> JournalEntry:
+        entry = self._entities.codec.decode(stored)
+        assert isinstance(entry, JournalEntry)
+        return entry
+
+    async def _run_step(self, step: Attempt, perform: Callable[[], Awaitable[None]]) -> None:
+        task = running_task()
+        assert task is not None  # it is a task of the workflow's entity
+        entity = cast("ActorCell[Any]", task.cell).context.entity
+        await self._pass(f"before the step {step.title}")
+        self._record.attempts[step.title, step.call_id] += 1
+        attempt = TrackedAttempt(step, (f"{entity.shard_type}/{entity.entity_id}", step.number))
+        with self._attempts.track(attempt):
+            await perform()
+            if isinstance(result := step.result, Failed):
+                self._record.step_errors.append(result.error)
+                if not step.is_taken:
+                    self._unstored_failures[attempt.place] = None
+                return
+            if step.work.is_async:
+                step.result = None  # a cancellation from now on comes after the effect, but before the reply
+            await self._attempts.hold(attempt)
+            await self._pass(f"after the step {step.title}")
+            step.result = result
+
+    async def _pass(self, text: str) -> None:
+        """Record the moment before or after a step as a point at which `check_workflow` can inject a fault.
+
+        ``text`` describes the point. If the node has crashed, this never returns. If the check is about to cancel the
+        workflows, this waits until `cancel_workflows` has finished.
+        """
+        self._reach(text, may_cancel=True)
+        if self.has_crashed:
+            await anyio.sleep_forever()  # the crash cancels it
+        if self._cancellation is not None and not self._cancellation.is_set():
+            await self._cancellation.wait()
+
+
+def _failed_steps(state: WorkflowState) -> list[int]:
+    return [number for number, failure in state.failures.items() if failure.due or failure.reason]
+
+
+def _describe(state: WorkflowState, entries: Sequence[JournalEntry]) -> str:
+    parts = [entry.name or entry.kind for entry in entries]
+    parts += [f"waits for {wait}" for wait in state.info().waits_for] if state.status in UNDER_WAY else [state.status]
+    return f" ({', '.join(parts)})" if parts else ""
+
+
+class _Middle(random.Random):
+    def random(self) -> float:
+        return 0.5
+
+
+_NO_JITTER: Final = _Middle()
+
+
+class _RepeatableEnv(OfflineEnv):
+    """Gives each method and each attempt of a step a random generator of its own."""
+
+    def __init__(self, clock: StandingClock, record: RunRecord) -> None:
+        super().__init__(clock)
+        self._record = record
+        self._rng = random.Random(record.has_crashed)  # the next node needs another uid
+        self._generators: dict[str, random.Random] = {}
+
+    @property
+    def rng(self) -> random.Random:
+        method = current_method.get()
+        if method is not None and method.is_open and isinstance(method.state, WorkflowState):
+            return _NO_JITTER  # a crash changes which method computes a back-off
+        return self._generator()
+
+    def token(self, size: int) -> bytes:
+        return self._generator().randbytes(size)
+
+    def _generator(self) -> random.Random:
+        place = self._place()
+        if place and place not in self._generators:
+            self._generators[place] = random.Random(place)
+        return self._generators.get(place, self._rng)
+
+    def now(self) -> float:
+        return anyio.current_time()
+
+    def wall_time(self) -> float:
+        return self._record.plan.started + self._clock.now()
+
+    def _place(self) -> str:
+        """Return a seed that identifies the running step attempt or method call; "" in the node's own tasks."""
+        step, method, task = current_step.get(), current_method.get(), running_task()
+        if step is not None:
+            self._record.drawing_steps.add(step.call_id)
+            attempt = self._record.attempts[step.title, step.call_id] - self._record.plan.repeats.get(step.call_id, 0)
+            return f"{step.call_id} {attempt}"
+        if task is None:
+            return ""
+        return f"{task.cell.path} {method.nested.call_id}" if method is not None and method.is_open else ""

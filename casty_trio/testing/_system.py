@@ -1,0 +1,507 @@
+"""`TestSystem`, a cluster of one node for tests of entities. It has no ports, and a test can move its time forward.
+
+Tells and timers of entities are rows of the store until the commit of their method, which also adds those that follow. So
+the store alone shows whether work is left, and its clock alone decides when a timer fires. The clock of the event loop stays
+as it is. This works on each event loop, with real or virtual time, and a month costs no more than its timers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+import random
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from types import TracebackType
+from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
+from weakref import WeakKeyDictionary
+
+import anyio
+import cattrs
+from anyio.abc import ByteStream, Listener, SocketAttribute, TaskGroup
+from anyio.lowlevel import checkpoint, current_token
+
+from casty_trio._actors.actor_task import running_task
+from casty_trio._actors.cell import ActorCell
+from casty_trio._base.env import LOOPBACK, Env, RealEnv
+from casty_trio._base.interfaces.workflow_handle import UNDER_WAY, WorkflowHandle, WorkflowInfo, WorkflowShape
+from casty_trio._base.settings import Settings, SettingsSection
+from casty_trio._base.validation import check_callable, check_instance, check_seconds, refuse
+from casty_trio._durable.engine.inbox import MAX_MESSAGES, RECURRING
+from casty_trio._durable.engine.service import PersistenceService
+from casty_trio._durable.engine.store_calls import BATCH
+from casty_trio._durable.entities.entity import Entity
+from casty_trio._node.system import ClusteredActorSystem
+from casty_trio._stores.records import DueMessage
+from casty_trio._stores.sqlite.store import MemoryClock, MemoryStore
+from casty_trio._wire.serialization.stored.state_codec import stored_name
+from casty_trio._wire.serialization.types.type_names import wire_name
+from casty_trio._workflows.handle import ProxyHandle
+from casty_trio._workflows.records import WorkflowState
+from casty_trio._workflows.result_queries import WorkflowReply
+from casty_trio._workflows.steps.rate_waiters import RateLine
+from casty_trio._workflows.stored_timers import ALARM
+from casty_trio._workflows.workflow import Workflow
+from casty_trio.errors import UnknownActorError, WaitTimeoutError
+from casty_trio.sql._outbox import Outbox, take_rows
+from casty_trio.testing._event_loops import is_on_real_time
+from casty_trio.testing._failures import LivelockError
+
+A = TypeVar("A")
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+
+EndCheck: TypeAlias = Callable[[], object]
+
+PORT: Final = 25_520
+"""The port in the address of the node. Nothing listens on it."""
+
+MAX_ROUNDS: Final = 10_000
+"""Length of a chain of tells and due timers that counts as endless."""
+
+STALL_TIMEOUT: Final = 120.0
+"""Seconds for which `TestSystem.settle` waits for the next handled message."""
+
+TURNS: Final = 10
+"""Turns of the event loop between two polls of the store."""
+
+QUICK_POLLS: Final = 10
+"""Number of polls without progress after which `TestSystem.settle` starts to sleep between polls."""
+
+ROUNDING: Final = 1e-5
+"""Seconds. The clock moves so much past a timer, so that no rounding error keeps the timer from firing."""
+
+NEXT_DUE: Final = "SELECT min(due) - now() FROM casty_message WHERE set_aside = 0 AND due > ?"
+
+ALARMS: Final = "SELECT state FROM casty_message JOIN casty_entity USING (kind, id) WHERE name = ?"
+
+RESULT_INTERVAL: Final = 0.005
+"""Seconds of real time between two polls of a workflow whose result a test awaits."""
+
+RESULT_TIMEOUT: Final = 10.0
+"""Seconds of real time without progress of a workflow after which its ``result()`` raises `WaitTimeoutError`."""
+
+_wall_times_at_zero: WeakKeyDictionary[MemoryClock, float] = WeakKeyDictionary()
+"""The wall time at which each store's clock was 0. With it, a new `TestSystem` continues at the time of its store."""
+
+
+class TestSystem(ClusteredActorSystem):
+    """A cluster of one node for tests, with a store in memory and without ports. It runs on Trio and on asyncio.
+
+    In pytest, use the fixture ``entity_system``. All messages are encoded and decoded, as between two nodes.
+
+    Parameters:
+        name: name of the cluster.
+        store: by default, a new one. With the store of an earlier `TestSystem`, its entities, timers and time continue.
+        messages: see `ClusteredActorSystem`.
+        converter: see `ClusteredActorSystem`.
+        settings: see `ClusteredActorSystem`.
+
+    Attributes:
+        store: the store.
+
+    Raises:
+        SettingsError: the store is no `MemoryStore`.
+
+    Examples:
+        >>> async def main() -> None:
+        ...     async with TestSystem() as system:
+        ...         start = system.now()
+        ...         await system.advance(timedelta(days=30))
+        ...         print((system.now() - start).days)
+        >>> trio.run(main)
+        30
+    """
+
+    __test__ = False  # pytest would collect it because of its name
+
+    def __init__(
+        self,
+        name: str = "test",
+        *,
+        store: MemoryStore | None = None,
+        messages: Iterable[object] | None = None,
+        converter: cattrs.Converter | None = None,
+        settings: Settings | SettingsSection | None = None,
+    ) -> None:
+        check_instance("the store of a TestSystem", store, MemoryStore)
+        self.store: MemoryStore = MemoryStore() if store is None else store
+        self._clock = self.store._clock  # pyright: ignore[reportPrivateUsage] # only tests may move it
+        self._database = self.store._database.connection  # pyright: ignore[reportPrivateUsage] # stores have no such query
+        self._settled_at = self._skipped = 0.0
+        self._native_loop: object = None
+        self._has_threads = False
+        self._checks: list[EndCheck] = []
+        self._outboxes: list[Outbox] = []
+        self._reading_outbox = anyio.Lock()  # while rows are taken, neither database has them
+        env = self._new_env()
+        super().__init__(
+            name, LOOPBACK, PORT, name, messages=messages, converter=converter, settings=settings, env=env, store=self.store
+        )
+        self._cluster.workflows.limits.rates.clock = self._rate_time
+        self._cluster.workflows.max_review_delay = math.inf
+
+    def _new_env(self) -> Env:
+        return OfflineEnv(self._clock)
+
+    @asynccontextmanager
+    async def _live(self) -> AsyncGenerator[None]:
+        self._has_threads = is_on_real_time()
+        self._native_loop = current_token().native_token
+        async with super()._live():
+            yield
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool | None:
+        """Call the functions of `check_at_end` unless the block has raised, and stop the system."""
+        try:
+            if error is None:
+                await self._run_checks()
+        except BaseException as failure:
+            if not await super().__aexit__(type(failure), failure, failure.__traceback__):
+                raise
+            return None
+        return await super().__aexit__(kind, error, traceback)
+
+    def check_at_end(self, check: EndCheck, /) -> None:
+        """Call a function at the end of the test or the block, after `settle`. See `CrashingSystem.check_at_end`.
+
+        Parameters:
+            check: a plain or async function without parameters. It fails by raising an exception or by returning False.
+        """
+        check_callable("the check", check)
+        self._checks.append(check)
+
+    async def _run_checks(self) -> None:
+        checks, self._checks = self._checks, []
+        if checks:
+            await self.settle()
+            await run_checks(checks)
+
+    def attach_outbox(self, outbox: Outbox, /) -> None:
+        """Deliver the rows of an outbox to this system, although its store is in memory.
+
+        `settle` and `advance` take the committed rows out of the database of the outbox. So do the methods of the result of
+        `workflow` that read its status or result. Nothing happens in the background.
+
+        Examples:
+            >>> system.attach_outbox(outbox)
+            >>> place_order("17")  # commits outbox.start_sync(connection, Checkout, "17", order)
+            >>> await system.workflow(Checkout, "17").result()
+        """
+        if not isinstance(outbox, Outbox):
+            refuse("outbox", outbox, "an Outbox")
+        self._outboxes.append(outbox)
+
+    async def _read_outboxes(self) -> None:
+        for outbox in self._outboxes:
+            async with self._reading_outbox:
+                with anyio.CancelScope(shield=True):  # the rows are deleted, so a cancellation would lose them
+                    messages = await self._runtime.env.run_sync(partial(take_rows, outbox))
+                    await self.store.post(messages)
+                    for key in dict.fromkeys((each.kind, each.entity_id) for each in messages):
+                        self._persistence.messages.wake_actor(*key, position=0)
+
+    def serve(self, cls: Callable[P, Entity[Any] | Workflow[Any, Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """See `ClusteredActorSystem.serve`. A fixture that is a plain function may call it, too."""
+        serve, loop = super().serve, self._native_loop
+
+        async def serve_in_loop() -> None:
+            serve(cls, *args, **kwargs)
+
+        if self._runtime.running and isinstance(loop, asyncio.AbstractEventLoop) and not loop.is_running():
+            loop.run_until_complete(serve_in_loop())  # the plugins of pytest stop the loop between fixtures
+        else:
+            serve(cls, *args, **kwargs)
+
+    def workflow(self, cls: type[WorkflowShape[A, R]], id: str, /, *, timeout: float | None = None) -> WorkflowHandle[A, R]:  # noqa: A002 - the usual name
+        """Return the handle of a workflow; see `ClusteredActorSystem.workflow`.
+
+        On an event loop with a real clock, the handle's ``result()`` skips the delays between the attempts of a step. It
+        raises `WaitTimeoutError` after ten seconds without progress, for example if the workflow sleeps or waits for a
+        message. A running step counts as progress.
+        """
+        handle = _TestHandle[A, R](self._entities, cls, id, timeout)
+        handle.skip_backoff = self._skip_backoff
+        handle.is_busy = lambda: self._has_busy_workflows() or bool(self._rate_lines)  # a daily rate takes many skips
+        handle.read_outboxes = self._read_outboxes
+        return handle
+
+    def now(self) -> datetime:
+        """Return the time of the system in UTC. It starts at the real time, and `advance` moves it."""
+        return datetime.fromtimestamp(self._runtime.env.wall_time(), UTC)
+
+    async def advance(self, time: float | timedelta) -> None:
+        """Move the time forward, and fire the stored timers that become due, in order. This includes the timers they set.
+
+        The clock stops at the due time of each timer. Entities handle the timer and all resulting tells before the clock
+        moves on. Idempotency keys expire, too.
+
+        The clock of the event loop does not move. So this does not shorten sleeps and timeouts outside a workflow's
+        ``run``.
+
+        Parameters:
+            time: seconds, or a `timedelta`.
+
+        Raises:
+            SettingsError: the time is negative or infinite.
+            CastyError: an error of `settle`.
+        """
+        left = time.total_seconds() if isinstance(time, timedelta) else time
+        check_seconds("the time to advance", left, finite=True)
+        await self.settle()
+        while (delay := self._next_delay()) is not None and delay <= left + ROUNDING:
+            left -= delay
+            await self._skip(delay + ROUNDING)
+        await self._skip(max(0.0, left))
+
+    async def settle(self) -> None:
+        """Wait until entities have handled all stored tells and due timers, and until workflows wait or have ended.
+
+        This does not wait for the retry of a failed message or step. It does not wait for a step whose `Rate` is used up,
+        either. Call `advance` to skip these delays.
+
+        Raises:
+            UnknownActorError: a message waits for a type that is not served.
+            LivelockError: entities send tells or set due timers without end.
+            WaitTimeoutError: no message was handled for two minutes, or a step has run for so long.
+            SystemClosedError: the system is not running.
+        """
+        self._runtime.check_running()
+        await checkpoint()
+        await self._cluster.schedules.wait_declared()
+        for _ in range(MAX_ROUNDS):
+            await self._wait_for_workflows()
+            await self._read_outboxes()
+            self._settled_at = self._clock.now()
+            due = await self._due_messages()
+            served = [each for each in due if self._cluster.sharding.spawned_region(each.kind) is not None]
+            if served:
+                await self._wait_for_one(served)
+            elif due:
+                raise UnknownActorError(f"a stored message waits for {_recipients(due)}: serve the type in this test")
+            elif not self._has_busy_workflows():
+                return
+        raise LivelockError(
+            f"messages for {_recipients(await self._due_messages())} follow each other without end. If a method computes "
+            "the time of a timer, take the current time from ctx.now(), which moves with advance()"
+        )
+
+    async def restart_entities(self) -> None:
+        """Stop all durable entities and workflows after `settle`. The next call or timer starts them from the store."""
+        await self.settle()
+        cells = self._persistence.running_entities()
+        for cell in cells:
+            cell.stop(self._runtime.settings.grace)
+        for cell in cells:
+            await self.wait_stopped(cell.ref)
+
+    @property
+    def _persistence(self) -> PersistenceService:
+        assert isinstance(self._runtime.persistence, PersistenceService)  # it has a store
+        return self._runtime.persistence
+
+    def _next_delay(self) -> float | None:
+        """Return the seconds until the next stored timer or rate-limited step is due; None if there is none.
+
+        The result is 0 if such a timer or step has become due since the last `settle`.
+        """
+        [(delay,)] = self._database.execute(NEXT_DUE, (self._settled_at,))
+        delays = [line.due - self._rate_time() for line in self._rate_lines] + ([] if delay is None else [delay])
+        return max(0.0, min(delays)) if delays else None
+
+    def _rate_time(self) -> float:
+        """Return the time for the rate limits of steps, including the seconds that `advance` has skipped."""
+        # The clock of the store does not work in the thread of a step.
+        return self._runtime.env.now() + self._skipped if self._has_threads else self._clock.now()
+
+    @property
+    def _rate_lines(self) -> list[RateLine]:
+        return list(self._cluster.workflows.limits.rates.lines.values())
+
+    async def _skip(self, seconds: float) -> None:
+        before = self._clock.now()
+        await self._persistence.skip_time(int(before + seconds) - int(before))
+        self._clock.skip(seconds)
+        self._skipped += seconds
+        for line in self._rate_lines:
+            line.wake()
+        await self.settle()
+
+    async def _skip_backoff(self) -> None:
+        """Advance the time to the next retry of a failed step, or to the next step that waits for its rate limit."""
+        stored = [
+            state for (state,) in self._database.execute(ALARMS, (ALARM,)) if stored_name(state) == wire_name(WorkflowState)
+        ]
+        states: list[WorkflowState] = [self._entities.codec.decode(each) for each in stored]
+        now = self._runtime.env.wall_time()
+        delays = [failure.due - now for state in states for failure in state.failures.values() if failure.due]
+        delays += [line.due - self._rate_time() for line in self._rate_lines if not line.is_busy]
+        if delays:
+            await self.advance(max(0.0, min(delays)) + 0.001)
+
+    async def _due_messages(self) -> list[DueMessage]:
+        """Return the first due stored message of each entity.
+
+        Messages that have to wait for the retry of a failed message are left out.
+        """
+        first: dict[tuple[str, str], DueMessage] = {}
+        after = None
+        while found := await self.store.waiting(after, BATCH):
+            after = found[-1]
+            for message in found:
+                if not message.is_held:
+                    first.setdefault((message.kind, message.entity_id), message)
+        blocked = {(each.kind, each.entity_id) for each in await self.store.messages([*first], 1) if each.is_blocking}
+        for each in await self.store.messages([*blocked], MAX_MESSAGES) if blocked else ():
+            if each.name.endswith(RECURRING) and each.delay <= 0:  # it does not wait
+                key = each.kind, each.entity_id
+                first[key] = DueMessage(*key, 0.0, each.position)
+                blocked.discard(key)
+        return [message for key, message in first.items() if message.kind and key not in blocked]
+
+    def _has_busy_workflows(self) -> bool:
+        cells = self._workflow_cells()
+        if any(cell.mailbox.items or cell.handles_message or cell.extras.is_storing for cell in cells):
+            return True
+        may_start = self._cluster.workflows.limits.has_suspects or any(line.is_busy for line in self._rate_lines)
+        return may_start or self._count_busy_steps() > 0
+
+    def _count_busy_steps(self) -> int:
+        return sum(len(cell.children.open_work()) for cell in self._workflow_cells() if cell.children is not None)
+
+    def _workflow_cells(self) -> list[ActorCell[Any]]:
+        served = self._cluster.workflows.served
+        return [cell for cell in self._persistence.running_entities() if cell.context.entity.shard_type in served]
+
+    async def _wait_for_workflows(self) -> None:
+        with anyio.move_on_after(STALL_TIMEOUT):
+            polls = 0
+            while self._has_busy_workflows():
+                polls += 1
+                await _let_others_run(polls)
+            return
+        raise WaitTimeoutError(
+            f"a step of a workflow has not ended for {STALL_TIMEOUT:g} s: advance() moves the sleeps of run, but not "
+            "those of a step"
+        )
+
+    async def _wait_for_one(self, due: list[DueMessage]) -> None:
+        """Wake the recipients of the messages in ``due``, and wait until one of these messages is handled or has failed."""
+        with anyio.move_on_after(STALL_TIMEOUT):
+            polls = 0
+            while set(due) <= set(await self._due_messages()):
+                polls += 1
+                for message in due:  # each time, because the node may not have got its shards yet
+                    self._persistence.messages.wake_actor(message.kind, message.entity_id, message.position)
+                await _let_others_run(polls)
+            return
+        raise WaitTimeoutError(f"{_recipients(due)} has not handled a stored message for {STALL_TIMEOUT:g} s")
+
+
+class _TestHandle(ProxyHandle[A, R]):
+    """The workflow handle of a `TestSystem`. On a real clock, its ``result`` skips the back-offs between step attempts."""
+
+    __slots__ = ("is_busy", "read_outboxes", "skip_backoff")
+    is_busy: Callable[[], bool]
+    read_outboxes: Callable[[], Awaitable[None]]
+    skip_backoff: Callable[[], Awaitable[None]]
+
+    async def result(self) -> R:
+        if running_task() is None and is_on_real_time():  # in a step, `advance` would wait for its own caller
+            seen, since = None, anyio.current_time()
+            while (info := await self.info()).status in UNDER_WAY:
+                if info != seen or self.is_busy():
+                    seen, since = info, anyio.current_time()
+                elif anyio.current_time() - since > RESULT_TIMEOUT:
+                    raise WaitTimeoutError(
+                        f"the workflow {self._name} still waits for {', '.join(info.waits_for)}: before result(), "
+                        "send its message, or move the time with advance()"
+                    )
+                await self.skip_backoff()
+                await anyio.sleep(RESULT_INTERVAL)
+        return await super().result()
+
+    async def _read(self, *, waits: bool) -> tuple[WorkflowInfo, WorkflowReply]:
+        await self.read_outboxes()
+        return await super()._read(waits=waits)
+
+
+async def run_checks(checks: Iterable[EndCheck]) -> None:
+    """Call the functions of ``check_at_end``. Raises their failure, or an `AssertionError` if one returns False."""
+    __tracebackhide__ = True
+    for check in checks:
+        result = check()
+        if (await result if inspect.isawaitable(result) else result) is False:
+            raise AssertionError(f"the check {getattr(check, '__name__', check)} has returned False")
+
+
+async def _let_others_run(polls: int) -> None:
+    for _ in range(TURNS):
+        await checkpoint()
+    if polls > QUICK_POLLS:
+        await anyio.sleep(min(0.001 * (polls - QUICK_POLLS), 0.1))
+
+
+def _recipients(messages: list[DueMessage]) -> str:
+    return ", ".join(f"{each.kind}/{each.entity_id}" for each in messages[:5])
+
+
+class OfflineEnv(Env):
+    """The environment of a `TestSystem`: it has no network, and its wall clock follows the store's clock.
+
+    It uses threads only if the event loop runs on real time.
+    """
+
+    check_serialization: bool = True
+
+    def __init__(self, clock: MemoryClock) -> None:
+        self._clock = clock
+        self._real = RealEnv()
+
+    @property
+    def rng(self) -> random.Random:
+        return self._real.rng
+
+    def now(self) -> float:
+        return self._real.now()
+
+    def wall_time(self) -> float:
+        now = self._clock.now()
+        return now + _wall_times_at_zero.setdefault(self._clock, self._real.wall_time() - now)
+
+    def token(self, size: int) -> bytes:
+        return self._real.token(size)
+
+    async def connect(self, host: str, port: int) -> ByteStream:
+        await checkpoint()
+        raise OSError("a TestSystem has no network: test several nodes with simulate")
+
+    async def listen(self, host: str, port: int) -> Listener[ByteStream]:
+        await checkpoint()
+        return _SilentListener()
+
+    async def run_sync(self, function: Callable[[], T]) -> T:
+        if is_on_real_time():
+            return await self._real.run_sync(function)
+        await checkpoint()  # virtual time would not wait for a thread
+        return function()
+
+
+class _SilentListener(Listener[ByteStream]):
+    """A listener to which nobody can connect."""
+
+    @property
+    def extra_attributes(self) -> Mapping[Any, Callable[[], Any]]:
+        return {SocketAttribute.local_port: lambda: PORT, SocketAttribute.local_address: lambda: (LOOPBACK, PORT)}
+
+    async def serve(self, handler: Callable[[ByteStream], Any], task_group: TaskGroup | None = None) -> None:
+        await anyio.sleep_forever()
+
+    async def aclose(self) -> None:
+        await checkpoint()

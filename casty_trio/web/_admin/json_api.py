@@ -1,0 +1,74 @@
+"""The JSON API: one route for each method of `Inspector`.
+
+Arguments are query parameters with the names of the method's parameters. An id may contain any character, and proxies
+change slashes and dots in a path.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from inspect import signature
+from typing import Any, Final, get_type_hints
+
+import msgspec
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import BaseRoute, Route
+
+from casty_trio._node.monitoring.inspector import Inspector
+from casty_trio.web._admin.context import Admin
+from casty_trio.web._json_values import to_json
+
+QUERIES: Final = (
+    "cluster",
+    "history",
+    "top",
+    "entity",
+    "tree",
+    "dead_letters",
+    "retrying",
+    "set_aside",
+    "store",
+    "workflows",
+    "queues",
+    "schedules",
+)
+ACTIONS: Final = (
+    *("retry", "discard", "resume", "resume_all", "cancel", "drain", "down"),
+    *("pause_queue", "resume_queue", "set_queue_limits", "reset_queue_limits"),
+    *("pause_schedule", "resume_schedule", "trigger_schedule", "delete_schedule"),
+)
+
+
+def api_routes(admin: Admin) -> list[BaseRoute]:
+    return [
+        Route(f"/api/{name.replace('_', '-')}", _endpoint(admin, name), methods=["POST" if name in ACTIONS else "GET"])
+        for name in (*QUERIES, *ACTIONS)
+    ]
+
+
+def _endpoint(admin: Admin, name: str) -> Callable[[Request], Awaitable[Response]]:
+    arguments_class = _arguments_class(getattr(Inspector, name))
+
+    async def endpoint(request: Request) -> Response:
+        try:
+            arguments = msgspec.convert(dict(request.query_params), arguments_class, strict=False)
+        except msgspec.ValidationError as error:
+            names = ", ".join(arguments_class.__struct_fields__) or "none"
+            raise HTTPException(400, f"{error}; the query parameters of this route are: {names}") from error
+        result = await getattr(admin.system(request).inspector, name)(**msgspec.structs.asdict(arguments))
+        return Response(status_code=204) if result is None else Response(to_json(result), media_type="application/json")
+
+    return endpoint
+
+
+def _arguments_class(method: Callable[..., object]) -> type[msgspec.Struct]:
+    """A struct with a field for each parameter of a method."""
+    hints = get_type_hints(method)
+    fields: list[Any] = [
+        (name, hints[name], msgspec.NODEFAULT if each.default is each.empty else each.default)
+        for name, each in signature(method).parameters.items()
+        if name != "self"
+    ]
+    return msgspec.defstruct("Arguments", fields, kw_only=True, forbid_unknown_fields=True)

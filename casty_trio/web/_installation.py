@@ -1,0 +1,64 @@
+"""Prepares an app of Starlette or FastAPI for entities."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from starlette.applications import Starlette
+from starlette.requests import HTTPConnection
+from starlette.responses import Response
+
+from casty_trio._base.failures import describe_error
+from casty_trio._base.logs import Log, library_logger
+from casty_trio._base.validation import check_given, refuse
+from casty_trio.errors import ApplicationError, UsageError
+from casty_trio.web._error_responses import STATUSES, error_response, status_of
+from casty_trio.web._lifespan import StopAfterFailedLifespan
+
+log: Log = library_logger("web")
+
+
+def install(app: Starlette, *, statuses: Mapping[type[ApplicationError], int] | None = None) -> None:
+    """Let an app turn the errors of calls into responses, and stop its server if its lifespan fails after the start.
+
+    [HTTP responses](entities.md#http-responses) lists them. The app's own handler for a class of errors takes precedence.
+
+    Parameters:
+        app: an app of Starlette or FastAPI that has not started.
+        statuses: the status for classes of `ApplicationError` and their subclasses, from 400 to 499. The default is 409.
+
+    Raises:
+        SettingsError: an argument is not allowed.
+        UsageError: the app has started.
+
+    Examples:
+        ```python
+        app = FastAPI(lifespan=lifespan)
+        web.install(app, statuses={UnknownProduct: 404})
+        ```
+    """
+    check_given("app", app, Starlette)
+    if app.middleware_stack is not None:
+        raise UsageError("the app has started: call web.install(app) where you create the app, not in its lifespan")
+    table = STATUSES | _checked(statuses or {})
+
+    async def respond(request: HTTPConnection, error: Exception) -> Response:
+        if request.scope["type"] != "http":  # a WebSocket has no response
+            raise error
+        status = status_of(error, table)
+        if status >= 500:
+            log.warning("status %d for %s: %s", status, request.scope["path"], describe_error(error))
+        return error_response(error, status)
+
+    for kind in STATUSES:
+        app.exception_handlers.setdefault(kind, respond)
+    app.add_middleware(StopAfterFailedLifespan)
+
+
+def _checked(statuses: Mapping[type[ApplicationError], int]) -> dict[type[Exception], int]:
+    for kind, status in statuses.items():
+        if not (isinstance(kind, type) and issubclass(kind, ApplicationError)):
+            refuse("a key of statuses", kind, "a subclass of ApplicationError")
+        if not isinstance(status, int) or not 400 <= status <= 499:
+            refuse(f"the status of {kind.__name__}", status, "a number from 400 to 499")
+    return dict(statuses.items())
