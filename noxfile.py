@@ -82,7 +82,10 @@ def pytest(session: nox.Session, *arguments: str, extra_workers: int = 1) -> Non
 
 @nox.session
 def tests(session: nox.Session) -> None:
-    """Run the quick tests with the Python that runs nox. `nox -s tests -- tests/queues` runs all tests of a folder."""
+    """Run the quick tests with the Python that runs nox.
+
+    `nox -s tests -- tests/workflows/queues` runs all tests of a folder.
+    """
     install(session, "test")
     pytest(session, *(session.posargs or ["-m", f"{USUAL} and not {EXTENDED}"]), extra_workers=0)
 
@@ -105,7 +108,14 @@ def matrix(session: nox.Session) -> None:
 def servers(session: nox.Session) -> None:
     """Run the tests that need etcd, Kubernetes, Azurite, PgBouncer, Prometheus, Chromium or real web servers."""
     install(session, "test")
-    paths = ["tests/cli", "tests/client", "tests/dashboard", "tests/deploy", "tests/discovery", "tests/durable"]
+    paths = [
+        "tests/cli",
+        "tests/client",
+        "tests/web/dashboard",
+        "tests/deploy",
+        "tests/wire/discovery",
+        "tests/durable/engine",
+    ]
     paths += ["tests/examples", "tests/sql", "tests/stores", "tests/web"]
     paths += ["tests/test_leases.py", "tests/test_kubernetes_leases.py"]
     one_api_server = ["--dist", "loadgroup"]  # one process runs all tests that need Kubernetes, and one those of Prometheus
@@ -285,8 +295,10 @@ def convergence(session: nox.Session) -> None:
     """
     install(session, "test")
     results = Path(session.create_tmp()) / "convergence.jsonl"
-    session.run("python", "-m", "tests.cluster.detector_figures", "--update-docs")
-    session.run("python", "-m", "tests.cluster.convergence", "--results", str(results), "--update-docs", *session.posargs)
+    session.run("python", "-m", "tests.cluster.membership.detector_figures", "--update-docs")
+    session.run(
+        "python", "-m", "tests.cluster.membership.convergence", "--results", str(results), "--update-docs", *session.posargs
+    )
 
 
 @nox.session(default=False)
@@ -297,7 +309,9 @@ def chaos(session: nox.Session) -> None:
     """
     install(session, "test")
     results = Path(session.create_tmp()) / "chaos.jsonl"
-    session.run("python", "-m", "tests.cluster.chaos", "--results", str(results), "--update-docs", *session.posargs)
+    session.run(
+        "python", "-m", "tests.cluster.membership.chaos", "--results", str(results), "--update-docs", *session.posargs
+    )
 
 
 @nox.session(default=False)
@@ -309,7 +323,7 @@ def entities(session: nox.Session) -> None:
     install(session, "test")
     results = Path(session.create_tmp()) / "entities.jsonl"
     arguments = session.posargs or ["--rounds", "3"]
-    session.run("python", "-m", "tests.sharding.processes", "--results", str(results), "--update-docs", *arguments)
+    session.run("python", "-m", "tests.cluster.sharding.processes", "--results", str(results), "--update-docs", *arguments)
 
 
 @nox.session(default=False)
@@ -319,7 +333,7 @@ def durable(session: nox.Session) -> None:
     It takes ten minutes. `-- --store sqlite --minutes 3` uses another store and takes three.
     """
     install(session, "test")
-    session.run("python", "-m", "tests.durable.processes", *(session.posargs or ["--store", "postgres"]))
+    session.run("python", "-m", "tests.durable.engine.processes", *(session.posargs or ["--store", "postgres"]))
 
 
 @nox.session(default=False)
@@ -334,7 +348,7 @@ def hostile(session: nox.Session) -> None:
     """Attack a node over real sockets. Other clients must get replies within 100 ms, so the machine must be idle."""
     install(session, "test")
     session.env["CASTY_MAX_ASK_SECONDS"] = "0.1"
-    session.run("pytest", "-rP", "tests/remote/test_attacks.py", *session.posargs)
+    session.run("pytest", "-rP", "tests/cluster/remote/test_attacks.py", *session.posargs)
 
 
 @nox.session(python=newest(), default=False)

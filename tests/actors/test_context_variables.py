@@ -23,7 +23,7 @@ from casty_trio import (
     OneForOneStrategy,
 )
 from casty_trio.testing import Simulation, wait_all_tasks_blocked
-from tests.cluster.simulated_clusters import cluster, run
+from tests.cluster.membership.simulated_clusters import cluster, run
 
 pytestmark = pytest.mark.anyio
 

@@ -25,7 +25,7 @@ from casty_trio._cli.commands import main
 from casty_trio._cli.node.event_loops import LOOPS
 from casty_trio._cli.node.process import keep_ready_file
 from casty_trio.testing import Simulation, simulate
-from tests.cluster.simulated_clusters import cluster
+from tests.cluster.membership.simulated_clusters import cluster
 
 ROOT = Path(__file__).parents[2]
 SECRET = "a secret of at least forty-three characters, as is"

@@ -15,7 +15,7 @@ import pytest
 from casty_trio._cli.commands import main
 from casty_trio._cli.node.event_loops import LOOPS
 from casty_trio._cli.option_parser import OptionParser
-from tests.discovery.azurite import azure_tables, connection_string_of, free_port
+from tests.wire.discovery.azurite import azure_tables, connection_string_of, free_port
 
 ROOT = Path(__file__).parents[2]
 SIZE = 5

@@ -17,7 +17,7 @@ from casty_trio._node.monitoring import store_view
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.settings import AccessSettings
 from casty_trio.stores import SqliteStore, StoredMessage
-from tests.monitoring.jobs import Binder, Nightly, Scan
+from tests.node.monitoring.jobs import Binder, Nightly, Scan
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 
@@ -140,5 +140,5 @@ async def test_check_replays_a_resumed_workflow_in_its_queue_and_skips_one_that_
         await broken.resume()
         await system.workflow(Scan, "new").start("broken", key="acme")
         await wait_for_counts(system, queued=2, running=0)
-    code, text = await run("workflows", "check", "tests.monitoring.jobs:Scan", "--json")
+    code, text = await run("workflows", "check", "tests.node.monitoring.jobs:Scan", "--json")
     assert (code, json.loads(text)["checked"], json.loads(text)["workflows"][0]["id"]) == (1, {"Scan": 1}, "resumed")

@@ -35,7 +35,7 @@ from casty_trio._stores.records import StateClaim, StateCommit, StateSummary, St
 from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio.stores import FailedMessage, StateStore
 from tests.cli import program
-from tests.durable.tills import Sales, sell, till
+from tests.durable.engine.tills import Sales, sell, till
 from tests.store_reports import store_report
 from tests.stores.postgres import new_database
 

@@ -21,7 +21,7 @@ from casty_trio._stores.state_store import MAX_ATTEMPTS
 from casty_trio._stores.store_urls import parse_store
 from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio.stores import FailedMessage, StateStore
-from tests.durable.notes import Do, ask, with_events
+from tests.durable.engine.notes import Do, ask, with_events
 from tests.stores.postgres import new_database
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]

@@ -1,4 +1,6 @@
-"""Node in a process of its own, with a greeter service for clients. `tests.cluster.chaos.child` describes how it is
+"""Node in a process of its own, with a greeter service for clients.
+
+`tests.cluster.membership.chaos.child` describes how it is
 controlled."""
 
 from __future__ import annotations
@@ -6,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, ServiceKey
-from tests.cluster.chaos.child import Child
+from tests.cluster.membership.chaos.child import Child
 
 
 @dataclass(frozen=True)

@@ -54,8 +54,8 @@ from tests.client.local_actors import (
     reader,
     to,
 )
+from tests.cluster.remote.nodes import watcher
 from tests.internals import node_of, runtime_of
-from tests.remote.nodes import watcher
 from tests.sim.shop import NAME, PORT, Ctx, make_client, make_node, running_tasks, small_link
 
 

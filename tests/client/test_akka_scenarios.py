@@ -63,7 +63,7 @@ from casty_trio.events import (
 )
 from casty_trio.settings import ClientSettings, LinkSettings
 from casty_trio.testing import Conditions, Simulation
-from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
+from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.internals import node_of, runtime_of
 
 FOUR = ("n1", "n2", "n3", "n4")

@@ -32,8 +32,8 @@ from casty_trio.errors import RequestRefusedError, ShardCountError
 from casty_trio.events import DeadLetter, Lagged
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.actors.supervised_actors import collect_events
+from tests.cluster.remote.nodes import until
 from tests.internals import message_counts, node_of, runtime_of
-from tests.remote.nodes import until
 from tests.sim.shop import (
     SHARDS,
     Carts,

@@ -20,8 +20,8 @@ from casty_trio.errors import ConnectError
 from casty_trio.settings import ClientSettings
 from casty_trio.stores import StateStore
 from casty_trio.testing import Simulation, simulate
-from tests.durable.accounts import account_entity, deposit
-from tests.remote.nodes import until
+from tests.cluster.remote.nodes import until
+from tests.durable.engine.accounts import account_entity, deposit
 from tests.stores.postgres import new_database
 
 Store = StateStore | str | Path

@@ -8,7 +8,7 @@ import trio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, ShardEnvelope
 from casty_trio.testing import Conditions, Simulation, simulate
-from tests.cluster.simulated_clusters import PORT, cluster
+from tests.cluster.membership.simulated_clusters import PORT, cluster
 from tests.sim.shop import Fill, Msg, Put
 
 IDS = [f"user-{number}" for number in range(12)]

@@ -9,8 +9,8 @@ from casty_trio import ClusterClient, Settings
 from casty_trio.events import Connected, ContactPointRemoved, Disconnected
 from casty_trio.settings import ClientSettings, LinkSettings
 from tests.client.node_process import KEY, PATH, Count, Hi
-from tests.cluster.chaos.child import HOST, NAME
-from tests.cluster.chaos.processes import Processes, processes
+from tests.cluster.membership.chaos.child import HOST, NAME
+from tests.cluster.membership.chaos.processes import Processes, processes
 
 MODULE = "tests.client.node_process"
 AGREED = 30.0

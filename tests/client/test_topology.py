@@ -11,7 +11,7 @@ from casty_trio._client.parts import topology_of
 from casty_trio._wire.transport import messages
 from casty_trio.errors import ProtocolError
 from casty_trio.testing import Simulation, simulate
-from tests.cluster.simulated_clusters import NAME, PORT, cluster
+from tests.cluster.membership.simulated_clusters import NAME, PORT, cluster
 
 
 def test_client_follows_changes_of_the_members() -> None:

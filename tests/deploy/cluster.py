@@ -20,7 +20,7 @@ from anyio.from_thread import start_blocking_portal
 
 from casty_trio import ClusterClient
 from casty_trio.errors import AskError
-from tests.cluster.chaos.processes import reserve_ports
+from tests.cluster.membership.chaos.processes import reserve_ports
 from tests.deploy.program import Mail, Till
 from tests.deploy.prometheus import prometheus_server
 from tests.stores.postgres import postgres_server

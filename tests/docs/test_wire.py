@@ -4,7 +4,7 @@ from pathlib import Path
 
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.session import REFUSALS
-from tests.transport.sessions import state_table
+from tests.wire.transport.sessions import state_table
 
 DOCS = Path(__file__).parents[2] / "docs"
 

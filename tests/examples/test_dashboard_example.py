@@ -12,7 +12,7 @@ from random import Random
 import httpx
 import pytest
 
-from tests.cluster.chaos.processes import reserve_ports
+from tests.cluster.membership.chaos.processes import reserve_ports
 
 PROGRAM = Path(__file__).parents[2] / "examples" / "dashboard" / "run.py"
 

@@ -15,7 +15,7 @@ from trio.testing import MockClock
 from casty_trio import ActorSystem, Behaviors, MemoryStore
 from casty_trio.testing import Simulation
 from examples.guides import online_users, totals
-from tests.cluster.simulated_clusters import cluster, run
+from tests.cluster.membership.simulated_clusters import cluster, run
 from tests.run_program import run_program
 
 EXAMPLES = Path(__file__).parents[2] / "examples"

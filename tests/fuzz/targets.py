@@ -28,8 +28,8 @@ from casty_trio._wire.transport.frames import Frame, FrameKind, FrameReader
 from casty_trio._wire.transport.session import HANDSHAKING, REFUSALS, Identity, Session, SessionState
 from casty_trio.errors import DecodeError, HandshakeError, ProtocolError
 from casty_trio.settings import ClusterSettings, DetectorSettings, LinkSettings
-from tests.serialization.generated_messages import CODEC, MESSAGES, FakeRef
-from tests.transport.sessions import client_identity
+from tests.wire.serialization.generated_messages import CODEC, MESSAGES, FakeRef
+from tests.wire.transport.sessions import client_identity
 
 CORPUS: Final = Path(__file__).with_name("corpus")
 

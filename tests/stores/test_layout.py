@@ -26,7 +26,7 @@ from casty_trio.errors import SettingsError, StoreLayoutError, StoreUnavailableE
 from casty_trio.settings import ActorSettings
 from casty_trio.stores import StateClaim, StateCommit, StateStore
 from casty_trio.testing import check_state_store
-from tests.durable.accounts import account, deposit
+from tests.durable.engine.accounts import account, deposit
 from tests.stores.postgres import new_database, query
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]

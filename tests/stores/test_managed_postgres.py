@@ -22,7 +22,7 @@ from casty_trio._stores.postgres import store as postgres_store
 from casty_trio.errors import SettingsError, StoreLoginError
 from casty_trio.leases import PostgresLease
 from casty_trio.sql import Outbox, first_time_sync
-from tests.remote.nodes import until
+from tests.cluster.remote.nodes import until
 from tests.stores.postgres import new_database, pgbouncer, query, shared_server
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]

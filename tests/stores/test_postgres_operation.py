@@ -23,8 +23,8 @@ from casty_trio._stores.postgres.statements import MAX_PREPARED
 from casty_trio.leases import PostgresLease
 from casty_trio.stores import StateClaim, StateCommit, StoredMessage, StoredReply, StoredState
 from casty_trio.testing import check_state_store
+from tests.cluster.remote.nodes import until
 from tests.event_loops import long_on_asyncio
-from tests.remote.nodes import until
 from tests.stores.postgres import crash, new_database, pgbouncer, query, shared_server, with_standby
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, long_on_asyncio]

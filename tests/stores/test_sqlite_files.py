@@ -13,7 +13,7 @@ import pytest
 
 from casty_trio import ActorSystem, SqliteStore
 from casty_trio.stores import StateClaim, StateCommit
-from tests.durable.accounts import Balance, account, deposit
+from tests.durable.engine.accounts import Balance, account, deposit
 from tests.long_cases import long_after
 
 pytestmark = pytest.mark.anyio

@@ -3,7 +3,7 @@
 from typing import assert_type
 
 from casty_trio import ClusterClient, ClusteredActorSystem
-from tests.entities.statements import Entry, Line, Note, Statement
+from tests.durable.entities.statements import Entry, Line, Note, Statement
 
 
 async def on_a_node(system: ClusteredActorSystem, ann: Statement) -> None:

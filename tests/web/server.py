@@ -16,7 +16,7 @@ from typing import TypeVar
 
 import httpx
 
-from tests.cluster.chaos.processes import reserve_ports
+from tests.cluster.membership.chaos.processes import reserve_ports
 
 T = TypeVar("T")
 

@@ -18,7 +18,7 @@ from casty_trio.errors import (
     WorkflowPausedError,
 )
 from casty_trio.testing import Simulation
-from tests.cluster.simulated_clusters import NAME, PORT, cluster, run
+from tests.cluster.membership.simulated_clusters import NAME, PORT, cluster, run
 from tests.workflows.jobs import (
     Job,
     Plan,

@@ -12,7 +12,7 @@ import pytest
 from casty_trio import ClusteredActorSystem, MemoryStore, Rate
 from casty_trio.settings import WorkflowSettings
 from casty_trio.testing import Conditions, Simulation
-from tests.cluster.simulated_clusters import Cluster, cluster, run
+from tests.cluster.membership.simulated_clusters import Cluster, cluster, run
 from tests.long_cases import long_after
 from tests.workflows.limited import DAY, Calls, Service, busiest_window
 

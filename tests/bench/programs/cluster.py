@@ -14,7 +14,7 @@ from typing import Any
 import trio
 
 from tests.bench.programs.measuring import IDLE_NODES, IDLE_SECONDS, TURNS, Result, check, print_result
-from tests.cluster.chaos.processes import Processes, processes
+from tests.cluster.membership.chaos.processes import Processes, processes
 
 SEEDS = 3
 SETTLING = 12.0

@@ -18,7 +18,7 @@ import trio
 
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.bench.programs.measuring import Result, print_result
-from tests.cluster.simulated_clusters import cluster
+from tests.cluster.membership.simulated_clusters import cluster
 
 SIZES = (5, 10, 20, 50)
 DELAY = (0.0002, 0.002)

@@ -1,0 +1,281 @@
+"""Queues, schedules and the outbox in the inspector, the metrics, the problems, the dashboard and the JSON API."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+
+import anyio
+import pytest
+from prometheus_client import CollectorRegistry
+
+from casty_trio import Every, MemoryStore
+from casty_trio._cli.cluster.entity_details import entity_lines
+from casty_trio._cli.cluster.top import Overview, overview_lines
+from casty_trio._node.monitoring.metrics.reports import QueueReport
+from casty_trio._node.monitoring.problem_detection import STANDSTILL_AFTER, Problem, find_problems
+from casty_trio._stores.state_index import StatePage, StateQuery
+from casty_trio._workflows.queues.records import QUEUE_TYPE
+from casty_trio.errors import RequestRefusedError, SettingsError
+from casty_trio.testing import TestSystem
+from tests.node.monitoring.jobs import Nightly, Scan
+from tests.web.dashboard.program import HOSTILE_IDS
+from tests.web.dashboard.test_pages import addresses, browser, words
+
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]
+
+SAMPLED = 6
+"""Seconds after which the report of a node has the current numbers of the queues."""
+
+
+class TroubledStore(MemoryStore):
+    has_backlog = False
+    fails = False
+
+    async def move_outbox(self, limit: int) -> bool:
+        if self.has_backlog:
+            await anyio.sleep(1)
+        return self.has_backlog
+
+    async def find(self, query: StateQuery) -> StatePage | None:
+        if self.fails:
+            raise ConnectionError("no database")
+        return await super().find(query)
+
+
+@asynccontextmanager
+async def office(*pages: str, store: MemoryStore | None = None) -> AsyncGenerator[TestSystem]:
+    """Starts a scan for each page. Their ids are 0, 1 and so on."""
+    async with TestSystem(store=store) as system:
+        system.serve(Scan)
+        system.serve(Nightly)
+        for number, page in enumerate(pages):
+            await system.workflow(Scan, str(number)).start(page, key="acme", priority=number)
+        await anyio.sleep(SAMPLED)
+        yield system
+
+
+def metric(system: TestSystem, name: str, **labels: str) -> float | None:
+    registry = CollectorRegistry()
+    registry.register(system.metrics_collector())
+    return registry.get_sample_value(f"casty_{name}", {"node": system.node_id, **labels})
+
+
+async def problems(system: TestSystem, kind: str = "queue") -> list[Problem]:
+    found = find_problems(await system.inspector.cluster(), await system.inspector.top())
+    return [each for each in found if each.kind == kind]
+
+
+async def scans(system: TestSystem) -> QueueReport:
+    [queue] = (await system.inspector.queues()).queues
+    return queue
+
+
+# --- Queues ---------------------------------------------------------------------------------------------------------------
+
+
+async def test_queue_is_listed_before_its_first_use_and_looking_starts_no_entity() -> None:
+    """M3."""
+    async with office() as system:
+        assert await scans(system) == QueueReport(name="scans", limit=2, limit_per_key=5)
+        assert system.report().type(QUEUE_TYPE).running == 0
+
+
+async def test_metrics_of_a_queue_come_from_the_store_and_need_no_entity() -> None:
+    async with office(*"abcde", store=(store := MemoryStore())):
+        pass
+    async with TestSystem(store=store) as system:
+        system.serve(Nightly)
+        await anyio.sleep(SAMPLED)
+        names = "queued_workflows", "running_workflows", "paused_workflows", "paused", "limit", "limit_per_key"
+        assert [metric(system, f"queue_{name}", queue="scans") for name in names] == [3, 2, 0, 0, 2, 5]
+
+
+async def test_queue_without_a_limit_has_no_such_metric() -> None:
+    async with office() as system:
+        await system.inspector.set_queue_limits("scans", limit=None)
+        await anyio.sleep(SAMPLED)
+        assert [metric(system, name, queue="scans") for name in ("queue_limit", "queue_limit_per_key")] == [None, 5]
+
+
+async def test_admission_ends_the_standstill_but_not_the_wait_of_the_oldest() -> None:
+    async with office(*"abcd") as system:
+        await anyio.sleep(20)
+        await system.workflow(Scan, "0").send("done")
+        await anyio.sleep(3)
+        queue = await scans(system)
+        assert (queue.standstill, queue.oldest_queued) == pytest.approx((3, SAMPLED + 23), abs=1)
+
+
+async def test_full_queue_is_a_warning_only_after_a_long_standstill() -> None:
+    async with office(*"abc") as system:
+        assert await problems(system) == []
+        await system.advance(STANDSTILL_AFTER)
+        await anyio.sleep(SAMPLED)
+        [problem] = await problems(system)
+        assert (problem.subject, problem.is_severe) == ("scans", False)
+        assert problem.text.endswith("admitted none for 15 min. Look at its 2 running workflows, or raise its limits")
+
+
+async def test_queue_that_paused_workflows_block_is_a_severe_problem_with_the_remedy() -> None:
+    async with office("broken", "broken") as system, browser(system) as http:
+        await system.workflow(Scan, "2").start("a", key="acme")
+        await anyio.sleep(SAMPLED)
+        [problem] = await problems(system)
+        assert problem.is_severe
+        assert "it has 2 paused workflows and a limit of 2. Remove the cause and resume" in words(await http.get(""))
+        assert "workflows?type=Scan&status=paused" in addresses(await http.get("queues"))
+
+
+async def test_paused_queue_is_a_problem_only_while_workflows_wait() -> None:
+    async with office() as system:
+        await system.inspector.pause_queue("scans")
+        await anyio.sleep(SAMPLED)
+        assert await problems(system) == []
+        await system.workflow(Scan, "0").start("a", key="acme")
+        await anyio.sleep(SAMPLED)
+        assert [each.text for each in await problems(system)] == [
+            "is paused, and has 1 queued workflow. Resume it to start them"
+        ]
+
+
+async def test_store_that_fails_is_named_and_the_metrics_keep_their_values() -> None:
+    async with office(*"abc", store=(store := TroubledStore())) as system, browser(system) as http:
+        store.fails = True
+        await anyio.sleep(SAMPLED)
+        assert metric(system, "queue_queued_workflows", queue="scans") == 1
+        for page in ("queues", "schedules"):
+            assert "The store cannot be readConnectionError: no database" in words(await http.get(page))
+
+
+async def test_buttons_pause_a_queue_and_change_its_limits(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    async with office(*"abcde") as system, browser(system, actions=True) as http:
+        assert "Paused" in words(await http.post("pause-queue?name=scans"))
+        await http.post("set-queue-limits?name=scans", data={"limit": "4", "limit_per_key": ""})
+        queue = await scans(system)
+        assert (queue.limit, queue.limit_per_key, queue.running) == (4, None, 2)
+        assert "4 of 4" in words(await http.post("resume-queue?name=scans"))
+        assert "4 of 2" in words(await http.post("reset-queue-limits?name=scans"))
+    assert "the program gives the queue scans limit=4 and limit_per_key=None" in caplog.text
+
+
+async def test_json_api_tells_a_limit_that_is_left_out_from_none() -> None:
+    async with office() as system, browser(system, actions=True) as http:
+        assert (await http.post("api/set-queue-limits?name=scans&limit_per_key=null")).status_code == 204
+        [queue] = (await http.get("api/queues")).json()["queues"]
+        assert (queue["limit"], queue["limit_per_key"]) == (2, None)
+        wrong = "name=scans", "name=scans&limit=0", "name=scans&limit=x", "name=other&limit=1"
+        assert [(await http.post(f"api/set-queue-limits?{each}")).status_code for each in wrong] == [400, 400, 400, 409]
+
+
+async def test_action_on_a_cluster_without_workflows_is_refused() -> None:
+    async with TestSystem() as system:
+        for action in (system.inspector.pause_queue, system.inspector.pause_schedule):
+            with pytest.raises(RequestRefusedError, match="no node serves a workflow"):
+                await action("scans")
+
+
+async def test_queued_workflow_is_listed_and_shown_with_its_input_and_its_place() -> None:
+    async with office(*"abc") as system, browser(system, actions=True) as http:
+        assert "2 Queued a place in the queue scans" in words(await http.get("workflows?type=Scan&status=queued"))
+        page = words(await http.get("entity?type=Scan&id=2"))
+        for expected in ("Cancel workflow", "Queuescans Keyacme Priority2", "waits for a place in the queue scans", '"c"'):
+            assert expected in page
+        assert "queue     scans, key acme, priority 2" in entity_lines(await system.inspector.entity("Scan", "2"))
+        assert "Cancelled" in words(await http.post("cancel?type=Scan&id=2"))
+
+
+async def test_page_of_workflows_may_end_with_a_long_id() -> None:
+    async with office() as system:
+        for letter in "ab":
+            await system.workflow(Scan, letter * 900).start("a", key="acme")
+        after = (await system.inspector.workflows("Scan", limit=1)).after
+        assert [each.id for each in (await system.inspector.workflows("Scan", after=after or "")).workflows] == ["b" * 900]
+
+
+async def test_delayed_workflow_shows_the_end_of_its_delay() -> None:
+    async with office() as system, browser(system) as http:
+        await system.workflow(Scan, "late").start("a", key="acme", delay=7200)
+        assert "delay Waitingfires in 2 h" in words(await http.get("entity?type=Scan&id=late"))
+
+
+async def test_lists_of_types_leave_out_those_of_the_library() -> None:
+    async with office(*"abc") as system, browser(system) as http:
+        inspector = system.inspector
+        screen = overview_lines(Overview(await inspector.cluster(), await inspector.top(), await inspector.history()))
+        assert ["scans", "1"] in [line.split()[:2] for line in screen]
+        for text in ("".join(screen), words(await http.get("")), words(await http.get("entity?type=X&id=1"), 400)):
+            assert ("Scan" in text, "casty_trio." in text) == (True, False)
+
+
+# --- Schedules ------------------------------------------------------------------------------------------------------------
+
+
+async def test_schedules_are_listed_in_pages_and_by_prefix() -> None:
+    async with office() as system, browser(system) as http:
+        for number in range(52):
+            await system.schedules.set(f"user/{number:02}", Nightly, Every(hours=3))
+        first = await http.get("schedules?prefix=user/")
+        assert ("user/49" in first.text, "user/50" in first.text, "Europe/Berlin" in first.text) == (True, False, False)
+        [following] = [each for each in addresses(first) if "after=" in each]
+        assert words(await http.get(following)).count("every 3 h \N{EN DASH} in 3 h") == 2
+
+
+async def test_buttons_trigger_pause_resume_and_delete_a_schedule() -> None:
+    async with office() as system, browser(system, actions=True) as http:
+        await system.schedules.set("a/b", Nightly, Every(hours=1))
+        page = await http.post("trigger-schedule?name=a/b&prefix=a")
+        [last_run] = [each for each in addresses(page) if each.startswith("entity?")]
+        await anyio.sleep(1)
+        assert "Running" in words(await http.get(last_run))
+        assert "Paused" in words(await http.post("pause-schedule?name=a/b&prefix=a"))
+        assert "Paused" not in words(await http.post("resume-schedule?name=a/b&prefix=a"))
+        assert "No schedule has such a name" in words(await http.post("delete-schedule?name=a/b&prefix=a"))
+
+
+async def test_hostile_names_of_schedules_are_shown_and_their_buttons_work() -> None:
+    async with office() as system, browser(system, actions=True) as http:
+        for name in HOSTILE_IDS:
+            await system.schedules.set(name[:900], Nightly, Every(hours=1))
+        page = await http.get("schedules")
+        assert "<script>alert" not in page.text
+        for action in addresses(page, "action"):
+            if action.startswith("delete-schedule"):
+                await http.post(action)
+        assert [each.name for each in (await system.inspector.schedules()).schedules] == ["Nightly"]
+
+
+async def test_declared_or_unknown_schedule_is_not_deleted() -> None:
+    async with office() as system:
+        with pytest.raises(RequestRefusedError, match="declares"):
+            await system.inspector.delete_schedule("Nightly")
+        with pytest.raises(RequestRefusedError, match="no schedule 'other'"):
+            await system.inspector.delete_schedule("other")
+        with pytest.raises(SettingsError):
+            await system.inspector.delete_schedule("")
+
+
+async def test_skipped_runs_are_counted_from_zero() -> None:
+    async with office() as system:
+        assert metric(system, "skipped_runs_total", type="Nightly", reason="overlap") == 0
+        await system.schedules.set("often", Nightly, Every(seconds=10))
+        await anyio.sleep(35)
+        assert metric(system, "skipped_runs_total", type="Nightly", reason="overlap") == 2
+        [row] = (await system.inspector.schedules(prefix="often")).schedules
+        assert (row.started, row.skipped) == (1, 2)
+
+
+# --- The outbox -----------------------------------------------------------------------------------------------------------
+
+
+async def test_outbox_that_does_not_become_empty_is_a_problem() -> None:
+    async with office(store=(store := TroubledStore())) as system:
+        store.has_backlog = True
+        await anyio.sleep(70)
+        assert metric(system, "outbox_lag_seconds") == pytest.approx(70, abs=2)
+        assert len(await problems(system, "outbox")) == 1
+        store.has_backlog = False
+        await anyio.sleep(3)
+        assert await problems(system, "outbox") == []

@@ -1,0 +1,210 @@
+"""The dashboard of real nodes in Chromium."""
+
+import re
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from casty_trio import Every
+from casty_trio.errors import ActorFailedError
+from tests.browser import page as page
+from tests.node.monitoring.jobs import Nightly, Scan
+from tests.web.dashboard.nodes import TOKEN, Nodes, running_nodes
+from tests.web.dashboard.program import HOSTILE_IDS, Note
+
+pytestmark = [pytest.mark.slow, pytest.mark.servers]
+
+PHONE = 360  # pixels
+OVERFLOW = "[...document.querySelectorAll('html, .scroll')].some(each => each.scrollWidth > each.clientWidth)"
+
+
+@pytest.fixture
+def node(tmp_path: Path, page: Page) -> Iterator[Nodes]:
+    with running_nodes(tmp_path, 1) as running:
+        log_in(page, running)
+        yield running
+
+
+@pytest.fixture
+def nodes(tmp_path: Path, page: Page) -> Iterator[Nodes]:
+    with running_nodes(tmp_path, 3) as running:
+        log_in(page, running)
+        yield running
+
+
+def log_in(page: Page, nodes: Nodes) -> None:
+    """Get the cookie, without opening a page."""
+    page.request.get(f"{nodes.urls['n1']}?token={TOKEN}")
+
+
+def write(nodes: Nodes, entity_id: str, line: str) -> None:
+    nodes.portal.call(nodes.client.entity(Note, entity_id).write, line)
+
+
+def watch(page: Page, url: str) -> list[str]:
+    """Collect errors of the console, which include those of the CSP, dialogs of scripts, and requests to other places."""
+    findings: list[str] = []
+    page.on("console", lambda message: findings.append(message.text))
+    page.on("dialog", lambda dialog: findings.append(dialog.message))
+    page.on("request", lambda request: None if request.url.startswith(url) else findings.append(request.url))
+    return findings
+
+
+def test_hostile_ids_and_states_are_shown_and_linked(node: Nodes, page: Page) -> None:
+    url = node.urls["n1"]
+    findings = watch(page, url)
+    page.set_viewport_size({"width": PHONE, "height": 720})
+    for entity_id in HOSTILE_IDS:
+        write(node, entity_id, f"</pre>{entity_id}")
+        node.portal.call(node.client.entity(Note, f"{entity_id[:900]}!").invite, f"{entity_id[:900]}?")
+        with pytest.raises(ActorFailedError):
+            node.portal.call(node.client.entity(Note, entity_id).fail, entity_id)
+    for entity_id, shown in HOSTILE_IDS.items():
+        page.goto(f"{url}entities")
+        page.get_by_role("region", name="Failing").get_by_text(f"Note/{shown}", exact=True).click()
+        expect(page.locator("h1")).to_have_text(shown)
+        line = page.get_by_role("region", name="State").locator(".string")
+        assert line.evaluate("element => JSON.parse(element.textContent)") == f"</pre>{entity_id}"
+        assert not page.evaluate(OVERFLOW), shown
+    for address in ("", "type?name=Note", "entities", "actors", "messages", "store"):
+        page.goto(url + address)
+        assert not page.evaluate(OVERFLOW), address
+    assert findings == []
+
+
+def test_an_update_keeps_focus_selection_scroll_position_and_typed_text(node: Nodes, page: Page) -> None:
+    write(node, "a/b", "first")
+    page.set_viewport_size({"width": 1100, "height": 400})
+    page.goto(node.urls["n1"])
+    page.keyboard.press("/")
+    page.keyboard.type("Note/a/b\n")
+    expect(page.locator("h1")).to_have_text("a/b")
+    page.get_by_role("textbox").fill("half")
+    link, events = page.get_by_role("link", name="n1"), page.locator(".timeline li")
+    link.focus()
+    events.locator(".string").select_text()
+    position = page.evaluate("scrollTo(0, 60), scrollY")
+    focused = page.evaluate_handle("document.activeElement")
+    write(node, "a/b", "second")
+    expect(events).to_have_count(2)
+    assert page.evaluate("[String(getSelection()), scrollY]") == ['"first"', position]
+    assert page.evaluate("focused => focused === document.activeElement", focused)
+    expect(page.get_by_role("textbox")).to_have_value("half")
+
+
+def test_a_question_and_a_list_stay_open_during_updates(node: Nodes, page: Page) -> None:
+    for number in range(7):
+        with pytest.raises(ActorFailedError):
+            node.portal.call(node.client.entity(Note, str(number)).fail, "no")
+    page.goto(node.urls["n1"])
+    page.locator("summary").click()
+    page.get_by_role("button", name="Drain").click()
+    write(node, "ann", "first")
+    expect(page.locator(".verdict")).to_contain_text("8 running entities")
+    expect(page.get_by_role("dialog")).to_contain_text("Drain n1?")
+    expect(page.locator("details .problems")).to_be_visible()
+
+
+def test_the_overview_shows_a_node_that_is_killed_and_then_its_own_end(nodes: Nodes, page: Page) -> None:
+    page.goto(nodes.urls["n1"])
+    expect(page.locator(".verdict")).to_contain_text("3 of 3 members")
+    nodes.processes["n3"].kill()
+    expect(page.get_by_role("region", name="Health")).to_contain_text(re.compile(r"(Silent|Unreachable)\s+n3"))
+    expect(page.locator(".verdict")).to_contain_text("2 of 2 members", timeout=60_000)
+    nodes.processes["n1"].kill()
+    expect(page.get_by_role("alert")).to_contain_text("The node of this page does not reply")
+
+
+def test_the_overview_names_a_stalled_store_until_it_works_again(node: Nodes, page: Page, tmp_path: Path) -> None:
+    page.goto(node.urls["n1"])
+    health = page.get_by_role("region", name="Health")
+    with closing(sqlite3.connect(tmp_path / "store.db")) as database:
+        database.execute("BEGIN IMMEDIATE")
+        node.portal.start_task_soon(node.client.entity(Note, "ann").write, "tea")
+        expect(health).to_contain_text(re.compile(r"Stalled\s+SqliteStore"))
+    expect(health).not_to_contain_text("Stalled")
+
+
+def test_a_member_is_drained_after_a_confirmation(nodes: Nodes, page: Page) -> None:
+    page.goto(nodes.urls["n1"])
+    member = page.get_by_role("region", name="Members").get_by_role("row").filter(has_text="n2")
+    member.get_by_role("button", name="Drain").click()
+    page.get_by_role("dialog").get_by_role("button", name="Drain").click()
+    expect(page.locator(".verdict")).to_contain_text("2 of 2 members")
+    expect(member).to_have_count(0)
+
+
+def test_typed_limit_outlasts_updates_and_the_pages_of_jobs_fit_a_phone(tmp_path: Path, page: Page) -> None:
+    with running_nodes(tmp_path, 1, "tests.node.monitoring.jobs:serve_all") as node:
+        log_in(page, node)
+        url, queues = node.urls["n1"], page.get_by_role("region", name="Queues")
+        findings = watch(page, url)
+        page.set_viewport_size({"width": PHONE, "height": 720})
+        page.goto(f"{url}queues")
+        page.get_by_role("button", name="Limits").click()
+        page.get_by_label("In the whole cluster").fill("7")
+        node.portal.call(partial(node.client.workflow(Scan, "1").start, "page", key="acme"))
+        expect(queues).to_contain_text("1 of 2")
+        page.get_by_role("button", name="Save").click()
+        expect(queues).to_contain_text("1 of 7")
+        assert not page.evaluate(OVERFLOW)
+        node.portal.call(node.client.schedules.set, "x" * 900, Nightly, Every(hours=1))
+        page.get_by_role("link", name="Schedules").click()
+        expect(page.get_by_role("button", name="Delete")).to_be_visible()
+        assert not page.evaluate(OVERFLOW)
+        assert findings == []
+
+
+def test_the_theme_follows_the_system_until_it_is_switched(node: Nodes, page: Page) -> None:
+    light, dark = "rgb(250, 250, 250)", "rgb(11, 12, 14)"
+    page.emulate_media(color_scheme="dark")
+    page.goto(node.urls["n1"])
+    expect(page.locator("html")).to_have_css("background-color", dark)
+    page.get_by_role("button", name="Switch between light and dark").click()
+    page.get_by_role("link", name="Store", exact=True).click()
+    expect(page.locator("html")).to_have_css("background-color", light)
+
+
+def test_the_login_leads_to_the_page_and_returns_when_it_has_expired(tmp_path: Path, page: Page) -> None:
+    with running_nodes(tmp_path, 1) as node:
+        findings = watch(page, node.urls["n1"])
+        page.goto(f"{node.urls['n1']}store")
+        page.get_by_label("Admin token").fill(TOKEN)
+        page.get_by_role("button", name="Log in").click()
+        expect(page.locator("h1")).to_have_text("Store")
+        page.context.clear_cookies()
+        expect(page.get_by_label("Admin token")).to_be_visible()
+    assert [each for each in findings if "401" not in each] == []
+
+
+def test_a_link_on_another_site_logs_in_and_leaves_no_token_in_the_address(node: Nodes, page: Page) -> None:
+    page.context.clear_cookies()
+    page.set_content(f'<a href="{node.urls["n1"]}store?token={TOKEN}">link</a>')
+    page.get_by_role("link").click()
+    expect(page.locator("h1")).to_have_text("Store")
+    assert page.url == f"{node.urls['n1']}store"
+
+
+def test_run_of_an_agent_is_shown_as_requests_and_tools_with_tokens(tmp_path: Path, page: Page) -> None:
+    from tests.web.dashboard.agent import ANSWER, Trip
+
+    with running_nodes(tmp_path, 1, "tests.web.dashboard.agent:Trip") as node:
+        log_in(page, node)
+        trip = node.client.workflow(Trip, "may")
+        node.portal.call(trip.start, "Oslo or Lisbon?")
+        node.portal.call(trip.result)
+        tokens = node.portal.call(trip.info).usage["output_tokens"]
+        page.goto(f"{node.urls['n1']}entity?type=Trip&id=may")
+        steps = page.locator(".timeline li")
+        expect(page.locator(".facts")).to_contain_text(f"Output tokens{tokens}")
+        expect(steps.nth(1)).to_contain_text(
+            re.compile(r"planner.request.*took.*50 input tokens.*calls weather \(2 times\)", re.DOTALL)
+        )
+        expect(steps.filter(has_text='with {"city": "Oslo"}')).to_contain_text('→ {"degrees": 4}')
+        expect(steps.nth(5)).to_contain_text("asks the model to try again: Use the code of the airport.")
+        expect(steps.last).to_contain_text(ANSWER)
