@@ -123,7 +123,10 @@ class StepFailedError(ApplicationError):
 
     def __init__(self, step: str, attempts: int, cause: str, cause_type: str = "") -> None:
         super().__init__(step, attempts, cause)
-        self.step, self.attempts, self.cause, self.cause_type = step, attempts, cause, cause_type
+        self.step = step
+        self.attempts = attempts
+        self.cause = cause
+        self.cause_type = cause_type
 
     def __str__(self) -> str:
         return f"attempt {self.attempts} of {self.step} has failed: {self.cause}"

@@ -89,10 +89,12 @@ class Batch:
         self._started_at: float | None = None
 
     def start(self, now: float) -> None:
-        self.left, self._started_at = self._limit, now
+        self.left = self._limit
+        self._started_at = now
 
     def end(self) -> None:
-        self.left, self._started_at = 0, None
+        self.left = 0
+        self._started_at = None
 
     def adapt_limit(self, now: float, max_size: int) -> None:
         """Set the number of messages in the next batch, from the duration of the batch that ends at ``now``.
@@ -267,7 +269,8 @@ class ActorCell(Generic[R]):
 
     def describe_wait(self) -> str:
         """The current method of an entity, and the source lines at which the actor awaits, for a log line."""
-        place, message = self.waiting_place(), self.current.message
+        place = self.waiting_place()
+        message = self.current.message
         return f"{self.ref.method_of(message)} {place}".lstrip() if place and message is not None else place
 
     # --- The loop -----------------------------------------------------------------------------------------------------
@@ -352,9 +355,13 @@ class ActorCell(Generic[R]):
         Returns None when the mailbox is empty or the batch has reached its limit. Returns earlier with `STOPPED`, or with
         something to await, such as the coroutine of an async handler.
         """
-        mailbox, dispatcher, batch, gate = self.mailbox, self.dispatcher, self._batch, self.runtime.gate
+        mailbox = self.mailbox
+        dispatcher = self.dispatcher
+        batch = self._batch
+        gate = self.runtime.gate
         has_bookkeeping = self.policy.is_hosted or mailbox.load is not None
-        is_first, last_class = True, None
+        is_first = True
+        last_class = None
         method: Any = None  # the meter for `last_class`
         while batch.left:
             if self.supervision.signals:
@@ -366,14 +373,17 @@ class ActorCell(Generic[R]):
             item = mailbox.take()
             cls: Any = type(item)  # pyright: ignore[reportUnknownVariableType] # a message may be anything
             if cls is not last_class and (is_first or has_bookkeeping or cls in ENVELOPES):
-                pending, is_first = self._handle(item), False
+                pending = self._handle(item)
+                is_first = False
             else:  # `_handle` inlined for a plain message: the calls would take a third of its time
                 dispatcher.handled += 1
-                self.current.slot, self.current.message = None, item
+                self.current.slot = None
+                self.current.message = item
                 result = self.behavior.handler(self.context, item)
                 if result is None or result is SAME:
                     if cls is not last_class:
-                        last_class, method = cls, self.meter.type.by_class[cls]
+                        last_class = cls
+                        method = self.meter.type.by_class[cls]
                     method.ok += 1
                     continue
                 pending = self._apply_untimed(item, result)
@@ -401,7 +411,9 @@ class ActorCell(Generic[R]):
         kind: object = type(message)  # pyright: ignore[reportUnknownVariableType] # a message may be anything
         if kind is NoMessage:
             return message.pending  # type: ignore[no-any-return] # it is a `NoMessage`
-        slot, behavior, is_metered = self.current.slot, self.behavior, self.mailbox.meter is not None
+        slot = self.current.slot
+        behavior = self.behavior
+        is_metered = self.mailbox.meter is not None
         if is_metered:
             self.meter.start(self.current.message, has_waited=ask is None)
         if kind is WatchNotice:
@@ -453,7 +465,8 @@ class ActorCell(Generic[R]):
 
         Returns the next thing to await, `STOPPED`, or None if the actor is ready for its next message.
         """
-        task, slow_actors = self.task, self.runtime.slow_actors
+        task = self.task
+        slow_actors = self.runtime.slow_actors
         assert task is not None  # it runs
         if self.busy_since is None:
             self.busy_since = self.runtime.clock()
@@ -491,7 +504,8 @@ class ActorCell(Generic[R]):
 
         Returns True if the message is completely handled. Returns False in the cases above, and if it was stashed.
         """
-        task, gate = self.task, self.runtime.gate
+        task = self.task
+        gate = self.runtime.gate
         assert task is not None  # it waits
         message, slot.called_with = slot.called_with, None  # leave no cycle
         if (
@@ -523,7 +537,9 @@ class ActorCell(Generic[R]):
 
         Returns the rest of the start for the loop to await, `STOPPED`, or None if the actor is ready for messages.
         """
-        state, behavior, restart = self.life.state, self.behavior, self.supervision.restart
+        state = self.life.state
+        behavior = self.behavior
+        restart = self.supervision.restart
         self.busy_since = None
         self._batch.end()
         if self.life.is_stopping:

@@ -203,7 +203,8 @@ class Context(ActorContext[M]):
 
 
 async def _run_in_background(run: Callable[[*Ts], Awaitable[object]], *args: *Ts) -> None:
-    result, task = run(*args), running_task()
+    result = run(*args)
+    task = running_task()
     assert task is not None  # `Children` has started it
     check_awaitable(f"the result of {task.name}", result)  # else the traceback would name no function
     with allow_clean_up():

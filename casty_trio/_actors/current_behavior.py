@@ -162,7 +162,8 @@ class CurrentBehavior:
 
         If a starting actor gets new hooks, the result is an awaitable that first runs their `pre_start`.
         """
-        known, is_starting = self.blueprint, self.handler is None
+        known = self.blueprint
+        is_starting = self.handler is None
         behavior, self.blueprint = collect_later_wrappers(behavior, known, is_starting)
         services = self.blueprint.services
         if services and services != known.services:
@@ -244,7 +245,8 @@ class CurrentBehavior:
     def clear(self) -> None:
         """Drop the handlers and wrappers of an ended actor, so that a long-lived ref does not keep them in memory."""
         self.forget_handler()
-        self.initial, self.blueprint = SAME, NO_WRAPPERS
+        self.initial = SAME
+        self.blueprint = NO_WRAPPERS
 
 
 async def _result_of(awaitable: Awaitable[object]) -> object:

@@ -171,7 +171,8 @@ class Dispatcher:
         if slot.watched:
             self._extras.watches.add_ask(slot)
         if type(message) is KeyedMessage:
-            slot.key, message = message.key, message.message
+            slot.key = message.key
+            message = message.message
         if slot.key is not None and self._extras.durable is None:
             slot.fail(RequestRefusedError(f"{self._ref.path}: {NOT_DURABLE}"))
             self._ref.discard(message, NOT_DURABLE)
@@ -184,7 +185,8 @@ class Dispatcher:
         if type(message) is AdaptedMessage:
             return self._open_envelope(message)
         if type(message) is TracedMessage:
-            current.cause, message = message.context, message.message
+            current.cause = message.context
+            message = message.message
         self.handled += 1
         current.message = message
         return message
@@ -226,8 +228,10 @@ class Dispatcher:
 
     def _make_current(self, message: object, cause: TraceContext | None = None) -> object:
         if type(message) is TracedMessage:
-            cause, message = message.context, message.message
-        self._current.cause, self._current.message = cause, message
+            cause = message.context
+            message = message.message
+        self._current.cause = cause
+        self._current.message = message
         return message
 
     def _open_notice(self, item: WatchedActorEnded) -> WatchNotice | NoMessage:
@@ -256,13 +260,15 @@ class Dispatcher:
 
     def detach_replied_ask(self) -> None:
         """If the handler has both stashed the current message and replied to it, keep the message as a plain tell."""
-        slot, stash = self._current.slot, self._extras.used_stash
+        slot = self._current.slot
+        stash = self._extras.used_stash
         if slot is not None and stash is not None and slot.closed and slot.deadline > self._runtime.clock():
             stash.detach(slot)
 
     def end_message(self) -> None:
         """Forget the current message after its handler, so that a later failure of the actor does not fail its ask."""
-        current, slot = self._current, self._current.slot
+        current = self._current
+        slot = self._current.slot
         current.slot = current.message = current.cause = None
         if self._meter.method is not None:
             self._meter.end()
@@ -271,7 +277,8 @@ class Dispatcher:
 
     def report_unhandled(self) -> None:
         """Publish the current message as an `UnhandledMessage`, and fail its ask unless the message is in the stash."""
-        current, slot = self._current, self._current.slot
+        current = self._current
+        slot = self._current.slot
         self._meter.outcome = "refused"
         if not isinstance(current.message, events.Event):  # otherwise, each `UnhandledMessage` could cause the next
             self._runtime.publish(events.UnhandledMessage, current.message, self._ref)
@@ -340,7 +347,8 @@ class Dispatcher:
         error: type[AskError] = ActorStoppedError
         reason = LEFT if failure is None else f"{LEFT} by {describe_error(failure)}"
         if failure is not None and not has_started and not isinstance(failure, StaleOwnerError):  # that is no bug
-            reason, error = f"failed before it could handle anything: {describe_error(failure)}", ActorFailedError
+            reason = f"failed before it could handle anything: {describe_error(failure)}"
+            error = ActorFailedError
             if type(item) is AskedMessage and item.slot.repeated:
                 error = OutcomeUnknownError  # a previous instance may have handled it, so the next one is asked again
         self._ref.discard(item, reason, error, failure)

@@ -125,7 +125,8 @@ class GuardedCoroutine(WrappedCoroutine):
         self._held: tuple[Callable[[Any], object], object] | None = None  # the next step, while the task is in the queue
 
     def send(self, value: object, /) -> object:
-        step, self._held = self._held or (self._coroutine.send, value), None
+        step = self._held or (self._coroutine.send, value)
+        self._held = None
         gate = self._gate
         if gate.time_left <= 0:
             self._held = step

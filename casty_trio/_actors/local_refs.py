@@ -173,7 +173,9 @@ class LocalRef(MailboxRef[M]):
         return "" if durable is None else durable.runner.method_of(message)
 
     def check_queue(self) -> None:
-        cell, runtime, queued = self.cell, self.cell.runtime, self.cell.queued
+        cell = self.cell
+        runtime = self.cell.runtime
+        queued = self.cell.queued
         runtime.slow_actors.watch_queue(cell)
         self._next_high_water = min(self._next_high_water, 2 * queued)
         if queued >= runtime.settings.high_water and queued >= self._next_high_water:
@@ -238,7 +240,8 @@ class LocalRef(MailboxRef[M]):
     @property
     def _refusal(self) -> str:
         """The reason why this stopping or restarting actor refuses an ask from the calling task; empty if it accepts it."""
-        cell, children = self.cell, self.cell.children
+        cell = self.cell
+        children = self.cell.children
         if cell.life.state is STOPPING and not cell.policy.is_hosted:
             return "the actor is stopping"
         return ENDS_CHILDREN if children is not None and children.closing and children.contain(running_task()) else ""
@@ -284,7 +287,8 @@ class AdapterRef(WatchableRef[M]):
     def deliver(self, message: M, slot: ReplySlot | None) -> None:
         content: object = message
         if slot is not None and isinstance(content, KeyedMessage):  # an adapted message stays on this node, with this slot
-            slot.key, content = content.key, content.message
+            slot.key = content.key
+            content = content.message
         self._ref.deliver(AdaptedMessage(self._adapt, content), slot)
 
     async def send(self, message: M) -> None:
@@ -323,7 +327,8 @@ class AdapterRef(WatchableRef[M]):
 
     def keep_reachable(self) -> None:
         """Register this adapter with its actor, so that messages from other processes find it; see `find_adapter`."""
-        number, adapters = self._incarnation, self.cell.extras.watches.adapters
+        number = self._incarnation
+        adapters = self.cell.extras.watches.adapters
         if number not in adapters and number != self._ref.incarnation:
             adapters[number] = self
             if len(adapters) > MAX_ADAPTERS:

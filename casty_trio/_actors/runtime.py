@@ -150,7 +150,8 @@ class ActorRuntime(BaseRuntime):
         self.check_can_open()
         if os.getpid() != self._process:  # other forks of the process may enter their copies, too
             self.uid = self.env.uid()
-        self.thread, self.running = running_thread(), True
+        self.thread = running_thread()
+        self.running = True
         entered.add(self)
         enable_loggers()
         self.loop = running_loop()

@@ -85,7 +85,8 @@ class TaskRun:
 
         Returns None if a stop or restart has ended its mailbox channel. The cell then carries out that stop or restart.
         """
-        cell, task = self._cell, self._cell.task
+        cell = self._cell
+        task = self._cell.task
         assert task is not None  # it runs
         if not self._is_start:
             await cell.runtime.loop.checkpoint()  # a function that fails immediately must not block the loop
@@ -136,13 +137,15 @@ class TaskRun:
             )
 
     def _warn_about_uncaught_end(self) -> None:
-        runtime, path = self._cell.runtime, self._cell.path
+        runtime = self._cell.runtime
+        path = self._cell.path
         if runtime.repeat_log.allows(f"uncaught ends of the mailbox of {family_of(path)}"):
             runtime.log.warning(UNCAUGHT_END, path)
 
     def _restore_last_ask(self) -> None:
         """Make the last received ask the current one again if it is open, so that a failure of the function fails it."""
-        current, slot = self._cell.current, self._last_ask
+        current = self._cell.current
+        slot = self._last_ask
         if current.slot is None and slot is not None and slot.held_by is current:
             current.slot = slot
 
@@ -171,7 +174,8 @@ class TaskRun:
         self._wake_all()
 
     def statistics(self) -> MailboxStatistics:
-        cell, load = self._cell, self._cell.mailbox.load
+        cell = self._cell
+        load = self._cell.mailbox.load
         return MailboxStatistics(
             current_buffer_used=len(cell.mailbox.items) if load is None else load.count,
             max_buffer_size=math.inf if load is None else load.capacity,
@@ -234,14 +238,16 @@ class TaskRun:
             self._cell.runtime.tracer.leave_task()
 
     def _start_span(self) -> None:
-        tracer, cause = self._cell.runtime.tracer, self._cell.current.cause
+        tracer = self._cell.runtime.tracer
+        cause = self._cell.current.cause
         if tracer is not None and cause is not None:
             self._span = tracer.start_handler(self._cell, cause)
             self._span.enter_task()
 
     def _end_message(self) -> None:
         self._end_span()
-        dispatcher, slot = self._cell.dispatcher, self._cell.current.slot
+        dispatcher = self._cell.dispatcher
+        slot = self._cell.current.slot
         if slot is not None:
             self._last_ask = None if slot.closed else slot
             dispatcher.detach_replied_ask()

@@ -99,7 +99,8 @@ class DeadlineHeap(Generic[E]):
 
     def due(self, now: float) -> list[E]:
         """Remove and return the open entries whose deadline has passed, earliest first."""
-        heap, found = self._heap, list[E]()
+        heap = self._heap
+        found = list[E]()
         while heap and (heap[0][0] <= now or heap[0][2].closed):
             entry = heapq.heappop(heap)[2]
             if not entry.closed:

@@ -321,7 +321,8 @@ class RealEnv(Env):
     def observe_thread(
         self, seconds: float, look: Callable[[Callable[[], FrameType | None]], bool], name: str
     ) -> Callable[[], None] | None:
-        observed, stopped = threading.get_ident(), threading.Event()
+        observed = threading.get_ident()
+        stopped = threading.Event()
         seconds = min(seconds, threading.TIMEOUT_MAX)
 
         def frame() -> FrameType | None:
@@ -421,7 +422,8 @@ class _ReceivedSignals(AsyncIterator[int]):
     """The signals that nobody has read yet, each at most once. A pair of sockets wakes the reader."""
 
     def __init__(self, receiver: socket.socket, sender: socket.socket) -> None:
-        self._receiver, self._sender = receiver, sender
+        self._receiver = receiver
+        self._sender = sender
         self._numbers: list[int] = []
         self._is_closed = False
 

@@ -102,7 +102,8 @@ class ThrottledLogger:
         if now - self._period_start >= LOG_PERIOD:
             if self._suppressed:
                 self._log.warning("%d warnings like earlier ones were not logged", self._suppressed)
-            self._period_start, self._suppressed = now, 0
+            self._period_start = now
+            self._suppressed = 0
             self._logged.clear()
         if key in self._logged or len(self._logged) >= MAX_WARNINGS:
             self._suppressed += 1
@@ -131,7 +132,8 @@ class LossLog:
         """Log ``text % values`` about a lost message, unless the limit of lines for the current minute is reached."""
         now = self._now()
         if now >= self._period_end:
-            self._period_end, self._logged = now + LOG_PERIOD, 0
+            self._period_end = now + LOG_PERIOD
+            self._logged = 0
         if self._logged < self._limit:
             self._logged += 1
             if self._logged == self._limit:
@@ -242,7 +244,8 @@ def _clean_record(record: logging.LogRecord) -> bool:
     with suppress(Exception):  # the handlers of `logging` report arguments that do not match the message
         message = record.getMessage()
         if len(message) > MAX_MESSAGE or not message.isprintable():
-            record.msg, record.args = _one_line(message, MAX_MESSAGE), ()
+            record.msg = _one_line(message, MAX_MESSAGE)
+            record.args = ()
     error = record.exc_info[1] if record.exc_info else None
     if error is not None:
         messages = list(_exception_messages(error))

@@ -184,7 +184,8 @@ def due_times(when: Recurrence, first: float, now: float) -> DueTimes:
     """
     now = max(now, first)
     if isinstance(when, Every):
-        start, interval = round(first * 1000), _milliseconds(when)
+        start = round(first * 1000)
+        interval = _milliseconds(when)
         later = (round(now * 1000) - start) // interval
         return DueTimes(later + 1, (start + later * interval) / 1000, (start + (later + 1) * interval) / 1000)
     latest = first

@@ -166,7 +166,8 @@ def _issue(
 def _write(folder: Path, name: str, made: CertifiedKey) -> None:
     """Write ``<name>.pem`` and ``<name>.key``, and print their paths. After an error, the new certificate is deleted."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    keyfile, certfile = folder / f"{name}.key", folder / f"{name}.pem"
+    keyfile = folder / f"{name}.key"
+    certfile = folder / f"{name}.pem"
     _create(certfile, made.certificate)
     try:
         _create(keyfile, made.key)

@@ -97,7 +97,8 @@ def _fit_columns(widths: list[int], width: int) -> list[int]:
 
 def wrapped_lines(label: str, text: str, width: int | None) -> list[str]:
     """Wrap a string to ``width``, at spaces if possible. The first line starts with ``label``; the others are indented."""
-    rest, lines = printable(text), list[str]()
+    rest = printable(text)
+    lines = list[str]()
     room = None if width is None else max(width - len(label), 2)
     while room is not None and width_of(rest) > room:
         head = _prefix(rest, room)

@@ -151,7 +151,8 @@ def migrate_tables(options: argparse.Namespace, env: Env) -> None:
 
 def copy_state(options: argparse.Namespace, env: Env) -> None:
     """Copy a store into an empty one, and print the progress to standard error."""
-    source, target = create_store(options.source), create_store(options.target)
+    source = create_store(options.source)
+    target = create_store(options.target)
     reported_at = env.now()
 
     def report(table: str, copied: int, total: int) -> None:

@@ -164,7 +164,8 @@ class ClientAsks:
 
         All repetitions of a client pass here. Nodes also repeat asks: see `SentEntityAsk.repeat`.
         """
-        actors, deadline = self._actors, ask.slot.deadline
+        actors = self._actors
+        deadline = ask.slot.deadline
         if not may_be_repeated(error, ask.repeated, watched=ask.slot.watched):
             return False
         if getattr(ask.target, "shard_type", None) not in self.durable_types or self.is_old(ask):
@@ -175,7 +176,8 @@ class ClientAsks:
         left = ask.asked_at + REPEAT_FOR - actors.env.now()
         if not ask.repeated and actors.clock() + left < deadline:  # else the entry would only outlive the ask
             actors.call_later(left, partial(self._end_if_open, ask.number))
-        ask.repeated, ask.stream = ask.repeated + 1, None
+        ask.repeated = ask.repeated + 1
+        ask.stream = None
         actors.call_later(delay, partial(self._send_again, ask))
         return True
 

@@ -173,7 +173,8 @@ class ClusterClient(ScheduleAccess, Asker):
         reads_store = not given or (tls is None and secret is None)  # otherwise, it matters only while no node replies
 
         def new_parts() -> ClientParts:
-            limits, stored = settings.link, StoredSecret() if store is not None and reads_store else None
+            limits = settings.link
+            stored = StoredSecret() if store is not None and reads_store else None
             connector = Connector(
                 tls, secret, system_name, "client", env=env, limits=limits, address_map=address_map, stored=stored
             )
@@ -629,7 +630,8 @@ class ClusterClient(ScheduleAccess, Asker):
 
     def statistics(self) -> ClientStatistics:
         """Return the current counters and gauges."""
-        parts, link = self._parts, self._parts.contact.link
+        parts = self._parts
+        link = self._parts.contact.link
         local = parts.runtime.actors
         return ClientStatistics(
             asks=len(local.asks),

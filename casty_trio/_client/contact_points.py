@@ -117,7 +117,8 @@ class ContactFinder:
         self._publish_changes(before)
 
     def _publish_changes(self, before: tuple[Contact, ...]) -> None:
-        publish, after = self._runtime.events.publish, self.points
+        publish = self._runtime.events.publish
+        after = self.points
         if before != after:
             publish(ContactPoints, after)
         for contact in before:

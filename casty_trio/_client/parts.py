@@ -171,7 +171,8 @@ class ClientParts:
     # --- The state of the cluster -----------------------------------------------------------------------------------------
 
     def _on_state(self, state: messages.StateFrame) -> None:
-        topology, link = topology_of(state), self.contact.link
+        topology = topology_of(state)
+        link = self.contact.link
         contact_uid = link.peer.uid if link is not None else 0
         status = next((member.status for member in topology.members if member.uid == contact_uid), None)
         if self.contact.connected is None and status not in SERVING:

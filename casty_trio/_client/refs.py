@@ -255,7 +255,8 @@ class ClientRegionRef(ClusterRef[ShardEnvelope[M]]):
         return _entity_frame(self.refs, self.shard_type, num_shards, envelope.entity_id, envelope.message, ask, timeout)
 
     def route(self, message: Any, ask: ClientAsk | None) -> Stream:
-        router, shard_type = self.refs.router, self.shard_type
+        router = self.refs.router
+        shard_type = self.shard_type
         if shard_type not in router.spread:  # as in `to_entity`, without the call
             return router.contact
         return router.to_entity(shard_type, message.entity_id, ask)
@@ -301,7 +302,8 @@ class ClientEntityRef(ClusterRef[M]):
         return kind, body
 
     async def _query_room(self) -> int:
-        query, contact = messages.RoomQuery(), self.refs.router.contact
+        query = messages.RoomQuery()
+        contact = self.refs.router.contact
         stream = self.route(query, None)
         if stream is contact and contact.connected is None:
             return 1  # the buffer limits the messages, and a query could push one of them out
@@ -424,7 +426,8 @@ class ClientData(DataAccess):
 
     async def read(self, name: ValueName, level: Level, timeout: float) -> Any:
         check_level(level, timeout)
-        deadline, copy = self._runtime.actors.clock() + timeout, _ValueCopy(name, self._reader)
+        deadline = self._runtime.actors.clock() + timeout
+        copy = _ValueCopy(name, self._reader)
         while True:
             remaining = max(0.0, deadline - self._runtime.actors.clock())
             request = messages.ReadValue(name.key, name.field, copy.position, level, _timeout_of_contact(remaining))

@@ -110,17 +110,21 @@ class ClientRuntime:
         if hasattr(self, "identity"):
             raise SystemClosedError("this client was entered before: make a new one for a new block")
         # Not before: several forks of a process may enter copies of one client.
-        name, secret = f"client-{self.env.token(6).hex()}", self.env.token(32)
+        name = f"client-{self.env.token(6).hex()}"
+        secret = self.env.token(32)
         self.identity = Identity(self.system_name, "client", name, uid_of(secret), *self._place, secret)
         self.asks.last_number = int.from_bytes(self.env.token(7), "big")
 
     @asynccontextmanager
     async def open(self) -> AsyncGenerator[None]:
         """Run the tasks of the connections, and the actors. The actors stop first. One task enters and leaves this block."""
-        actors, identity = self.actors, self.identity
+        actors = self.actors
+        identity = self.identity
         actors.rename(identity.node_id)
         async with actors.open():
-            actors.uid, actors.host, actors.port = identity.uid, identity.host, identity.port
+            actors.uid = identity.uid
+            actors.host = identity.host
+            actors.port = identity.port
             try:
                 async with self._nursery.open(), actors.run_actors():
                     yield

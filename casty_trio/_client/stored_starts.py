@@ -67,7 +67,9 @@ class StoredStarts:
 
     def __init__(self, runtime: ClientRuntime, contact: ContactStream, directory: StoreDirectory) -> None:
         self.count: int = 0
-        self._runtime, self._contact, self._directory = runtime, contact, directory
+        self._runtime = runtime
+        self._contact = contact
+        self._directory = directory
         self._log = ThrottledLogger(log, runtime.env.now)
         self._sent: dict[anyio.CancelScope, None] = {}  # the open asks of idempotent starts
         self._had_no_node = False
@@ -113,7 +115,8 @@ class StoredStarts:
                 scope.cancel()
 
     async def _store(self, start: Start, *, was_sent: bool) -> bool:
-        target, messages = start.target, start.messages()
+        target = start.target
+        messages = start.messages()
         name = f"{target.type.name}/{target.id}"
         try:
             with anyio.fail_after(target.timeout):

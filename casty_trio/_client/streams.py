@@ -214,7 +214,8 @@ class Stream(ABC):
 
         Asks that were already sent fail with ``OutcomeUnknownError(reason)``, or are repeated if their entity is durable.
         """
-        link, node_leaves = self.link, self._active_link is None
+        link = self.link
+        node_leaves = self._active_link is None
         self.link = self._active_link = None
         if link is not None:
             unsent = [(kind, bytes(body)) for kind, body in link.take_unsent() if kind in messages.ASK_FRAMES]
@@ -615,7 +616,8 @@ class StreamRouter:
 
     def update(self, topology: TopologySnapshot, members: Iterable[Member], contact_uid: int) -> None:
         """Update the routes from a new state of the cluster. ``members`` are the reachable ones that accept clients."""
-        is_first, now = not self._contact_uid, anyio.current_time()
+        is_first = not self._contact_uid
+        now = anyio.current_time()
         self._shard_homes = dict(topology.shard_homes)
         for name, homes in self._shard_homes.items():
             self._runtime.num_shards[name] = len(homes)
@@ -679,14 +681,16 @@ class StreamRouter:
 
         ``ask`` is None for a tell. A reply to ``ask`` proves that the messages sent to ``key`` before it have arrived.
         """
-        now, pin = self._runtime.actors.clock(), self._pins.get(key)
+        now = self._runtime.actors.clock()
+        pin = self._pins.get(key)
         if pin is None:
             since = self.spread.get(key[0], -math.inf)
             stream = self.contact if since > -math.inf else self._to_member(member)  # the contact may hold earlier messages
             pin = self._pins[key] = StreamPin(stream, since)
         if pin.may_change(now):
             pin.stream = self._to_member(member)
-        pin.sent_at, pin.last_ask = now, 0
+        pin.sent_at = now
+        pin.last_ask = 0
         if ask is not None:
             pin.last_ask, ask.on_reply = ask.number, pin.on_reply
         return pin.stream

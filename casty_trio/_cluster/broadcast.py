@@ -151,7 +151,8 @@ class AllMembersRef(BroadcastRef[Any], LastingRef[Any]):
 
     def _actors(self) -> dict[Member, AskableRef[Any]]:
         """A ref to the actor of each member that is up, whether or not the actor exists."""
-        cluster, path = self._cluster, f"/{self.name}"
+        cluster = self._cluster
+        path = f"/{self.name}"
         actors: dict[Member, AskableRef[Any]] = {}
         for member in cluster.members:
             if member.status == MemberStatus.UP:

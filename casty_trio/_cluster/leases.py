@@ -185,7 +185,9 @@ class EtcdLease(Lease):
         self._user = user
         self._env = env if env is not None else RealEnv()
         self._password = self._env.variable("ETCD_PASSWORD")
-        self._ca, self._cert, self._key = ca, cert, key
+        self._ca = ca
+        self._cert = cert
+        self._key = key
         try:
             self._context = self._read_files()
         except OSError as error:  # its message does not name the file
@@ -197,7 +199,8 @@ class EtcdLease(Lease):
         return f"EtcdLease({self._name!r})"
 
     async def acquire(self, holder: str) -> bool:
-        key, value = _encoded(self._name), _encoded(holder)
+        key = _encoded(self._name)
+        value = _encoded(holder)
         async with self._connect() as client:
             lease_id = (await self._call(client, "lease/grant", {"TTL": math.ceil(self.ttl)}))["ID"]
             put = [{"request_put": {"key": key, "value": value, "lease": lease_id}}]
@@ -291,7 +294,8 @@ class KubernetesLease(Lease):
     ) -> None:
         _check(name, ttl, env)
         check_instance("namespace", namespace, str)
-        self._name, self._namespace = name, namespace
+        self._name = name
+        self._namespace = namespace
         self.ttl: float = ttl
         self._api = KubernetesApi(account, timeout, env if env is not None else RealEnv())
 

@@ -586,7 +586,8 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
             check_flag("check_serialization", check_serialization)
         runtime = ActorRuntime(name, merge_settings(settings, link=link, access=access), env, name)
         runtime.system = self
-        env, limits = runtime.env, runtime.all_settings.link
+        env = runtime.env
+        limits = runtime.all_settings.link
         runtime.rename(addresses.id_at(port, env))
         stored = None if store is None else StoredSecret(is_required=not insecure)
         connector = Connector(

@@ -37,10 +37,12 @@ async def count_age(advance: Callable[[int, int], Awaitable[int]], remove_old: C
         advance: calls `StateStore.advance_age`.
         remove_old: removes the rows that have expired. It is called after each step.
     """
-    seen, step = await advance(0, 0), FIRST_STEP
+    seen = await advance(0, 0)
+    step = FIRST_STEP
     next_step_at = current_time() + step
     while True:
         await anyio.sleep_until(next_step_at)
-        seen, step = await advance(seen, step), min(2 * step, AGE_STEP)
+        seen = await advance(seen, step)
+        step = min(2 * step, AGE_STEP)
         next_step_at = current_time() + step
         await remove_old()

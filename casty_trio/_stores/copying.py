@@ -151,6 +151,7 @@ def _batches(rows: Iterable[Row]) -> Iterator[list[Row]]:
         size += sum(len(value) for value in row if isinstance(value, bytes | str))
         if len(batch) >= BATCH_ROWS or size >= BATCH_BYTES:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield batch

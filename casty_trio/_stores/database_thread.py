@@ -158,7 +158,9 @@ class DatabaseConnection(Generic[C]):
     def _stop_thread(self, problem: str) -> None:
         if self._thread is not None:
             self._thread.stop()
-            self._thread, self._connection, self._problem = None, None, problem
+            self._thread = None
+            self._connection = None
+            self._problem = problem
 
 
 ThreadCall: TypeAlias = tuple[Callable[[], Any], list[Outcome[Any]]]

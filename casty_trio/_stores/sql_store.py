@@ -436,7 +436,8 @@ class SqlStore(StateStore):
             f"SELECT hash % ?, id FROM casty_running WHERE kind = ? AND id > ? AND hash % ? IN ({', '.join(marks)}) "
             "ORDER BY id LIMIT ?"
         )
-        last, is_complete = "", False
+        last = ""
+        is_complete = False
         while not is_complete:
             rows = await self._execute(query, num_shards, kind, last, num_shards, *found, MAX_IDS)
             for shard, last in rows:

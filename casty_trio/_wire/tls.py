@@ -161,7 +161,9 @@ class Config:
                 log.warning("%s has changed but cannot be used; the previous one stays in use: %s", self._files[0], error)
             self._refusal = str(error)
         else:
-            self._loaded, self._hash, self._refusal = fresh, current, ""
+            self._loaded = fresh
+            self._hash = current
+            self._refusal = ""
             log.info("%s has changed and is in use", self._files[0])
 
     def _warn_before_expiry(self, now: float) -> None:
@@ -181,7 +183,8 @@ def _hash(files: _Files) -> bytes:
 
 
 def _load(files: _Files) -> _Loaded:
-    server, client = _context(ssl.PROTOCOL_TLS_SERVER, files), _context(ssl.PROTOCOL_TLS_CLIENT, files)
+    server = _context(ssl.PROTOCOL_TLS_SERVER, files)
+    client = _context(ssl.PROTOCOL_TLS_CLIENT, files)
     own = _connect_to_itself(files, IGNORE_TIME)
     uris = tuple(sorted(uri for uri in _peer_uris(own) if uri.startswith("casty://")))
     if not uris:
@@ -239,11 +242,14 @@ def _connect_to_itself(files: _Files, verify_flags: int = 0) -> ssl.SSLObject:
     """
     certfile, _, keyfile = files
     own = (certfile, certfile, keyfile)  # the certificate is its own authority here, because peers check the real one
-    dials, accepts = _context(ssl.PROTOCOL_TLS_CLIENT, own), _context(ssl.PROTOCOL_TLS_SERVER, own)
+    dials = _context(ssl.PROTOCOL_TLS_CLIENT, own)
+    accepts = _context(ssl.PROTOCOL_TLS_SERVER, own)
     dials.verify_mode = ssl.CERT_NONE
     accepts.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | verify_flags
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    dialer, acceptor = dials.wrap_bio(back, there), accepts.wrap_bio(there, back, server_side=True)
+    there = ssl.MemoryBIO()
+    back = ssl.MemoryBIO()
+    dialer = dials.wrap_bio(back, there)
+    acceptor = accepts.wrap_bio(there, back, server_side=True)
     try:
         for _ in range(MAX_HANDSHAKE_ROUNDS):
             for end in (dialer, acceptor):
@@ -283,7 +289,8 @@ class TlsStream(ByteStream):
 
     def __init__(self, transport: ByteStream, context: ssl.SSLContext, *, server_side: bool) -> None:
         self._transport = transport
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server_side)
         self._turn = anyio.Lock(fast_acquire=True)
         self._fault: Exception | None = None  # the error that ended the stream; raised after the last decrypted bytes

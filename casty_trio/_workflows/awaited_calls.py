@@ -69,7 +69,8 @@ class WorkflowCalls:
         A replay finds the call in the journal by comparing ``args`` and ``kwargs``. If ``identity`` is not None, the replay
         compares only ``identity``.
         """
-        method, target = remote.method, remote.target
+        method = remote.method
+        target = remote.target
         with self.checking():
             self._check(target)
             encoded = method.encode_arguments(method.bind(args, kwargs), check=True)
@@ -101,7 +102,8 @@ class WorkflowCalls:
         If ``child_id`` is empty, the id is derived from the parent's id. ``key`` and ``priority`` apply in the child's
         queue. A replay does not compare ``key`` and ``priority``, so a deploy may change them.
         """
-        name, encoded = child.options.name, child.encode_argument(argument)
+        name = child.options.name
+        encoded = child.encode_argument(argument)
         arguments = Arguments.of(dict.fromkeys(child.run.parameters, encoded), child.run)
         start = start_options(child.options, key, priority, None)
         work = CallWork(name, child_id, "start_child", {"argument": encode(encoded)}, child.options.queue, start)
@@ -116,7 +118,8 @@ class WorkflowCalls:
 
         If ``run`` returns without awaiting the coroutine, the workflow pauses. ``title`` names the call in the reason.
         """
-        unawaited, key = self._execution.unawaited, object()
+        unawaited = self._execution.unawaited
+        key = object()
 
         async def operation() -> Any:
             unawaited.pop(key, None)

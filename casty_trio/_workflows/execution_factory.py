@@ -40,7 +40,8 @@ class ExecutionFactory(NamedTuple):
         return Execution(journal, partial(self._run, node), self.gateway.errors, options.retired)
 
     async def _run(self, node: ContextDependencies, execution: Execution, encoded: bytes) -> bytes:
-        cls, run = self.type.cls, self.type.run
+        cls = self.type.cls
+        run = self.type.run
         try:
             argument = self.type.argument.decode(encoded, stored=True)
         except CastyError as error:

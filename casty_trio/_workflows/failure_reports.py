@@ -22,7 +22,10 @@ class WorkflowFailureReporter:
     """Reports the problems of one workflow to the log, the metrics and the dead letters. Repeated lines are throttled."""
 
     def __init__(self, cell: ActorCell[Any], type_name: str, meter: WorkflowMeter, codec: StateCodec) -> None:
-        self._cell, self._type_name, self._meter, self._codec = cell, type_name, meter, codec
+        self._cell = cell
+        self._type_name = type_name
+        self._meter = meter
+        self._codec = codec
 
     def report_pause(self, pause: PauseReason) -> None:
         self._meter.count("paused")

@@ -159,7 +159,9 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
 
         ``values`` are the arguments of `WorkflowEntity.start`.
         """
-        queue, target, options = self._type.options.queue, self._target, values.get("options", PLAIN_START)
+        queue = self._type.options.queue
+        target = self._target
+        options = values.get("options", PLAIN_START)
         if queue is None:
             return [(self._proxy.start, values)]
         # The starts of one commit reach their workflows in any order, so the sender enqueues them (J2). Sending the start

@@ -55,7 +55,8 @@ class Journal:
             self.calls -= kind == "call"
 
     def add_operation(self, operation: Operation, at: float) -> None:
-        number, identity = operation.number, (operation.name, operation.arguments or operation.digest)
+        number = operation.number
+        identity = (operation.name, operation.arguments or operation.digest)
         self.operations[number] = operation
         self._equals[identity] += 1
         self._counts[number] = self._equals[identity]

@@ -48,7 +48,10 @@ class RunLoader:
     """
 
     def __init__(self, cell: ActorCell[Any], ctx: EntityContext, served: ServedType, effects: Effects) -> None:
-        self._cell, self._ctx, self._served, self._effects = cell, ctx, served, effects
+        self._cell = cell
+        self._ctx = ctx
+        self._served = served
+        self._effects = effects
         self._id = effects.workflow_id
         self._idle_timer: ScheduledCall | None = None
         self.run: LoadedRun | None = None
@@ -144,7 +147,8 @@ class RunLoader:
         await durable.wait_stored()  # earlier commits start their attempts, so the rollback drops only the others
         self.attempts.roll_back()
         if state.has_attempts and not (self.attempts.active or self.attempts.ended):
-            state.crashes, state.has_attempts = state.crashes + 1, False
+            state.crashes = state.crashes + 1
+            state.has_attempts = False
         entries = [entry async for _, entry in self._ctx.history(JournalEntry)]
         if len(entries) != state.entries:
             raise CastyError(
@@ -161,7 +165,8 @@ class RunLoader:
         if force:
             numbers = (await self._execute(transaction, force=True)).left_over
             transaction.append(JournalEntry("resume", transaction.now, numbers=numbers))
-        execution, last = await self._execute(transaction), transaction.run.journal.entries[-1]
+        execution = await self._execute(transaction)
+        last = transaction.run.journal.entries[-1]
         if execution.pause is not None:
             return
         for request in execution.open.values():

@@ -24,7 +24,9 @@ class WorkflowMessenger:
     """Sends the messages of one workflow. They are stored with the commit of the current method."""
 
     def __init__(self, cell: ActorCell[Any], served: ServedType, workflow_id: str) -> None:
-        self._cell, self._served, self._id = cell, served, workflow_id
+        self._cell = cell
+        self._served = served
+        self._id = workflow_id
 
     def send(self, state: WorkflowState, operation: Operation, request: Request, call_id: str) -> None:
         """Send the message of a new operation: call an entity, start a child, or ask for the result of a workflow."""

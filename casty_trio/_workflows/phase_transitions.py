@@ -27,7 +27,10 @@ class PhaseTransitions:
     def __init__(
         self, cell: ActorCell[Any], served: ServedType, messenger: WorkflowMessenger, reporter: WorkflowFailureReporter
     ) -> None:
-        self._cell, self._served, self._messenger, self._reporter = cell, served, messenger, reporter
+        self._cell = cell
+        self._served = served
+        self._messenger = messenger
+        self._reporter = reporter
         self._env = cell.runtime.env
 
     def enter_next(self, transaction: WorkflowTransaction, end: End | None) -> bool:
@@ -36,7 +39,8 @@ class PhaseTransitions:
         ``end`` is an outcome from outside ``run``, as for a forced cancellation. Returns True if ready steps were not
         started because the shard may be moving; the caller then has to try again soon.
         """
-        run, execution = transaction.run, transaction.run.execution
+        run = transaction.run
+        execution = transaction.run.execution
         pause = run.pause or (None if execution is None else execution.pause)
         while execution is not None and execution.warnings:
             hold(self._cell.context.log.warning, execution.warnings.pop())
@@ -67,7 +71,9 @@ class PhaseTransitions:
 
         Returns True if ready steps were not started because the shard may be moving.
         """
-        state, policy, ready = transaction.state, self._cell.policy, transaction.ready_steps()
+        state = transaction.state
+        policy = self._cell.policy
+        ready = transaction.ready_steps()
         assert isinstance(policy, HostedActor)  # it is an entity
         if ready and state.place is not None and state.lacks_place:  # one step is paused, and another one is due
             self._served.places.come_back(state.place)
@@ -103,7 +109,11 @@ class PhaseTransitions:
             self._messenger.reply(caller, end.outcome)
         for message in state.inbox:
             hold(self._reporter.report_unreceived, message.encoded)
-        state.watchers, state.inbox, state.failures, state.last_failure, state.paused_on = [], [], {}, "", 0
+        state.watchers = []
+        state.inbox = []
+        state.failures = {}
+        state.last_failure = ""
+        state.paused_on = 0
         state.changed = self._env.wall_time()
         hold(attempts.cancel_all)
         hold(self._served.meter.count, end.status)

@@ -58,7 +58,9 @@ def start_options(
 
 
 def new_ticket(env: Env, queue: Queue, type_name: str, workflow_id: str, start: StartOptions) -> Ticket:
-    name, delay, not_before = queue.name or type_name, start.delay, start.not_before
+    name = queue.name or type_name
+    delay = start.delay
+    not_before = start.not_before
     ticket_id = new_ticket_id(env, end_of_delay(env.wall_time(), delay, not_before))
     return Ticket(name, ticket_id, type_name, workflow_id, start.key, start.priority, delay=delay, not_before=not_before)
 
@@ -95,7 +97,8 @@ class QueuePlaces(NamedTuple):
 
     def enqueue(self, env: Env, workflow_id: str, start: StartOptions) -> Place | None:
         """Ask the queue for a place, and return the value for `WorkflowState.place`; None if the class has no queue."""
-        queue, ticket = self.options.queue, start.ticket
+        queue = self.options.queue
+        ticket = start.ticket
         if ticket is not None and (queue is None or queue.name != ticket.queue):  # the sender has another release
             self.send("leave", ticket)
             ticket = None

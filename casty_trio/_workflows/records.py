@@ -359,7 +359,8 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
         return (*(self.parent.queues if self.parent else ()), *((self.place.ticket.queue,) if self.place else ()))
 
     def info(self) -> WorkflowInfo:
-        started, changed = datetime.fromtimestamp(self.started, UTC), datetime.fromtimestamp(self.changed, UTC)
+        started = datetime.fromtimestamp(self.started, UTC)
+        changed = datetime.fromtimestamp(self.changed, UTC)
         waits_for = [each.name for each in self.open if each.kind != "step"]
         waits_for += dict.fromkeys(each.limit for each in self.open if each.limit)
         delayed = [(each.name, self.failures[each.number]) for each in self.open if each.number in self.failures]

@@ -101,7 +101,8 @@ class WorkflowService:
     def _serve_queues(self, workflow_type: WorkflowType, calls: StoreCalls) -> None:
         """Register the queue of a workflow class, if it has one, and let this node host the entities of queues."""
         if (queue := workflow_type.options.queue) is not None:
-            name, limits = queue.name or workflow_type.options.name, Limits.of(queue)
+            name = queue.name or workflow_type.options.name
+            limits = Limits.of(queue)
             if (other := self.queues.setdefault(name, limits)) != limits:
                 raise SettingsError(
                     f"{workflow_type.cls.__name__} declares the queue {name!r} with {limits}, and another class with "

@@ -69,7 +69,9 @@ class SetAsideCalls:
 
     async def _refresh(self) -> None:
         async with self._lock:
-            started, after, positions = current_time(), 0, dict[str, list[int]]()
+            started = current_time()
+            after = 0
+            positions = dict[str, list[int]]()
             if started < self._expires:
                 return
             read = partial(checked_list, self._calls.store.set_aside, of=StoredMessage)

@@ -28,7 +28,8 @@ def retry_or_give_up(
     Returns:
         The error that ends the step, after its last attempt with ``on_failure="raise"``. Otherwise None: it stays open.
     """
-    error, options = failed.error, attempt.work.options
+    error = failed.error
+    options = attempt.work.options
     failure = state.failures.setdefault(attempt.number, StepFailure())
     failure.calls = failed.calls or failure.calls
     if isinstance(error, RetryAfter):

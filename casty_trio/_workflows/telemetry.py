@@ -24,7 +24,8 @@ def trace_of_start(cell: ActorCell[Any], trace: TraceContext | None) -> Abstract
 @contextmanager
 def step_span(cell: ActorCell[Any], trace: TraceContext | None, step: str, attempt: int) -> Generator[None]:
     """Trace the block as the span of one step attempt. ``trace`` is the trace in which the workflow was started, if any."""
-    tracer, entity = cell.runtime.tracer, cell.context.entity
+    tracer = cell.runtime.tracer
+    entity = cell.context.entity
     if tracer is None:
         yield
         return

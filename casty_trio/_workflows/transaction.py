@@ -59,7 +59,8 @@ class LoadedRun:
     def close(self) -> None:
         if self.execution is not None:
             self.execution.close()
-        self.execution, self.pause = None, None
+        self.execution = None
+        self.pause = None
         self.startable.clear()
         self.receives.clear()
 
@@ -113,7 +114,8 @@ class WorkflowTransaction:
 
     def record(self, entry: JournalEntry) -> None:
         """Add an entry, and let ``run`` respond to it."""
-        execution, entry.timers = self.running, -1
+        execution = self.running
+        entry.timers = -1
         self.append(entry)
         if execution is not None:
             execution.apply(entry, entry.at)
@@ -126,9 +128,11 @@ class WorkflowTransaction:
         """
         entry = JournalEntry("cancelled", self.now, number, self.run.journal.operations[number].name)
         if isinstance(outcome, Returned):
-            entry.kind, entry.value = "ok", outcome.value
+            entry.kind = "ok"
+            entry.value = outcome.value
         elif outcome is not None:
-            entry.kind, entry.error = "error", outcome
+            entry.kind = "error"
+            entry.error = outcome
         entry.attempts = attempts if attempts > 1 else 0
         if (failure := self.state.failures.pop(number, None)) is not None:
             entry.usage = failure.usage
@@ -144,7 +148,8 @@ class WorkflowTransaction:
         They are written into that entry, together with a summary of the running timers. Calls are sent with the commit,
         steps become ready to start, and receives wait for messages.
         """
-        execution, opened = self.run.execution, list[Operation]()
+        execution = self.run.execution
+        opened = list[Operation]()
         assert execution is not None
         if self.running is not None:
             execution.pause_if_bug_escapes()
@@ -159,7 +164,8 @@ class WorkflowTransaction:
         ]
         for index, each in enumerate(entries):
             each.opened = tuple(opened[index * OPENED_PER_ENTRY : (index + 1) * OPENED_PER_ENTRY])
-            each.timers, each.timer_starts = execution.loop.timers.count, execution.loop.timers.starts
+            each.timers = execution.loop.timers.count
+            each.timer_starts = execution.loop.timers.starts
             each.next_timer = execution.timer if each.timers else 0.0
         for operation in opened:
             if operation.kind in REPLIED:
@@ -174,7 +180,8 @@ class WorkflowTransaction:
     def track(self, request: Request) -> None:
         """Register an open ``receive`` as waiting for a message, or an open step as ready to start."""
         if request.kind == "receive":
-            self.run.receives[request.number], self._has_new_receives = request, True
+            self.run.receives[request.number] = request
+            self._has_new_receives = True
         elif request.kind == "step":
             self.run.startable[request.number] = None
 
@@ -235,7 +242,8 @@ class WorkflowTransaction:
         Calls to entities and started steps with ``shield=True`` are left to finish. A child workflow or a running step is
         told to cancel, and stays open until it has ended. Any other operation ends as cancelled now.
         """
-        number, journal = request.number, self.run.journal
+        number = request.number
+        journal = self.run.journal
         if request.kind == "child":
             self._effects.messenger.cancel_child(journal.operations[number], journal.call_id(number), request.cancels)
         elif request.kind == "call" or (request.kind == "step" and self._is_shielded(request)):
@@ -323,7 +331,9 @@ class WorkflowTransaction:
 
     def ready_steps(self) -> list[Request]:
         """The steps that can start now."""
-        run, execution, none = self.run, self.running, StepFailure()
+        run = self.run
+        execution = self.running
+        none = StepFailure()
         if execution is None:
             return []
         busy = {attempt.number for attempt in self.attempts.ended if not attempt.is_taken}
@@ -334,15 +344,21 @@ class WorkflowTransaction:
         return [execution.open[number] for number in run.startable]
 
     def start_steps(self, requests: list[Request]) -> None:
-        journal, attempts, none = self.run.journal, list[Attempt](), StepFailure()
+        journal = self.run.journal
+        attempts = list[Attempt]()
+        none = StepFailure()
         self.attempts.usage_names.update(self.state.usage)
         for request in requests:
-            number, work = request.number, request.work
+            number = request.number
+            work = request.work
             assert isinstance(work, StepWork)
-            failure, repeats = self.state.failures.get(number, none), bool(journal.operations[number].repeats)
-            call_id, count = journal.call_id(number), failure.attempts + 1
+            failure = self.state.failures.get(number, none)
+            repeats = bool(journal.operations[number].repeats)
+            call_id = journal.call_id(number)
+            count = failure.attempts + 1
             since = journal.open[number] if failure is none else self.now  # steps that keep failing must not starve others
-            trace, recorder = self.state.trace, UsageRecorder(self.attempts.usage_names)
+            trace = self.state.trace
+            recorder = UsageRecorder(self.attempts.usage_names)
             attempts.append(
                 Attempt(number, request.name, work, call_id, count, failure.calls, repeats, trace, since, recorder)
             )
@@ -353,7 +369,8 @@ class WorkflowTransaction:
 
     def summarize(self) -> None:
         """Copy the length of the journal, the oldest open operations and the next timer into the state."""
-        state, journal = self.state, self.run.journal
+        state = self.state
+        journal = self.run.journal
         state.entries, state.open_count, state.calls = len(journal.entries), len(journal.open), journal.calls
         oldest = [(journal.operations[number], at) for number, at in islice(journal.open.items(), MAX_SUMMARY)]
         state.open = [OpenOperation(each.number, each.kind, _name_of(each), at, self._limit_of(each)) for each, at in oldest]

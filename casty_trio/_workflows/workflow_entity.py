@@ -89,7 +89,8 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
         self._served = served
         self._cell = cast("ActorCell[Any]", task.cell)
         self._id = self._cell.context.entity.entity_id
-        self._env, self._gateway = self._cell.runtime.env, served.executions.gateway
+        self._env = self._cell.runtime.env
+        self._gateway = served.executions.gateway
         options = served.type.options
         self._messenger = WorkflowMessenger(self._cell, served, self._id)
         self._reporter = WorkflowFailureReporter(self._cell, options.name, served.meter, self._gateway.codec)
@@ -127,7 +128,8 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
         ``ticket`` is the granted request for a place. It may belong to a deleted workflow that had the same id. In that
         case, the place is released.
         """
-        state, place = self.state, self.state.place
+        state = self.state
+        place = self.state.place
         if place is None or place.ticket.id != ticket.id:
             # The ticket belongs to a second start with this id, or to a workflow that was deleted.
             self._served.places.send("leave", ticket)
@@ -187,7 +189,8 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
         elif state.pending is not None:
             transaction = self._loader.new_transaction(state, LoadedRun(Journal(state.run_id)))
             transaction.append(state.pending.entry(transaction.now))  # so that the dashboard shows its argument
-            state.cancels, state.pending = 1, None
+            state.cancels = 1
+            state.pending = None
             self._commit(
                 transaction, End("cancelled", cancelled(f"{self._served.type.cls.__name__} was cancelled before it ran"))
             )
@@ -241,7 +244,8 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
 
     async def watch(self, watcher: Caller) -> None:
         """Send this workflow's outcome to ``watcher``, another workflow, as soon as this workflow has ended."""
-        state, errors = self.state, self._gateway.errors
+        state = self.state
+        errors = self._gateway.errors
         if not state.run_id:
             self._messenger.reply(watcher, errors.encode(unknown_workflow(self._served.type.options.name, self._id)))
         elif state.outcome is not None:
@@ -360,7 +364,8 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
 
     def _start(self, start: PendingStart, parent: Caller | None) -> None:
         self._loader.reset()
-        tracer, now = self._cell.runtime.tracer, self._env.wall_time()
+        tracer = self._cell.runtime.tracer
+        now = self._env.wall_time()
         trace = None if tracer is None else tracer.current()
         state = self.state = WorkflowState(self._env.token(16).hex(), started=now, changed=now, parent=parent, trace=trace)
         hold(self._served.meter.count, "started")
@@ -386,7 +391,8 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
     def _wait_in_queue(self, start: PendingStart) -> None:
         state = self.state
         state.enter(Phase.QUEUED)
-        state.status, state.pending = "queued", start
+        state.status = "queued"
+        state.pending = start
         set_alarm(self._cell, state)
         self._on_unchanged()
 
@@ -398,7 +404,9 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
         ``end`` is an outcome from outside ``run``, as for a forced cancellation. ``is_review`` is True if the stored timer
         ``review`` has just fired, and so has to be set again.
         """
-        state, run, before = transaction.state, transaction.run, review_reasons(transaction.state)
+        state = transaction.state
+        run = transaction.run
+        before = review_reasons(transaction.state)
         transaction.take_results()
         transaction.respond()
         must_retry = self._phases.enter_next(transaction, end)
@@ -407,7 +415,10 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
         if state.phase in (Phase.PAUSED, Phase.ENDED):
             run.close()
         if state.has_ended:
-            state.open, state.open_count, state.calls, state.timer = [], 0, 0, 0.0
+            state.open = []
+            state.open_count = 0
+            state.calls = 0
+            state.timer = 0.0
         for entry in transaction.entries:
             running_method(self.ctx, type(self), "emit").events.append(self._gateway.codec.encode(entry, check=False))
         self._phases.update_status(state, self._loader.attempts)

@@ -95,7 +95,8 @@ class WorkflowType:
 
 
 def _run_method(cls: type[Workflow[Any, Any]], codec: StateCodec) -> Method:
-    name, run = cls.__name__, inspect.getattr_static(cls, "run")
+    name = cls.__name__
+    run = inspect.getattr_static(cls, "run")
     if inspect.getattr_static(cls, "ctx") is not vars(Workflow)["ctx"]:
         raise UsageError(f"{name}.ctx hides self.ctx of every workflow: choose another name")
     if inspect.isabstract(cls):

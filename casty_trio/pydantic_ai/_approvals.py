@@ -71,7 +71,8 @@ class AnswerWaiter(ExternalEventWaiter):
         self._agent_name = agent_name
 
     async def wait(self, name: str, *, ask: Callable[[str], Awaitable[JsonValue]], timeout: timedelta | None) -> JsonValue:
-        workflow, pending = current_workflow(), _pending.get()
+        workflow = current_workflow()
+        pending = _pending.get()
         _pending.set(None)
 
         async def hand_out_token() -> tuple[str, Any]:

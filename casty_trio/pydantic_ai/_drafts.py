@@ -115,7 +115,9 @@ class DraftPublisher:
     """Publishes the partial text of a model's response to a topic while it streams, for one attempt of the request."""
 
     def __init__(self, pubsub: PubSub, channel: str, empty: Draft) -> None:
-        self._pubsub, self._topic, self._empty = pubsub, topic_of(channel), empty
+        self._pubsub = pubsub
+        self._topic = topic_of(channel)
+        self._empty = empty
         self._parts: dict[int, list[str]] = {}  # the pieces of each part that is text, by its index
         self._has_changed = anyio.Event()
 

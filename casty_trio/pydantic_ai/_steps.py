@@ -126,7 +126,8 @@ class BoundStep:
         self._options = options
 
     async def __call__(self, params: Any, *, config: object | None = None) -> Any:
-        kind, workflow = self.operation.operation_id, current_workflow()
+        kind = self.operation.operation_id
+        workflow = current_workflow()
         if isinstance(kind, EventStreamHandlerId) and not self._options.has_event_handler:
             return None  # the handler exists only for drafts
         run: RunContext[Any] = params.ctx if hasattr(params, "ctx") else params.run_context
@@ -214,7 +215,8 @@ class BoundStep:
 
         Logs a warning if the tool has changed the deps, metadata or messages of the run, because a replay would lack that.
         """
-        usage_before, before = copy(run.usage), _snapshots(run)
+        usage_before = copy(run.usage)
+        before = _snapshots(run)
         usage = copy(usage_before)  # a tool passes it to another agent
         try:
             result = await self.operation.handler(replace(params, ctx=replace(run, usage=usage)))

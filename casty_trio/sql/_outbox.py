@@ -181,7 +181,8 @@ class Outbox:
             >>> await outbox.tell(session, outbox.entity(Account, "ann").deposit, 30)
         """
         # No `async def`: synchronous code would call it without an error, and nothing would start.
-        driver, messages = async_driver(session), self._encode(method, args, kwargs)
+        driver = async_driver(session)
+        messages = self._encode(method, args, kwargs)
         return self._insert(driver, messages, self._env.run_sync)
 
     def tell_sync(

@@ -167,7 +167,8 @@ class CrashingNode(TestSystem):
     """A node that `check_workflow` can crash at any commit or step. Another one then continues with the same store."""
 
     def __init__(self, store: CrashingStore, record: RunRecord) -> None:
-        self._record, self._standing_clock = record, store.clock
+        self._record = record
+        self._standing_clock = store.clock
         self._scope = anyio.CancelScope()
         self._attempts = RunningAttempts()
         self._unstored_failures: dict[tuple[str, int], None] = {}  # by `TrackedAttempt.place`
@@ -324,14 +325,17 @@ class CrashingNode(TestSystem):
     def _on_commit(self, when: str, commits: Sequence[StateCommit]) -> None:
         if not self._record.takes_points:
             return
-        names, lost_methods, waits = list[str](), list[str](), False
+        names = list[str]()
+        lost_methods = list[str]()
+        waits = False
         for commit in commits:
             key = commit.claim.kind, commit.claim.entity_id
             names.append("/".join(key))
             if key[0] not in self._cluster.workflows.served:
                 lost_methods += key[:1] if when == "before" else ()
             elif commit.state is not None:
-                state, entries = self._decode_state(commit.state), [self._decode_entry(each) for each in commit.events]
+                state = self._decode_state(commit.state)
+                entries = [self._decode_entry(each) for each in commit.events]
                 if when == "after":
                     self._record.states[key] = state
                     waits |= state.phase is Phase.WAITING and bool(entries)
@@ -429,7 +433,9 @@ class _RepeatableEnv(OfflineEnv):
 
     def _place(self) -> str:
         """Return a seed that identifies the running step attempt or method call; "" in the node's own tasks."""
-        step, method, task = current_step.get(), current_method.get(), running_task()
+        step = current_step.get()
+        method = current_method.get()
+        task = running_task()
         if step is not None:
             self._record.drawing_steps.add(step.call_id)
             attempt = self._record.attempts[step.title, step.call_id] - self._record.plan.repeats.get(step.call_id, 0)

@@ -69,7 +69,8 @@ class CrashingSystem(WorkflowAccess):
             >>> system.serve(old.Checkout, payments)
             >>> system.serve_after_crash(Checkout, payments, mailer)
         """
-        name, served = _type_name(cls), self._process.served
+        name = _type_name(cls)
+        served = self._process.served
         if name not in served:
             raise UsageError(
                 f"serve_after_crash replaces the served class with the same name, and there is no {name!r} among "
@@ -154,7 +155,8 @@ class Process:
                     return
                 await self._has_ended.wait()
             self.node = CrashingNode(self.store, self.record)
-            has_started, self._has_ended = anyio.Event(), anyio.Event()
+            has_started = anyio.Event()
+            self._has_ended = anyio.Event()
             self._tasks.start_soon(self._run_node, has_started, self._has_ended)
             await has_started.wait()
             for serve in self.served.values():
@@ -173,7 +175,8 @@ class Process:
         """Return the result of ``work(node)``. If the node crashes during the call, start a new node and repeat the call."""
         while True:
             await self.start()
-            scope, node = anyio.CancelScope(), self.node
+            scope = anyio.CancelScope()
+            node = self.node
             self._calls.add(scope)
             try:
                 with scope:

@@ -163,7 +163,8 @@ class ClockedLoop(asyncio.SelectorEventLoop):
                     waiter.set_result(None)
             self._idle_waiters.clear()
             return []
-        clock, deadline = self._mock_clock, self._next_deadline()
+        clock = self._mock_clock
+        deadline = self._next_deadline()
         sleep = min(clock.deadline_to_sleep_time(deadline), MAX_SLEEP)
         if deadline == math.inf or sleep <= clock.autojump_threshold:
             return select(sleep)

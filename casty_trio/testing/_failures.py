@@ -153,7 +153,8 @@ class ActorFailures:
             self._seen.append(ActorFailed(ref, failure))
 
     def _take_unexpected(self) -> list[ActorFailed]:
-        new, self._checked = self._seen[self._checked :], len(self._seen)
+        new = self._seen[self._checked :]
+        self._checked = len(self._seen)
         return [each for each in new if not self._is_allowed(each.failure)]
 
     def _is_allowed(self, failure: Exception) -> bool:

@@ -99,7 +99,8 @@ class PipeRoute:
 
     def departure(self, size: int) -> float:
         """Reserve bandwidth for ``size`` bytes, and return the virtual time at which the last one leaves the sender."""
-        now, rate = trio.current_time(), self.conditions.rate
+        now = trio.current_time()
+        rate = self.conditions.rate
         if rate == inf:
             return now
         self._busy_until = max(now, self._busy_until) + size / rate
@@ -107,7 +108,8 @@ class PipeRoute:
 
     def cut(self, size: int) -> int:
         """The number of bytes that the next receive returns, out of ``size`` available ones."""
-        cut, draw = self.conditions.cut, self._cuts()
+        cut = self.conditions.cut
+        draw = self._cuts()
         return size if draw >= cut else 1 + int(draw / cut * size)
 
 
@@ -145,7 +147,8 @@ class Pipe:
     other: Pipe
 
     def __init__(self, route: PipeRoute, back: PipeRoute) -> None:
-        self._route, self._back = route, back
+        self._route = route
+        self._back = back
         self._coming: deque[tuple[float, bytes]] = deque()
         self._arrived = bytearray()
         self._in_flight = 0  # bytes that were sent and not yet received
@@ -154,7 +157,8 @@ class Pipe:
         self._ends_at = inf  # time at which the receiver sees the end; infinity also while it is stalled
         self._broken_at = inf
         self._sender_closed = self._receiver_closed = False
-        self._sender, self._receiver = SimulatedParking(), SimulatedParking()
+        self._sender = SimulatedParking()
+        self._receiver = SimulatedParking()
         route.pipes[self] = None
 
     async def send(self, data: bytes) -> None:
@@ -298,7 +302,8 @@ class Pipe:
         return data
 
     def _end_at(self, end: Literal["finished", "reset"], moment: float) -> None:
-        self._end, self._ends_at = end, moment
+        self._end = end
+        self._ends_at = moment
         self._receiver.wake_at(self._next_arrival())
 
     def close_receiver(self) -> bool:
@@ -326,8 +331,10 @@ class SimulatedStream(ByteStream):
     """One end of a simulated connection. It sends into one pipe and receives from another."""
 
     def __init__(self, out: Pipe, in_: Pipe, local: Address, remote: Address) -> None:
-        self._out, self._in = out, in_
-        self._local, self._remote = local, remote
+        self._out = out
+        self._in = in_
+        self._local = local
+        self._remote = remote
         self._sending = anyio.ResourceGuard("writing to")
         self._receiving = anyio.ResourceGuard("reading from")
         self._closed = False
@@ -457,7 +464,8 @@ class _NetworkFault:
     ended_at: float = inf
 
 
-FIRST_FREE_PORT, LAST_PORT = 49_152, 65_535
+FIRST_FREE_PORT = 49_152
+LAST_PORT = 65_535
 ANY_HOST = ("0.0.0.0", "::", "")
 
 
@@ -565,7 +573,8 @@ class Network:
 
     def _update_routes(self) -> None:
         for way, route in self._routes.items():
-            was_stalled, route.conditions = route.conditions.stalled, self.conditions(*way)
+            was_stalled = route.conditions.stalled
+            route.conditions = self.conditions(*way)
             if was_stalled and not route.conditions.stalled:
                 for pipe in list(route.pipes):
                     pipe.resume()
@@ -676,8 +685,10 @@ class Network:
         return client
 
     def _pair(self, node: str, target: str, address: tuple[str, int]) -> tuple[SimulatedStream, SimulatedStream]:
-        there, back = self._route(node, target), self._route(target, node)
-        out, in_ = Pipe(there, back), Pipe(back, there)
+        there = self._route(node, target)
+        back = self._route(target, node)
+        out = Pipe(there, back)
+        in_ = Pipe(back, there)
         out.other, in_.other = in_, out
         # As with TCP, the dialling end of a loopback connection has a loopback address, too.
         local = address[0] if address[0].startswith("127.") else node

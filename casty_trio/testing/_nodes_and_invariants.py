@@ -436,7 +436,8 @@ class Observer:
         if change in ("crashed", "ended"):
             life = self._living.pop(node, None)
             if life is not None:
-                life.until, life.crashed = trio.current_time(), change == "crashed"
+                life.until = trio.current_time()
+                life.crashed = change == "crashed"
         for invariant in self.invariants:
             invariant.on_change(node, change)
 

@@ -109,14 +109,17 @@ class _FaultGenerator:
     """Draws random faults. At least two nodes stay up to create load."""
 
     def __init__(self, rng: random.Random, names: tuple[str, ...], max_duration: float) -> None:
-        self.rng, self.names, self.max_duration = rng, names, max_duration
+        self.rng = rng
+        self.names = names
+        self.max_duration = max_duration
         self.away: dict[str, float] = {}  # time until which a node is away
 
     def absence(self, kind: Callable[[float, str, float], Step], at: float, longer_by: float = 0.0) -> Step:
         here = [name for name in self.names if self.away.get(name, 0.0) < at]
         if len(here) <= 2:
             return faults.Restart(at, self.node())
-        node, seconds = self.rng.choice(here), round(longer_by + self.seconds(), 2)
+        node = self.rng.choice(here)
+        seconds = round(longer_by + self.seconds(), 2)
         self.away[node] = at + seconds
         return kind(at, node, seconds)
 
@@ -141,7 +144,8 @@ class _FaultGenerator:
         return faults.Slow(at, *self.two(), delay, self.rng.choice((8_000.0, 64_000.0, 1e9)), self.seconds())
 
     def slow_reader(self, at: float) -> Step:
-        window, rate = self.rng.choice((64, 512, 4_096)), self.rng.choice((4_000.0, 20_000.0))
+        window = self.rng.choice((64, 512, 4_096))
+        rate = self.rng.choice((4_000.0, 20_000.0))
         return faults.SlowReader(at, self.node(), window, rate, self.seconds())
 
     def node(self) -> str:
@@ -210,7 +214,9 @@ class Swarm:
         length = round(rng.uniform(*self.length), 1)
         draw = _FaultGenerator(rng, tuple(f"node-{number}" for number in range(1, nodes + 1)), self.max_duration)
         kinds = [kind for kind in self.kinds if rng.random() < self.chance] or [rng.choice(self.kinds)]
-        pace, now, steps = rng.uniform(*self.pace), FORMING, list[Step]()
+        pace = rng.uniform(*self.pace)
+        now = FORMING
+        steps = list[Step]()
         while (now := round(now + rng.expovariate(1 / pace), 2)) < length:
             steps.append(MAKERS[rng.choice(kinds)](draw, now))
         return Plan(seed, nodes, tuple(steps), length, self.calm, _draw_knobs(rng))

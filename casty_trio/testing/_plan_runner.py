@@ -224,7 +224,8 @@ class Bench:
 
     def report(self, **more: Any) -> Report:
         """Return the results of the run so far. ``more`` has further fields of the `Report`, such as ``seconds``."""
-        figures, endings = self.observer.report(), tuple(self._nodes.endings)
+        figures = self.observer.report()
+        endings = tuple(self._nodes.endings)
         return Report(self.plan, faults=self.faults, figures=figures, endings=endings, **more)
 
 

@@ -94,7 +94,8 @@ def entity_system(request: pytest.FixtureRequest, actor_failures: ActorFailures,
 def _open(request: pytest.FixtureRequest, name: str, system: ActorSystem) -> Any:
     """Return a running system for a fixture. The test's async plugin starts it, and stops it after the test."""
     item = request.node
-    holder, test = SystemHolder(name, system), item.obj
+    holder = SystemHolder(name, system)
+    test = item.obj
     if iscoroutinefunction(test):
         item.obj = holder.guard(test)
         request.addfinalizer(partial(setattr, item, "obj", test))
@@ -132,7 +133,9 @@ class SystemHolder:
     def __init__(self, name: str, system: ActorSystem) -> None:
         self._name = name
         self._system = system
-        self._entered, self._may_leave, self._left = anyio.Event(), anyio.Event(), anyio.Event()
+        self._entered = anyio.Event()
+        self._may_leave = anyio.Event()
+        self._left = anyio.Event()
         self._test_scope: anyio.CancelScope | None = None
         self._error: BaseException | None = None
         self._loop: object = None

@@ -41,7 +41,8 @@ def differences(found: Observation, expected: Sequence[Observation]) -> list[str
     """
     lines: list[str] = []
     for name in dict.fromkeys(name for each in (found, *expected) for name in each):
-        part, allowed = found.get(name, Counter()), [each.get(name, Counter()) for each in expected]
+        part = found.get(name, Counter())
+        allowed = [each.get(name, Counter()) for each in expected]
         counts = {item: [each[item] for each in allowed] for some in (part, *allowed) for item in some}
         if not all(min(numbers) <= part[item] <= max(numbers) for item, numbers in counts.items()):
             lines.append(f"{name} has {_show(part)} instead of {' or '.join(dict.fromkeys(map(_show, allowed)))}")

@@ -37,7 +37,8 @@ def shrink(setup: Setup, plan: Plan, *, tries: int = TRIES) -> Plan:
     Examples:
         >>> print(shrink(setup, Swarm().plan(seed=7)))
     """
-    failure, attempts = _failure(setup, plan), count(1)
+    failure = _failure(setup, plan)
+    attempts = count(1)
     if failure is None:
         raise UsageError("the plan does not fail, so there is nothing to search for")
 

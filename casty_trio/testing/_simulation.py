@@ -62,7 +62,8 @@ class Clock:
 
     def __init__(self, start: float = 0.0) -> None:
         self.gain: float = 0.0
-        self._since, self._shown = 0.0, start
+        self._since = 0.0
+        self._shown = start
 
     def read(self) -> float:
         """The current value."""

@@ -43,7 +43,8 @@ async def check_state_store(create: Callable[[], StateStore]) -> None:
         >>> async def test_my_store(tmp_path: Path) -> None:
         ...     await check_state_store(lambda: MyStore(tmp_path / "state.db"))
     """
-    one, other = create(), create()
+    one = create()
+    other = create()
     identity = await one.open()
     _require(identity, "open() returns the id of the database")
     _require(await other.open() == identity, "two objects for one database return the same id")
@@ -124,7 +125,8 @@ async def _check_claims(one: StateStore, other: StateStore) -> None:
     await _commit(one, StateCommit(forwards, 0, 7))
     await one.release([forwards])
     _require(await one.claim([_claim("forwards", 8)]) == [None], "release() keeps rows with a commit")
-    previous, current = _claim("released", 1), _claim("released", 2)
+    previous = _claim("released", 1)
+    current = _claim("released", 2)
     await one.claim([previous])
     await other.claim([current])
     await one.release([previous])
@@ -132,7 +134,8 @@ async def _check_claims(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_renewals(one: StateStore, other: StateStore) -> None:
-    first, second = _claim("renewed", 1), _claim("renewed", 2)
+    first = _claim("renewed", 1)
+    second = _claim("renewed", 2)
     await one.claim([first])
     renewal = replace(first, number=3, previous=1)
     for _ in range(2):  # the system repeats a call that has failed
@@ -181,7 +184,8 @@ async def _check_similar_keys(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_deletion(one: StateStore, other: StateStore) -> None:
-    key, claim = ("account", "temporary"), _claim("temporary", 1)
+    key = ("account", "temporary")
+    claim = _claim("temporary", 1)
     await one.claim([claim])
     await _commit(one, _state(claim, 1, b"1"))
     await _commit(one, _state(claim, 2, None))
@@ -197,7 +201,8 @@ async def _check_deletion(one: StateStore, other: StateStore) -> None:
 
 async def _store_past(store: StateStore, claim: StateClaim) -> list[int]:
     """Store a state, an event, messages, a timer and a reply for an actor. Returns the positions of its two due messages."""
-    key, name = (claim.kind, claim.entity_id), claim.entity_id
+    key = (claim.kind, claim.entity_id)
+    name = claim.entity_id
     messages = *(StoredMessage(*key, text) for text in (b"1", b"2", b"aside")), StoredMessage(*key, b"timer", "soon", 1e6)
     await store.claim([claim])
     commit = StateCommit(
@@ -214,7 +219,8 @@ async def _find_past(store: StateStore, claim: StateClaim) -> list[bytes]:
 
     It also asserts that a search by tag finds the same events, and that the actor's stored reply still exists.
     """
-    key, name = (claim.kind, claim.entity_id), claim.entity_id
+    key = (claim.kind, claim.entity_id)
+    name = claim.entity_id
     aside = [each for each in await store.set_aside(0, 100) if (each.kind, each.entity_id) == key]
     messages = [each.message for each in (*await store.messages([key], 10), *aside)]
     events = [each.event for each in await store.replay(*key, 0, 10)]
@@ -235,7 +241,8 @@ async def _check_message_lists(one: StateStore, other: StateStore) -> None:
 
 async def _check_posts(one: StateStore, other: StateStore) -> None:
     claim = _claim("posted", 1)
-    key, contents = (claim.kind, claim.entity_id), [b"%d" % number for number in range(20, 0, -1)]
+    key = (claim.kind, claim.entity_id)
+    contents = [b"%d" % number for number in range(20, 0, -1)]
     await one.post([])
     await one.post([StoredMessage(*key, text) for text in contents[:-1]])
     await other.post([StoredMessage(*key, contents[-1])])
@@ -274,7 +281,9 @@ async def _check_erasure(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_long_histories(one: StateStore, other: StateStore) -> None:
-    erased, deleted, count = _claim("erased", 1, kind="long"), _claim("deleted", 2, kind="long"), 2_100
+    erased = _claim("erased", 1, kind="long")
+    deleted = _claim("deleted", 2, kind="long")
+    count = 2_100
     await one.claim([erased, deleted])
     for claim in (erased, deleted):
         await _commit(one, StateCommit(claim, count, 1, events=(b"old",) * count, tags=(("long",),) * count))
@@ -322,7 +331,8 @@ async def _check_history(one: StateStore, other: StateStore) -> None:
     async def read(after: int = 0, limit: int = 9, size: int = 99) -> StoredHistory:
         return await other.history("followed", "ann", after, limit, size)
 
-    claim, missing = _claim("ann", 1, kind="followed"), await read()
+    claim = _claim("ann", 1, kind="followed")
+    missing = await read()
     start = missing.origin
     _expect(missing, StoredHistory((), start, start, 0, True), "history() of an actor without a row is empty")
     await one.claim([claim])
@@ -344,7 +354,8 @@ async def _check_history(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_notices(one: StateStore, other: StateStore) -> None:
-    running, stopped = _claim("running", 1, kind="noticed"), _claim("stopped", 2, kind="noticed")
+    running = _claim("running", 1, kind="noticed")
+    stopped = _claim("stopped", 2, kind="noticed")
     shard = _claim("0/1", 3, kind="noticed/running")
     await one.claim([running, stopped, shard])
     remember = StateCommit(shard, 0, started=("remembered", "other"))
@@ -370,7 +381,8 @@ async def _find(store: StateStore, kind: str, prefix: str = "", **values: bytes)
 
     ``kind`` is the entity type, ``prefix`` the start of the ids, and ``values`` has the wanted values of indexed fields.
     """
-    query, ids = StateQuery(kind, tuple(values.items()), prefix, limit=3), list[str]()
+    query = StateQuery(kind, tuple(values.items()), prefix, limit=3)
+    ids = list[str]()
     while (page := await store.find(query)) is not None:
         ids += [entity_id for entity_id, _ in page.states]
         if page.after is None:
@@ -412,7 +424,8 @@ async def _check_pages(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_several_fields(one: StateStore, other: StateStore) -> None:
-    claims, both = [_claim(f"{number:03}", 1, kind="fields") for number in range(140)], [0, 119, 120, 139]
+    claims = [_claim(f"{number:03}", 1, kind="fields") for number in range(140)]
+    both = [0, 119, 120, 139]
     await one.claim(claims)
     values = [(claim, b"%d" % (n % 2 or n in both), b"%d" % (not n % 2 or n in both)) for n, claim in enumerate(claims)]
     await _commit(one, *(_indexed(claim, 1, odd=odd, even=even) for claim, odd, even in values))
@@ -478,7 +491,8 @@ async def _check_removal(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_events(one: StateStore, other: StateStore) -> None:
-    ann, bob = _claim("ann", 1, kind="ledger"), _claim("bob", 2, kind="ledger")
+    ann = _claim("ann", 1, kind="ledger")
+    bob = _claim("bob", 2, kind="ledger")
     start = (await one.events(None, 0, 1_000))[-1].position
     await one.claim([ann, bob])
     await _commit(one, StateCommit(ann, 2, 2, events=(b"a1", b"a2"), tags=(("money", "ann"), ()), at=1.5))
@@ -508,7 +522,8 @@ async def _check_events(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_old_events(one: StateStore, other: StateStore) -> None:
-    ann, bob = _claim("ann", 1, kind="old"), _claim("bob", 2, kind="old")
+    ann = _claim("ann", 1, kind="old")
+    bob = _claim("bob", 2, kind="old")
     await one.claim([ann, bob])
     await _commit(one, StateCommit(bob, 1, 1, b"s", 1, (b"b1",), ((),), at=2.5))
     await _commit(one, StateCommit(ann, 3, 1, b"s", 2, (b"a1", b"a2", b"a3"), (("old",),) * 3, at=1.5))
@@ -528,7 +543,8 @@ async def _check_old_events(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_items(one: StateStore, other: StateStore) -> None:
-    ann, bob = _claim("ann", 1, kind="items"), _claim("bob", 1, kind="items")
+    ann = _claim("ann", 1, kind="items")
+    bob = _claim("bob", 1, kind="items")
     await one.claim([ann, bob])
 
     def change(claim: StateClaim, revision: int, *items: tuple[bytes, bytes | None]) -> StateCommit:
@@ -592,7 +608,8 @@ async def _check_lists(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_messages(one: StateStore, other: StateStore) -> None:
-    ann, bob = _claim("ann", 1, kind="letters"), _claim("bob", 2, kind="letters")
+    ann = _claim("ann", 1, kind="letters")
+    bob = _claim("bob", 2, kind="letters")
     key = "letters", "bob"
     await one.claim([ann, bob])
 
@@ -633,7 +650,8 @@ async def _check_messages(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_replies(one: StateStore, other: StateStore) -> None:
-    ann, bob = _claim("ann", 1, kind="asked"), _claim("bob", 2, kind="asked")
+    ann = _claim("ann", 1, kind="asked")
+    bob = _claim("bob", 2, kind="asked")
     await one.claim([ann, bob])
     _require(
         await one.commit([StateCommit(ann, 1, 1, replies=(StoredReply("a.0.1", b"yes"), StoredReply("a.0.2", b"")))])
@@ -676,7 +694,8 @@ async def _check_kept_replies(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_age(one: StateStore, other: StateStore) -> None:
-    claim, seen = _claim("ann", 1, kind="aging"), await one.advance_age(0, 0)
+    claim = _claim("ann", 1, kind="aging")
+    seen = await one.advance_age(0, 0)
     _expect(await one.advance_age(seen, 30), seen + 30, "advance_age() raises the counter")
     _expect(await other.advance_age(seen, 30), seen + 30, "two nodes do not count the same time twice")
     _expect(await other.advance_age(seen, 10), seen + 30, "advance_age() never lowers the counter")
@@ -696,7 +715,8 @@ async def _check_refusals(one: StateStore, other: StateStore) -> None:
 
     Each case is tried as a single commit and in a batch.
     """
-    claim, beside = _claim("refused", 1, kind="refusing"), _claim("beside", 2, kind="refusing")
+    claim = _claim("refused", 1, kind="refusing")
+    beside = _claim("beside", 2, kind="refusing")
     key = claim.kind, claim.entity_id
     await one.claim([claim, beside])
     await _commit(one, replace(_state(claim, 1, b"1"), replies=(StoredReply("b.0.1", b""),)))
@@ -722,13 +742,16 @@ async def _check_errors(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_due_messages(one: StateStore, other: StateStore) -> None:
-    bob, key = _claim("bob", 1, kind="due"), ("due", "bob")
+    bob = _claim("bob", 1, kind="due")
+    key = ("due", "bob")
     timers = StoredMessage(*key, b"soon", "soon", 0.1), StoredMessage(*key, b"late", "late", 1e6)
     messages = *timers, StoredMessage(*key, b"now"), StoredMessage(*key, b"aside")
     await one.claim([bob])
     await _commit(one, StateCommit(bob, 0, 1, messages=messages))
     positions = {each.message: each.position for each in await other.messages([key], 10)}
-    soon, now, aside = positions[b"soon"], positions[b"now"], positions[b"aside"]
+    soon = positions[b"soon"]
+    now = positions[b"now"]
+    aside = positions[b"aside"]
     await _commit(one, StateCommit(bob, 0, 2, failed=(FailedMessage(aside, None),)))
     await anyio.sleep(0.2)  # until the first timer is due
     everything = await other.waiting(None, 1_000)
@@ -741,7 +764,8 @@ async def _check_due_messages(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_order(one: StateStore, other: StateStore) -> None:
-    bob, key = _claim("bob", 1, kind="ordered"), ("ordered", "bob")
+    bob = _claim("bob", 1, kind="ordered")
+    key = ("ordered", "bob")
 
     async def contents(limit: int) -> list[bytes]:
         return [each.message for each in await other.messages([key], limit)]
@@ -760,7 +784,8 @@ async def _check_order(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_failed_messages(one: StateStore, other: StateStore) -> None:
-    bob, key = _claim("bob", 9, kind="failing"), ("failing", "bob")
+    bob = _claim("bob", 9, kind="failing")
+    key = ("failing", "bob")
 
     async def contents() -> list[bytes]:
         return [each.message for each in await other.messages([key], 100)]
@@ -798,7 +823,9 @@ async def _check_failed_messages(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_postponed_messages(one: StateStore, other: StateStore) -> None:
-    ann, bob, key = _claim("ann", 1, kind="postponed"), _claim("bob", 2, kind="postponed"), ("postponed", "bob")
+    ann = _claim("ann", 1, kind="postponed")
+    bob = _claim("bob", 2, kind="postponed")
+    key = ("postponed", "bob")
 
     async def due(limit: int) -> list[bytes]:
         return [each.message for each in await other.messages([key], limit) if not each.delay]
@@ -823,7 +850,8 @@ async def _check_postponed_messages(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_due_times(one: StateStore, other: StateStore) -> None:
-    bob, key = _claim("bob", 1, kind="punctual"), ("punctual", "bob")
+    bob = _claim("bob", 1, kind="punctual")
+    key = ("punctual", "bob")
     await one.claim([bob])
     timer = StoredMessage(*key, b"timer", "timer", 5.0, due=await one.current_time() + 1e6)
     await _commit(one, StateCommit(bob, 0, 1, messages=(timer,)))
@@ -848,7 +876,9 @@ async def _check_interruptions(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_attempts(one: StateStore, other: StateStore) -> None:
-    bob, ann, key = _claim("bob", 1, kind="poisoned"), _claim("ann", 2, kind="poisoned"), ("poisoned", "bob")
+    bob = _claim("bob", 1, kind="poisoned")
+    ann = _claim("ann", 2, kind="poisoned")
+    key = ("poisoned", "bob")
     await one.claim([bob, ann])
     await _commit(one, StateCommit(bob, 0, 1, messages=(StoredMessage(*key, b"poison"),)))
     position = (await other.messages([key], 1))[0].position
@@ -889,7 +919,8 @@ async def _check_duplicate(one: StateStore, other: StateStore) -> None:
 
 async def _check_running(one: StateStore, other: StateStore) -> None:
     ids = [f"ü-{number}" for number in range(20)]
-    first, second = _claim("0/1", 1, kind="order/running"), _claim("0/1", 2, kind="order/running", token=2)
+    first = _claim("0/1", 1, kind="order/running")
+    second = _claim("0/1", 2, kind="order/running", token=2)
     await one.claim([first])
     await _commit(one, StateCommit(first, 0, started=tuple(ids)))
     await _commit(one, StateCommit(first, 0, started=(ids[0],), stopped=(ids[1], "unknown")))
@@ -934,7 +965,8 @@ async def _check_system(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_members(one: StateStore, other: StateStore) -> None:
-    ann, bob = MemberRow(2**47, "10.0.0.1", 1, "ann", ("a role", "ü"), 1), MemberRow(5, "::1", 65_535, "bob")
+    ann = MemberRow(2**47, "10.0.0.1", 1, "ann", ("a role", "ü"), 1)
+    bob = MemberRow(5, "::1", 65_535, "bob")
     _require(await one.change_members("shop", MemberChange(1, 7, ("x", "y"), ann)), "a change of members is accepted")
     _require(not await other.change_members("shop", MemberChange(1, 8, (), bob)), "a change of an old version is refused")
     _expect(await other.members("shop"), MemberTable(2, 7, ("x", "y"), (ann,)), "members() returns the last change")
@@ -953,7 +985,8 @@ async def _check_members(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_claims_of_members(one: StateStore, other: StateStore) -> None:
-    claim, beside = replace(_claim("ann", 1, kind="fenced"), member=11), _claim("bob", 2, kind="fenced")
+    claim = replace(_claim("ann", 1, kind="fenced"), member=11)
+    beside = _claim("bob", 2, kind="fenced")
     await one.change_members("shop", MemberChange(5, 1, row=MemberRow(11, "10.0.0.1", 1, "node")))
     await one.claim([claim, beside])
     await _commit(one, _state(claim, 1, b"1"))
@@ -991,7 +1024,8 @@ async def _check_concurrent_claims(one: StateStore, other: StateStore) -> None:
         found.extend(await other.claim([claim]))
 
     for number in range(20):
-        first, second = _claim(f"contested-{number}", 1), _claim(f"contested-{number}", 2, token=2)
+        first = _claim(f"contested-{number}", 1)
+        second = _claim(f"contested-{number}", 2, token=2)
         await one.claim([first])
         async with anyio.create_task_group() as nursery:
             nursery.start_soon(commit, first)
@@ -1003,12 +1037,14 @@ async def _check_concurrent_claims(one: StateStore, other: StateStore) -> None:
 async def _check_concurrent_events(one: StateStore, other: StateStore) -> None:
     async def write(store: StateStore, claim: StateClaim, size: int) -> None:
         for number in range(1, 51):
-            events, tags = (b"",) * size, ((),) * size
+            events = (b"",) * size
+            tags = ((),) * size
             await store.commit([StateCommit(claim, number * size, number, events=events, tags=tags)])
         finished.append(claim)
 
     finished: list[StateClaim] = []
-    short, long = _claim("short", 1, kind="ledger"), _claim("long", 2, kind="ledger")
+    short = _claim("short", 1, kind="ledger")
+    long = _claim("long", 2, kind="ledger")
     await one.claim([short, long])
     seen: list[StoredEvent] = []
     async with anyio.create_task_group() as nursery:

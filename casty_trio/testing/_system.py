@@ -209,7 +209,8 @@ class TestSystem(ClusteredActorSystem):
 
     def serve(self, cls: Callable[P, Entity[Any] | Workflow[Any, Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """See `ClusteredActorSystem.serve`. A fixture that is a plain function may call it, too."""
-        serve, loop = super().serve, self._native_loop
+        serve = super().serve
+        loop = self._native_loop
 
         async def serve_in_loop() -> None:
             serve(cls, *args, **kwargs)
@@ -414,10 +415,12 @@ class _TestHandle(ProxyHandle[A, R]):
 
     async def result(self) -> R:
         if running_task() is None and is_on_real_time():  # in a step, `advance` would wait for its own caller
-            seen, since = None, anyio.current_time()
+            seen = None
+            since = anyio.current_time()
             while (info := await self.info()).status in UNDER_WAY:
                 if info != seen or self.is_busy():
-                    seen, since = info, anyio.current_time()
+                    seen = info
+                    since = anyio.current_time()
                 elif anyio.current_time() - since > RESULT_TIMEOUT:
                     raise WaitTimeoutError(
                         f"the workflow {self._name} still waits for {', '.join(info.waits_for)}: before result(), "

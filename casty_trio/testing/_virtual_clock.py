@@ -44,8 +44,10 @@ def deterministic(seed: int) -> Generator[None]:
         UnsupportedTrioError: this version of Trio works differently.
     """
     generator = scheduler_generator(SCHEDULER)
-    flag, scheduler_state = getattr(SCHEDULER, FLAG), generator.getstate()
-    module_state, collecting = random.getstate(), gc.isenabled()
+    flag = getattr(SCHEDULER, FLAG)
+    scheduler_state = generator.getstate()
+    module_state = random.getstate()
+    collecting = gc.isenabled()
     try:
         setattr(SCHEDULER, FLAG, True)
         generator.seed(f"{seed}:scheduler")

@@ -156,7 +156,8 @@ def _in_other_orders(first: _Run, limit: int) -> list[_Run]:
     first.
     """
     __tracebackhide__ = True
-    runs, waiting = [first], deque(first.record.order.variations())
+    runs = [first]
+    waiting = deque(first.record.order.variations())
     while waiting and len(runs) < limit:
         run = first.again(picks=waiting.popleft())
         if run.error is not None:
@@ -193,7 +194,9 @@ def _check_all(undisturbed: Sequence[_Run], cancel: bool, progress_interval: flo
 
 class _Progress:
     def __init__(self, total: int, interval: float) -> None:
-        self._total, self._interval, self._started = total, interval, 0
+        self._total = total
+        self._interval = interval
+        self._started = 0
         self._now = RealEnv().wall_time
         self._shown_at = self._now()
 
@@ -266,7 +269,8 @@ class _Run:
             if deadline.cancelled_caught:
                 self.error = SimulationTimeoutError(f"the scenario has not ended after {DEADLINE:g} virtual seconds")
             if failures.seen:
-                self.error, self.has_failed_check = failures.seen[0].failure, False
+                self.error = failures.seen[0].failure
+                self.has_failed_check = False
             self.has_new_version = process.has_new_version
             process.node.crash()  # faster than a shutdown
 
@@ -313,13 +317,17 @@ def _has_only_other_random_values(run: _Run, expected: Sequence[_Run]) -> bool:
 
 
 def _report(run: _Run, expected: Sequence[_Run]) -> WorkflowCheckError:
-    first, problems = expected[0], run.problems(expected)
+    first = expected[0]
+    problems = run.problems(expected)
     unrepeatable = first.in_same_order().problems([first])
     if unrepeatable or not run.record.has_crashed:
-        title, problems, cause = "two runs without a crash differ", unrepeatable or problems, UNREPEATABLE
+        title = "two runs without a crash differ"
+        problems = unrepeatable or problems
+        cause = UNREPEATABLE
     else:
         event = "deploy" if first.has_new_version else "crash"
-        title, cause = f"a {event} {run.record.points[-1].text} changes the outcome", _likely_cause(run, first)
+        title = f"a {event} {run.record.points[-1].text} changes the outcome"
+        cause = _likely_cause(run, first)
         cause += ORDER if first.record.order.choices and run.error is None else ""
     return _error(title, problems, cause, first)
 

@@ -110,7 +110,8 @@ def request_fingerprint(value: object) -> bytes:
     """
     # Nested calls and steps use `fingerprint` alone: their caller continues with the values that it has passed, so even
     # generated values must equal those that the first call has stored.
-    whole, given = fingerprint(value), _digest(value, MAX_LEVELS, True)[:DIGEST_BYTES]
+    whole = fingerprint(value)
+    given = _digest(value, MAX_LEVELS, True)[:DIGEST_BYTES]
     return whole if given == whole else whole + given
 
 

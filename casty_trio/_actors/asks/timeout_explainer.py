@@ -82,7 +82,8 @@ class TimeoutExplainer:
             return self._here("store", "the message was handled, and its reply waited for the store")
         if cell.current.slot is not slot:
             return self._here("reply", "the message was handled without a reply")
-        seconds, place = self._duration(cell), cell.waiting_place()
+        seconds = self._duration(cell)
+        place = cell.waiting_place()
         if place == WAITS_FOR_STORE:
             return self._here("store", f"the message waited for the store{seconds}")
         return self._here("handler", f"its handler has been running{seconds}", _details(cell, place))
@@ -99,7 +100,8 @@ class TimeoutExplainer:
         return self._here(search.waited_for, text, search.details)
 
     def _search(self, cell: ActorCell[Any]) -> MailboxSearch:
-        items, stash = cell.mailbox.items, cell.extras.used_stash
+        items = cell.mailbox.items
+        stash = cell.extras.used_stash
         stashed = () if stash is None else stash.items
         positions = {id(item.slot): place for place, item in enumerate(items) if type(item) is AskedMessage}
         positions |= {id(item.slot): STASHED for item in stashed if type(item) is AskedMessage}
@@ -112,7 +114,8 @@ class TimeoutExplainer:
 
     def _activity(self, cell: ActorCell[Any]) -> tuple[WaitedFor, str, str]:
         """Why an actor does not take its next message: the category, a clause for the error, and details for operators."""
-        place, has_message = cell.waiting_place(), cell.current.message is not None
+        place = cell.waiting_place()
+        has_message = cell.current.message is not None
         if cell.policy.is_suspended() and not has_message:
             return "host", ", until the node is sure that it may run the actor", ""
         if place == WAITS_FOR_STORE:  # a flooded entity also does that most of the time, but it has a message then

@@ -26,7 +26,8 @@ class LoopLag:
 
     def beat(self) -> None:
         """Record how late the periodic callback runs. The callback calls this."""
-        now, delays = self._now(), self._delays
+        now = self._now()
+        delays = self._delays
         while delays and delays[0][0] < now - WINDOW:
             delays.popleft()
         while delays and delays[-1][1] <= now - self._due:

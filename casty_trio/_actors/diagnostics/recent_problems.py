@@ -63,7 +63,8 @@ class RecentProblems:
         self.method_of: Callable[[object], str] = lambda message: ""
 
     def add_failure(self, path: str, failure: Exception) -> None:
-        path, now = path[:MAX_PATH_LENGTH], self._wall_time()
+        path = path[:MAX_PATH_LENGTH]
+        now = self._wall_time()
         last = self._failures.pop(path, None)
         before = last.count if last is not None and now - last.at < FAILURE_MEMORY else 0
         self._failures[path] = RecentFailure(before + 1, now, shortened(describe_error(failure)), self._place_of(failure))

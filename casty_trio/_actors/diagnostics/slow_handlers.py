@@ -92,8 +92,10 @@ class SlowActors:
 
     def _check_handlers(self) -> None:
         """Warn about each handler whose running time has just passed 1, 10, 100 or 1 000 times ``slow_after``."""
-        before, now = self._checked_at, current_time()
-        self._checked_at, next_due = now, math.inf
+        before = self._checked_at
+        now = current_time()
+        self._checked_at = now
+        next_due = math.inf
         for cell, started_at in list(self._started_at.items()):
             slow_after = max(self._slow_after, cell.expected_duration)
             times = (started_at + step * slow_after for step in WARNING_STEPS)

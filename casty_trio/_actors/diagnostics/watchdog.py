@@ -99,13 +99,15 @@ class Watchdog:
         return True
 
     def _ping(self) -> None:
-        self._has_pong, self._attempt = False, None
+        self._has_pong = False
+        self._attempt = None
         self._pinged_at, self._next_log = self._runtime.env.now(), self._limit
         self._paths.clear()
         self._runtime.loop.call_from_thread(self._pong)
 
     def _find_actor(self, frame: FrameType | None) -> None:
-        now, found = self._runtime.env.now(), find_running_actor(self._runtime.loop, frame)
+        now = self._runtime.env.now()
+        found = find_running_actor(self._runtime.loop, frame)
         if found is not None:
             path, where = found
             self._paths.append(path)

@@ -159,7 +159,8 @@ class DeferredMessages:
         started_at = min(busy_since, self._work.started_at)
         if started_at < math.inf:
             self._works_in_background = self._work.started_at < math.inf
-            self._work_started_at, self._closed_until = min(self._work_started_at, started_at), math.inf
+            self._work_started_at = min(self._work_started_at, started_at)
+            self._closed_until = math.inf
         elif self._work_started_at < math.inf:
             duration = current_time() - self._work_started_at
             self._work_started_at, self._closed_until = math.inf, current_time() + duration
@@ -201,7 +202,8 @@ class DeferredMessages:
         """
         if self._items and (force or self._last_admitted is None):
             self._mailbox.put_back(self._items)
-            self._items, self._asks = [], []
+            self._items = []
+            self._asks = []
 
     def take_oldest(self, may_drop: Callable[[object], bool]) -> list[object]:
         """Remove the oldest deferred item that ``may_drop`` accepts, to make room in a full mailbox.

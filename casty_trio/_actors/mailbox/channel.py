@@ -235,7 +235,8 @@ class MailboxChannel(Generic[M]):
 
     def _overflow(self, item: M, put: Callable[[M], None]) -> None:
         """Apply the overflow rule of a full mailbox: drop the new message, or queue it by ``put`` and drop the oldest."""
-        load, owner = self.load, self.owner
+        load = self.load
+        owner = self.owner
         assert load is not None  # the mailbox is full
         if self.overflow == "reject":
             owner.drop(item, "the mailbox is full: rejected", MailboxFullError)

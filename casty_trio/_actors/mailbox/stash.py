@@ -75,7 +75,8 @@ class ActorStash(context.Stash[M]):
             self._items.append(item)
             self._current.on_stashed(message)
         else:
-            self._asked, slot.returnable = id(slot), False
+            self._asked = id(slot)
+            slot.returnable = False
             slot.held_by = self._ref  # as in the mailbox: only this actor can reply
             if slot.watched:
                 self._ref.remove_watcher(slot)  # the next actor of an entity may handle the message

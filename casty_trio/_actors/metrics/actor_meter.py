@@ -80,7 +80,8 @@ class ActorMeter:
         """Record the current time as the arrival time of all items that enter the mailbox until the next `stamp`."""
         mailbox = self._mailbox
         if not mailbox.items:
-            self._first_stamp, self._later_stamps = self._clock(), None
+            self._first_stamp = self._clock()
+            self._later_stamps = None
             self.type.backlog[self] = None
         elif self._later_stamps is None:
             self._later_stamps = deque([(mailbox.appended, self._clock())])
@@ -90,7 +91,8 @@ class ActorMeter:
 
     def arrival(self, place: int = 0) -> float:
         """The arrival time of the mailbox item at index ``place``, in scheduler time. -1 is the item that was just taken."""
-        number, stamps = self._mailbox.appended - len(self._mailbox.items) + place, self._later_stamps
+        number = self._mailbox.appended - len(self._mailbox.items) + place
+        stamps = self._later_stamps
         while stamps and stamps[0][0] <= number:
             self._first_stamp = stamps.popleft()[1]
         return self._first_stamp

@@ -20,7 +20,8 @@ MAX_NAMED: Final = 10
 
 async def log_busy_actors(log: Log, top_level: Children[ActorCell[Any]]) -> None:
     """Log which actors are still busy 1, 2, 4, ... seconds after all actors of a system were told to stop."""
-    started_at, next_log = current_time(), 1.0
+    started_at = current_time()
+    next_log = 1.0
     while True:
         await anyio.sleep_until(started_at + next_log)
         passed = current_time() - started_at  # more than planned if a handler has blocked the loop

@@ -251,7 +251,8 @@ class Supervision:
 
         ``windows`` has the restart counter of each strategy.
         """
-        runtime, path = self._runtime, self._ref.path
+        runtime = self._runtime
+        path = self._ref.path
         siblings: list[Child] = []
         try:
             siblings = self._parent.affected_siblings(self._ref, strategy)
@@ -362,7 +363,8 @@ class Supervision:
         ``text`` is the log message, with ``%s`` for the actor's path. ``method`` is the entity method that has failed, if
         any: repeated log lines are limited for each method separately.
         """
-        path, log = self._ref.path, self._runtime.log
+        path = self._ref.path
+        log = self._runtime.log
         self._meter.count_failure()
         self._runtime.recent_problems.add_failure(path, failure)
         topic = failure_topic(path, failure, method)

@@ -270,16 +270,20 @@ class Tracer:
         return TracedMessage(replace(context, hops=MAX_HOPS) if is_periodic else context, message)
 
     def _context_of(self, span: Span, delay: float = 0.0) -> TraceContext:
-        ids, now = span.get_span_context(), self._wall_time()
+        ids = span.get_span_context()
+        now = self._wall_time()
         parent = _traceparent(ids)
         state = ids.trace_state.to_header() if ids.trace_state else ""
         cause = contexts.get_value(_CHAIN)
-        since, hops = now, 0
+        since = now
+        hops = 0
         if (
             isinstance(cause, TraceContext) and cause.parent[:35] == parent[:35]
         ):  # the program may have started another trace
-            since, hops = cause.since, min(cause.hops + 1, MAX_HOPS)
-        due, baggage = min(now + max(delay, 0.0), LAST_TIME), encode_baggage(self._report_dropped_baggage)
+            since = cause.since
+            hops = min(cause.hops + 1, MAX_HOPS)
+        due = min(now + max(delay, 0.0), LAST_TIME)
+        baggage = encode_baggage(self._report_dropped_baggage)
         return TraceContext(parent, state if len(state) <= 512 else "", due, since, hops, baggage)
 
     def _report_dropped_baggage(self, name: str) -> None:
@@ -294,7 +298,8 @@ class Tracer:
 
     def start_handler(self, cell: TracedActor, cause: TraceContext) -> OpenSpan:
         """Start the ``process`` span for the current message of an actor, and record its ``wait`` and ``load`` spans."""
-        current, parent = cell.current, _span_of(cause)
+        current = cell.current
+        parent = _span_of(cause)
         loaded, current.loaded = current.loaded, None
         may_link = current.slot is None  # the caller of an ask still waits, so its trace has not ended
         if not _is_traced(parent) or not (_is_sampled(parent) or (may_link and self._is_far(cause))):
@@ -352,7 +357,8 @@ class Tracer:
         base = _context_after(cause)  # the baggage continues in a new trace: a late timer still works for the same tenant
         if cause is None or not (may_link and self._is_far(cause)):
             return self._opened(self._start(name, kind, parent, attributes, base) if _is_sampled(parent) else parent, base)
-        links, now = [Link(parent.get_span_context())], self._wall_time()
+        links = [Link(parent.get_span_context())]
+        now = self._wall_time()
         span = self._tracer.start_span(name, base, kind, attributes, links, _nanoseconds(now))
         chain = TraceContext(_traceparent(span.get_span_context()), "", now, now, 0)
         return self._opened(span, contexts.set_value(_CHAIN, chain, base))
@@ -373,7 +379,8 @@ class Tracer:
 
         ``at`` is its start in seconds since 1970; now by default.
         """
-        context, started_at = trace.set_span_in_context(parent, base), self._wall_time() if at is None else at
+        context = trace.set_span_in_context(parent, base)
+        started_at = self._wall_time() if at is None else at
         return self._tracer.start_span(name, context, kind, attributes, start_time=_nanoseconds(started_at))
 
     def _record(
@@ -452,7 +459,8 @@ def _content_of(message: Any) -> tuple[object, str]:
     """Unwrap a message from its `ShardEnvelope` and `KeyedMessage`. Returns it, and the entity id or an empty string."""
     entity_id: object = ""
     if isinstance(message, ShardEnvelope):
-        entity_id, message = message.entity_id, cast("ShardEnvelope[object]", message).message
+        entity_id = message.entity_id
+        message = cast("ShardEnvelope[object]", message).message
     return message.message if isinstance(message, KeyedMessage) else message, entity_id if isinstance(entity_id, str) else ""
 
 

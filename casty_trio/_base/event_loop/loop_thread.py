@@ -195,7 +195,8 @@ class LoopThread:
             _Forks.running.discard(self)
 
     async def _run_until_stopped(self, main: Callable[[], Awaitable[object]]) -> None:
-        task, stopping = asyncio.ensure_future(main()), asyncio.create_task(self._stopping.wait())
+        task = asyncio.ensure_future(main())
+        stopping = asyncio.create_task(self._stopping.wait())
         await asyncio.wait([task, stopping], return_when=asyncio.FIRST_COMPLETED)
         task.cancel()
         await asyncio.wait([task])

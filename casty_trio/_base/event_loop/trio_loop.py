@@ -29,7 +29,8 @@ class TrioParking(Parking):
         return self._task is not None
 
     def park(self, on_cancel: Callable[[], object] | None = None) -> Awaitable[object]:
-        self._task, self._on_cancel = current_task(), on_cancel
+        self._task = current_task()
+        self._on_cancel = on_cancel
         return wait_task_rescheduled(self._abort)  # noqa: ASYNC105 - the caller awaits it
 
     @enable_ki_protection

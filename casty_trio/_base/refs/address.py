@@ -96,7 +96,8 @@ class ActorAddress(msgspec.Struct, frozen=True, order=True):
             raise SettingsError(
                 f"{uri!r} is not an actor address: write casty://system@host:port/path or casty://system/path"
             )
-        host, port = match["host"], match["port"]
+        host = match["host"]
+        port = match["port"]
         return cls(
             match["system"],
             match["path"] or "/",

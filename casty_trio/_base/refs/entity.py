@@ -210,7 +210,8 @@ def daemon_id(index: int, count: int) -> str:
     head = f"{index}{_SEPARATOR}"
     # CRC is linear: flipping a bit of the suffix flips the same bits of the CRC, whatever the head is.
     difference = zlib.crc32(f"{head}{_PLAIN_SUFFIX}".encode()) ^ index
-    suffix, basis = 0, _crc_basis()
+    suffix = 0
+    basis = _crc_basis()
     while difference:
         crc_flips, suffix_flips = basis[difference.bit_length()]
         difference ^= crc_flips
@@ -242,7 +243,8 @@ def _crc_basis() -> dict[int, tuple[int, int]]:
         crc_flips = zlib.crc32(f"{suffix_flips:0{len(_PLAIN_SUFFIX)}o}".encode()) ^ plain
         while crc_flips and crc_flips.bit_length() in basis:
             other = basis[crc_flips.bit_length()]
-            crc_flips, suffix_flips = crc_flips ^ other[0], suffix_flips ^ other[1]
+            crc_flips = crc_flips ^ other[0]
+            suffix_flips = suffix_flips ^ other[1]
         if crc_flips:
             basis[crc_flips.bit_length()] = crc_flips, suffix_flips
     return basis

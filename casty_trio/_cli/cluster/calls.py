@@ -44,7 +44,8 @@ async def call_method(client: ClusterClient, type_name: str, entity_id: str, opt
         raise SettingsError(f"{type_name!r} is a sharded behaviour, which has no methods: use the command 'ask'") from None
 
     def new_message(reply_to: ActorRef[Any]) -> object:
-        call, key = Call(options.method, encoded.arguments, reply_to), options.idempotency_key
+        call = Call(options.method, encoded.arguments, reply_to)
+        key = options.idempotency_key
         return call if key is None else KeyedMessage(user_key(options.method, key, encoded.fingerprint), call)
 
     reply: Returned | Raised = _unless_refused(await ask(new_message))

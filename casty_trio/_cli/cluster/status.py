@@ -110,7 +110,8 @@ async def ping_nodes(options: argparse.Namespace, env: Env) -> int:
     rows: list[dict[str, Any]] = []
     width = max(len(member.node_id) for member in topology.members)
     for member in topology.members:
-        started, error_text = env.now(), None
+        started = env.now()
+        error_text = None
         try:
             await _read_topology(create_client(options, env, contacts=[member.address]))
         except (CastyError, OSError) as error:

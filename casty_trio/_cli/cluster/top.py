@@ -41,7 +41,9 @@ MAX_PROBLEMS_PER_KIND: Final = 3
 """Maximum number of problems of one kind on a terminal, so that they do not push other kinds off the screen."""
 
 # Control sequences of terminals
-_ENTER, _LEAVE, _HOME = "\x1b[?1049h\x1b[?25l", "\x1b[?25h\x1b[?1049l", "\x1b[H"
+_ENTER = "\x1b[?1049h\x1b[?25l"
+_LEAVE = "\x1b[?25h\x1b[?1049l"
+_HOME = "\x1b[H"
 _CLEAR_BELOW: Final = "\x1b[J"
 
 
@@ -96,7 +98,8 @@ async def _refresh(inspector: Inspector, overview: Overview) -> None:
             sys.stdout.flush()
             await anyio.sleep(REFRESH)
             try:
-                overview, warning = await _read(inspector), []
+                overview = await _read(inspector)
+                warning = []
             except RequestRefusedError:
                 raise
             except AskError as error:
@@ -107,7 +110,8 @@ async def _refresh(inspector: Inspector, overview: Overview) -> None:
 
 def overview_lines(overview: Overview, width: int | None = None, height: int | None = None) -> list[str]:
     """Return the lines of one screen. To fit ``height``, the longest tables lose their last rows; problems are cut last."""
-    cluster, now = overview.cluster, _latest(overview.history.total)
+    cluster = overview.cluster
+    now = _latest(overview.history.total)
     running = sum(each.running for reports in _types(cluster).values() for each in reports)
     title = f"{cluster.name}: {count(len(cluster.members), 'member')}, "
     title += f"{running:,} running, {number(now.calls)} calls/s, {number(now.failures)} failures/s"
@@ -124,7 +128,8 @@ def overview_lines(overview: Overview, width: int | None = None, height: int | N
 
 def _problem_lines(problems: list[Problem], width: int | None, *, is_short: bool) -> list[str]:
     lines: list[str] = []
-    totals, seen = Counter(each.kind for each in problems), Counter[str]()
+    totals = Counter(each.kind for each in problems)
+    seen = Counter[str]()
     for problem in problems:
         label = f"{problem.kind:{max(map(len, totals)) + 2}}"
         seen[problem.kind] += 1

@@ -89,7 +89,9 @@ def run_monitor(node: int, limit: float, ready_file: Path | None) -> None:
 
     ``ready_file`` is deleted after `UNREADY_AFTER` seconds without a heartbeat, and when the process ends.
     """
-    has_beaten, has_ended, parent = threading.Event(), threading.Event(), os.getppid()
+    has_beaten = threading.Event()
+    has_ended = threading.Event()
+    parent = os.getppid()
     threading.Thread(target=_read_beats, args=(has_beaten, has_ended), daemon=True).start()
     # The monitor counts its checks and reads no clock, because the whole machine may have been suspended.
     silent = frozen = 0.0

@@ -112,7 +112,8 @@ async def visit_actors(store: StateStore, kind: str | None, visit: Callable[[Sta
 
 async def visit_messages(store: StateStore, key: tuple[str, str] | None, visit: Callable[[StoredMessage], object]) -> None:
     """Call ``visit`` for each stored message and timer of the actor with the type and id ``key``; of all if it is None."""
-    after, is_complete = 0, False
+    after = 0
+    is_complete = False
     while not is_complete:  # an empty page may never come while nodes add messages
         page = await store.list_messages(key, after, BATCH)
         for message in page:

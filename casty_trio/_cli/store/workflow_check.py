@@ -95,7 +95,9 @@ async def _replay_all(program: _Program, store: StateStore) -> tuple[dict[str, i
 
     Returns how many were replayed of each type, and the workflows that would pause or cannot be checked.
     """
-    stored, checked, findings = StoredWorkflows(store, program.gateway), dict.fromkeys(program.types, 0), list[Finding]()
+    stored = StoredWorkflows(store, program.gateway)
+    checked = dict.fromkeys(program.types, 0)
+    findings = list[Finding]()
     for name, each in program.types.items():
         async for workflow_id, state in stored.unfinished(name):
             entries = await stored.journal(name, workflow_id, state)
@@ -120,7 +122,8 @@ class _Program:
         self.types: dict[str, _CheckedType] = {}
 
     def add(self, name: str) -> None:
-        found, known = import_object(name), len(self.types)
+        found = import_object(name)
+        known = len(self.types)
         if is_workflow(found):
             used = list[str]()
             self._add_class(found, *_placeholders(found, used), used)

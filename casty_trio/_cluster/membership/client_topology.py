@@ -137,7 +137,8 @@ class ClientTopology:
 
     def changed(self) -> None:
         """Send the members and the homes of shards to the clients, if they have changed since they were last sent."""
-        state, role = self._cluster.state, self._cluster.runtime.all_settings.receptionist.role
+        state = self._cluster.state
+        role = self._cluster.runtime.all_settings.receptionist.role
         members = state.members or (self._cluster.self_node,)  # a node accepts clients before it has joined a cluster
         unreachable = {member.uid for member in state.unreachable}
         rows = tuple(

@@ -102,7 +102,8 @@ class PhiDetector:
 
     def restart_silence(self, now: float) -> None:
         """Measure the member's silence from now on, and do not use the current interval as a sample."""
-        self._last, self._silent_since = None, now
+        self._last = None
+        self._silent_since = now
 
     def overdue_at(self, pause: float) -> float:
         """When phi reaches the threshold if no reply comes; infinity before the first reply or `restart_silence`.
@@ -371,7 +372,8 @@ class FailureDetector:
 
         If the target is no member or refuses connections, return a negative reply instead.
         """
-        target, number = probe.target, probe.number
+        target = probe.target
+        number = probe.number
         if target not in self._members or target in self.refusing:
             return [SendHeartbeat(requester, ProbeReply(target, number, target == self._uid))]
         if len(self._helper_probes) >= MAX_HELPER_PROBES:
@@ -400,7 +402,8 @@ class FailureDetector:
 
     def on_connection_refused(self, now: float, uid: int) -> list[DetectorEffect]:
         """Start an indirect probe of a member immediately, because nothing listens at its address."""
-        member, is_new = self._monitored.get(uid), uid not in self.refusing
+        member = self._monitored.get(uid)
+        is_new = uid not in self.refusing
         self.refusing.add(uid)
         if not is_new or member is None or member.suspected or member.probe is not None or len(self._members) < 2:
             return []
@@ -426,7 +429,8 @@ class FailureDetector:
         self._monitors_all = wanted
         self._select_monitored(now)
         if wanted and self._monitored:
-            self._next_beat, self._is_extra_beat = now, True
+            self._next_beat = now
+            self._is_extra_beat = True
 
     def acked_ping_sent_at(self, uid: int) -> float:
         """When this node sent the latest ping to which a member has replied; minus infinity if there is none."""
@@ -537,7 +541,8 @@ class FailureDetector:
         """
         pending = member.probe.pending if member.probe is not None else []
         missing = sum(map(self._is_responsive, pending))
-        member.probe, member.suspected = None, True
+        member.probe = None
+        member.suspected = True
         self._counts["missing"] += missing
         self._counts["suspicions"] += 1
         self._change_health_score(missing)

@@ -637,7 +637,8 @@ class Gossip:
         suspicion of each member that has made such an announcement.
         """
         effects: list[GossipEffect] = []
-        me, suspicions = view.member(self.me.uid), [pair for each in view.observations for pair in each.unreachable]
+        me = view.member(self.me.uid)
+        suspicions = [pair for each in view.observations for pair in each.unreachable]
         counter = max((counter for uid, counter in suspicions if uid == self.me.uid), default=-1)
         if me is not None and me.status < MemberStatus.DOWN and counter >= me.counter:
             view = view.with_member(replace(me, counter=counter + 1))

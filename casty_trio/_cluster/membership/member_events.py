@@ -132,7 +132,9 @@ class MemberLog:
 
     def start(self, now: float) -> None:
         """Start the timers after which the log reports that this node has found no cluster."""
-        self._started, self._next_report, self._next_warning = now, now + FIRST_REPORT_AFTER, now + WARNING_INTERVAL
+        self._started = now
+        self._next_report = now + FIRST_REPORT_AFTER
+        self._next_warning = now + WARNING_INTERVAL
         self._reported = None
 
     def seeds_looked_up(self, error: str) -> None:
@@ -147,7 +149,8 @@ class MemberLog:
         enough = seeds.count and seeds.count - len(seeds.missing) >= seeds.needed  # then a cluster is about to be formed
         if not warns and (now < self._next_report or seeds == self._reported or enough):
             return
-        self._next_report, self._reported = now + REPORT_INTERVAL, seeds
+        self._next_report = now + REPORT_INTERVAL
+        self._reported = seeds
         if warns:
             self._next_warning = now + WARNING_INTERVAL
             self._log.warning("in no cluster after %.0f s: %s", now - self._started, self._progress(seeds))
@@ -208,7 +211,8 @@ class MemberLog:
             self._log.info("%s leads the cluster", new.leader.node_id)
 
     def _log_event(self, event: Callable[..., ClusterEvent], member: Member, state: ClusterState) -> None:
-        name, up = member.node_id, sum(each.status == MemberStatus.UP for each in state.members)
+        name = member.node_id
+        up = sum(each.status == MemberStatus.UP for each in state.members)
         count = f"{up} of {len(state.members)} members are up"
         is_down = member.status is MemberStatus.DOWN
         started_again = any(each.address == member.address and each.status < MemberStatus.DOWN for each in state.members)

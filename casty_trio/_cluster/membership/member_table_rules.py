@@ -115,7 +115,8 @@ class TableWatcher:
             table: the table.
             increased: whether this node has increased its own counter just before the read. Only such reads count.
         """
-        before, previous_version = {row.uid: row.counter for row in self.table.rows}, self.table.version
+        before = {row.uid: row.counter for row in self.table.rows}
+        previous_version = self.table.version
         self.table = table
         own = self.own_row
         has_fallen = own is not None and own.counter < before.get(own.uid, -1) + increased
@@ -178,7 +179,8 @@ class TableWatcher:
         others = [row.uid for row in self.table.rows if row.uid != self._row.uid]
         split = suspects.uids, [row.uid for row in self.members]
         if split != self._split:  # if members join or are marked, another side may be about to decide
-            self._split, self._waited = split, 0
+            self._split = split
+            self._waited = 0
         if not suspects.uids.isdisjoint(others) and self._waited >= self._patience(suspects):
             return self.removal(suspects.uids - {self._row.uid})
         still = [uid for uid in others if self.stands_still(uid) and (uid in suspects.uids or view.member(uid) is None)]
@@ -193,8 +195,10 @@ class TableWatcher:
 
         The side that deletes first survives. So a majority waits for 0 heartbeats, and smaller sides wait longer.
         """
-        members, side = self.members, {self._row.uid, *suspects.side}
-        size, has_oldest = sum(row.uid in side for row in members), min(members, key=lambda row: row.joined).uid in side
+        members = self.members
+        side = {self._row.uid, *suspects.side}
+        size = sum(row.uid in side for row in members)
+        has_oldest = min(members, key=lambda row: row.joined).uid in side
         if 2 * size + has_oldest > len(members):
             return 0
         return MAJORITY_WAIT + round(SIZE_WAIT * (1 - 2 * size / len(members))) + (0 if has_oldest else AGE_WAIT)

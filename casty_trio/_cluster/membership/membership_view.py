@@ -144,7 +144,8 @@ class MembershipView(msgspec.Struct, frozen=True, array_like=True):
         Each pair is the uid of such a member and its ``counter``, which SWIM calls the incarnation number. Returns ``self``
         if the list is unchanged.
         """
-        old, new = self.observation(uid), tuple(sorted(unreachable))
+        old = self.observation(uid)
+        new = tuple(sorted(unreachable))
         if old.unreachable == new:
             return self
         observation = Observation(uid, old.version + 1, new, old.disconnected)
@@ -185,7 +186,8 @@ def merge(one: MembershipView, other: MembershipView) -> MembershipView:
         return one
     if one.cluster != other.cluster:
         raise ValueError(f"views of two clusters, {one.cluster} and {other.cluster}, never merge")
-    ours, theirs = dict(one.removed), dict(other.removed)
+    ours = dict(one.removed)
+    theirs = dict(other.removed)
     merged = _drop_removed(
         MembershipView(
             one.cluster,
@@ -203,8 +205,10 @@ def merge(one: MembershipView, other: MembershipView) -> MembershipView:
 
 def is_consistent(view: MembershipView) -> bool:
     """Whether a received view is well-formed: its lists are sorted by uid, have no duplicates, and agree on the members."""
-    uids, removed = [member.uid for member in view.members], [uid for uid, _ in view.removed]
-    observers, seeing = [each.uid for each in view.observations], [each.uid for each in view.seen]
+    uids = [member.uid for member in view.members]
+    removed = [uid for uid, _ in view.removed]
+    observers = [each.uid for each in view.observations]
+    seeing = [each.uid for each in view.seen]
     return (
         all(row == sorted(set(row)) for row in (uids, removed, observers, seeing))
         and set(uids).issuperset([*observers, *seeing])
@@ -296,7 +300,8 @@ def converged(view: MembershipView) -> bool:
 
     Each member that is up or leaving must have seen ``view``. Only exiting and down members may be unreachable.
     """
-    unreachable, informed = unreachable_uids(view), informed_uids(view)
+    unreachable = unreachable_uids(view)
+    informed = informed_uids(view)
     return all(
         (member.uid in informed or member.status not in MUST_AGREE)
         and (member.uid not in unreachable or member.status in MAY_BE_UNREACHABLE)

@@ -185,9 +185,12 @@ class ClusterService:
 
         ``moves`` means that the previous cluster of this node has dissolved to join another one.
         """
-        runtime, now = self.runtime, self._now()
+        runtime = self.runtime
+        now = self._now()
         self._reported_removed_by.clear()
-        rng, settings, has_store = runtime.env.rng, self._settings, self.store.has_store
+        rng = runtime.env.rng
+        settings = self._settings
+        has_store = self.store.has_store
         previous = [member.address for member in self.connections.previous_members]
         self.store.start()
         self._join_by = now + JOIN_TIMEOUT if has_store else math.inf
@@ -229,7 +232,8 @@ class ClusterService:
         return all(host.hosts_nothing for host in self.hosts)
 
     def statistics(self) -> MembershipStatistics:
-        versions, connections = self._versions + self.gossip.version, self.connections
+        versions = self._versions + self.gossip.version
+        connections = self.connections
         return MembershipStatistics(versions, connections.sent_messages, connections.sent_bytes, self._detector.statistics)
 
     def rejoin(self) -> None:
@@ -285,7 +289,8 @@ class ClusterService:
         Nodes open such a link when a normal connection was refused because of a quarantine. The views show whether a node
         was removed, or whether the cluster has split.
         """
-        gossip, sender = self.gossip, Sender(link.peer.uid, (link.peer.host, link.peer.port))
+        gossip = self.gossip
+        sender = Sender(link.peer.uid, (link.peer.host, link.peer.port))
 
         def on_frame(kind: int, body: memoryview) -> None:
             message = messages.unpack(body)
@@ -514,7 +519,8 @@ class ClusterService:
         self.by_uid = self.connections.by_uid = {member.uid: member for member in state.members}
         self._detector.refusing &= self.by_uid.keys()
         if state.members:
-            self.join_problem, self._join_by = "", math.inf
+            self.join_problem = ""
+            self._join_by = math.inf
         self._notify()
         if state == old:
             return

@@ -196,7 +196,8 @@ class SplitBrainResolver:
 
     def finish_check_if_confirmed(self) -> None:
         if self.check is not None:
-            now, replies = self._now(), {uid: self._detector.acked_ping_sent_at(uid) for uid in self._others_up()}
+            now = self._now()
+            replies = {uid: self._detector.acked_ping_sent_at(uid) for uid in self._others_up()}
             if self._is_confirmed(now, self.check, replies):
                 self._finish_check(self.check, now + self._reply_valid_for)
 

@@ -237,7 +237,8 @@ class KeepMajority(_OneSideStays):
         check_instance("KeepMajority.role", self.role, str)
 
     def _stays(self, sides: Sides) -> tuple[bool, str]:
-        here, there = len(sides.certain), len(sides.possible)
+        here = len(sides.certain)
+        there = len(sides.possible)
         if here == there:
             lowest = sides.has_lowest_address
             return lowest, f"{sides.count}, {'with' if lowest else 'without'} the lowest address"
@@ -266,7 +267,8 @@ class KeepOldest(_OneSideStays):
         if not counted:
             return False, "no member has a vote"
         oldest = min(counted, key=lambda member: member.age)
-        here, there = len(sides.certain), len(sides.possible)
+        here = len(sides.certain)
+        there = len(sides.possible)
         if oldest in sides.certain:
             alone = self.down_if_alone and here == 1 and there > 1
             return not alone, f"the oldest member, {oldest}, is on this side{', but alone' if alone else ''}"
@@ -294,7 +296,8 @@ class StaticQuorum(_OneSideStays):
         check_instance("StaticQuorum.role", self.role, str)
 
     def _stays(self, sides: Sides) -> tuple[bool, str]:
-        here, there = len(sides.certain), len(sides.possible)
+        here = len(sides.certain)
+        there = len(sides.possible)
         return here >= self.size > there, f"{sides.count}, the quorum is {self.size}"
 
 
@@ -338,7 +341,8 @@ class KeepLease(DowningStrategy):
         sides = Sides(situation, self.role)
         if not sides.kept:
             return Decision(sides.down_if_stopping(), f"{PARTLY_CONNECTED}, stopping this side")
-        here, there = len(sides.certain), len(sides.possible)
+        here = len(sides.certain)
+        there = len(sides.possible)
         first = here > there or (here == there and sides.has_lowest_address)
         oldest = min(sides.kept, key=lambda member: member.age)  # stays the same when others join
         why = f"{sides.count}, keeping the side that has the lease"
@@ -423,14 +427,17 @@ class Downing:
         self._stable_after = stable_after(self._settings, len(situation.members))
         relevant = _relevant_part(situation, sides)
         if self._situation is None or self._decided:
-            self._unreachable_since, self._may_lose_since = now, math.inf
+            self._unreachable_since = now
+            self._may_lose_since = math.inf
         if relevant != self._relevant:
-            self._changed_at, self._decided = now, False
+            self._changed_at = now
+            self._decided = False
             decision = _ask_strategy(self._strategy, situation)
             needs_lease = decision.ask_lease is not None
             self._self_goes_down = situation.self_uid in decision.down and not needs_lease
             self._may_lose_since = min(self._may_lose_since, now) if self._self_goes_down or needs_lease else math.inf
-        self._situation, self._relevant = situation, relevant
+        self._situation = situation
+        self._relevant = relevant
 
     def tick(self, now: float) -> Decision | None:
         """Return the strategy's decision once the view is stable, and otherwise None. Each situation is decided once."""

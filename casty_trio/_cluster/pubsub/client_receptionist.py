@@ -137,7 +137,8 @@ class ClientReceptionistService:
         """
         if connection.peer is not None:
             raise ProtocolError("nodes must not send this kind of frame")
-        frame, cluster = messages.unpack(SendFrame, body), self._cluster
+        frame = messages.unpack(SendFrame, body)
+        cluster = self._cluster
         slot = connection.accept_ask(frame, frame.target) if frame.ask else None
         recipients = self._recipients(frame)
         if not recipients:

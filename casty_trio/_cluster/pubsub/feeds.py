@@ -143,7 +143,8 @@ class Feeds:
         Returns the topic of the subscription. Returns None if the subscription has ended, or if other members still have to
         confirm it.
         """
-        feed, source = self._by_number.get(number), self._sources.get(connection.link.peer.uid)
+        feed = self._by_number.get(number)
+        source = self._sources.get(connection.link.peer.uid)
         if feed is None or source is None:
             return None
         if not feed.is_ready:  # no follower expects messages yet
@@ -214,7 +215,8 @@ class Feeds:
 
     def _attach(self, source: Source, connection: PeerConnection) -> None:
         """Subscribe to all topics that this node follows, on a new connection to the member ``source``."""
-        source.outbox, source.is_lost = FrameWriter(connection, FrameKind.FOLLOW), False
+        source.outbox = FrameWriter(connection, FrameKind.FOLLOW)
+        source.is_lost = False
         for feed in self._by_number.values():
             if not feed.is_ready and source not in feed.unconfirmed:
                 feed.unconfirmed.append(source)

@@ -187,7 +187,8 @@ class FollowService:
             self._node.throttled_log.warning(("topics",), "%s %s", connection.link.peer_name, text)
             _refuse(connection, request.number, OverloadedError(f"this client {text}"))
         else:
-            subscription, feed = self._clients.add(connection, request), self.feeds.follow(request.topic)
+            subscription = self._clients.add(connection, request)
+            feed = self.feeds.follow(request.topic)
             if feed.is_ready:  # otherwise its first report confirms the subscription
                 subscription.in_gap = feed.in_gap
                 subscription.report(0)
@@ -242,7 +243,8 @@ class FollowService:
 
         It stays encoded for clients, so this node need not have its class.
         """
-        frame, node = messages.unpack(PublishedFrame, body), self._node
+        frame = messages.unpack(PublishedFrame, body)
+        node = self._node
         topic = self.feeds.on_report(connection, frame.number, frame.missed)
         if topic is not None:
             try:

@@ -60,7 +60,8 @@ class FrameWriter(Generic[F]):
         self._write(self.connection.link.write_always)
 
     def _schedule(self) -> None:
-        runtime, self._is_scheduled = self.connection.runtime, True
+        runtime = self.connection.runtime
+        self._is_scheduled = True
         runtime.watch_deadline(ScheduledCall(runtime.clock() + RETRY_INTERVAL, self._retry))
 
     def _retry(self) -> None:
@@ -197,7 +198,8 @@ class Followers:
 
         ``publication`` is the number with which the receivers confirm the message; 0 for no confirmation.
         """
-        node, taken = self._node, list[PeerConnection]()
+        node = self._node
+        taken = list[PeerConnection]()
         for subscription in list(self.of(topic)):
             connection = subscription.outbox.connection
             try:

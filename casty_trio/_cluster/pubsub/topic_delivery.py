@@ -69,7 +69,8 @@ class TopicDelivery:
         All actors get the same decoded object.
         """
         # Decoding the message for each actor could block this node for seconds.
-        node, count = self._cluster.node, 0
+        node = self._cluster.node
+        count = 0
         try:
             message = node.codec.decode(frame.name, frame.body, connection.read_ref)
         except DecodeError as error:
@@ -86,7 +87,8 @@ class TopicDelivery:
 
 def split_by_node(recipients: list[Recipient]) -> tuple[list[Subscriber], dict[int, list[ActorAddress]]]:
     """The recipients of this node, and those of each other node, by its uid."""
-    local, remote = list[Subscriber](), dict[int, list[ActorAddress]]()
+    local = list[Subscriber]()
+    remote = dict[int, list[ActorAddress]]()
     for each in recipients:
         if isinstance(each, ActorAddress):
             remote.setdefault(each.uid, []).append(each)

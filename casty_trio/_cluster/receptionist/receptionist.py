@@ -61,7 +61,8 @@ class ReceptionistService(RemoteListings):
         self.clients.subscribed(connection)
 
     def report(self, names: Collection[str]) -> None:
-        added, removed = list[ServiceEntry](), list[ServiceEntry]()
+        added = list[ServiceEntry]()
+        removed = list[ServiceEntry]()
         for key in sorted(names):
             local = [ref.address for ref in self.cluster.runtime.services.offering(key)]
             remote = [address for _, address in self.registry.remote_entries(key)]

@@ -265,7 +265,8 @@ class Registry:
         if self.has_unsent:
             delta = BucketDelta(self._sent_version, self._own.version, tuple(self._added), tuple(self._removed))
             self._sent_version = self._own.version
-            self._added, self._removed = {}, {}
+            self._added = {}
+            self._removed = {}
             for uid in self._members:
                 self._send(uid, delta)
 
@@ -369,7 +370,8 @@ class Registry:
         bucket.change(removed, added)
         bucket.version = version
         for entry in removed:
-            entries, actor = self._by_key[entry.lookup_key], (uid, entry.path, entry.incarnation)
+            entries = self._by_key[entry.lookup_key]
+            actor = (uid, entry.path, entry.incarnation)
             del entries[uid, entry]
             if not entries:
                 del self._by_key[entry.lookup_key]

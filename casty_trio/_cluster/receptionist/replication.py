@@ -78,7 +78,8 @@ class RegistryService:
         After this node has left the cluster, it keeps the entries of each member to which it is still connected.
         """
         # After this node has left, its actors still send messages while they stop.
-        uid, node = self._cluster.runtime.uid, self._cluster.node
+        uid = self._cluster.runtime.uid
+        node = self._cluster.node
         if self.state.uid != uid:
             self._rejoin()
         before = self.members.keys()

@@ -228,7 +228,8 @@ class ClientGateway:
 
         Messages that were written, and may not have arrived, are reported as `LinkLost`.
         """
-        link, peer = connection.link, connection.link.peer
+        link = connection.link
+        peer = connection.link.peer
         if link.error is not None and link.unconfirmed:
             self.runtime.publish(LinkLost, peer.node_id, peer.host, peer.port, link.unconfirmed, link.reason)
         reason = "the connection to its client ended before it was sent"

@@ -211,7 +211,8 @@ class RemoteReplyRef(ReplySlot):
         self.closed: bool = True
         self.held_by = self.callee = None
         self.sent: SentAsk | None = None
-        connection, number = self.connection, self.number
+        connection = self.connection
+        number = self.number
         if connection.incoming_asks.get(number) is self:
             del connection.incoming_asks[number]
             if number in connection.queries:
@@ -376,7 +377,8 @@ class PeerConnection:
             ProtocolError: number or budget are invalid, or the number is in use.
             OverloadedError: the client has reached its limit, and the ask has failed.
         """
-        number, budget = frame.ask, frame.budget
+        number = frame.ask
+        budget = frame.budget
         if budget is None:
             deadline = math.inf
         elif budget >= 0:
@@ -394,7 +396,8 @@ class PeerConnection:
             self._admission.ask_refused(self.link.peer_name)
             raise OverloadedError(text)  # not in a variable: the cycle with its traceback would keep the received bytes
         slot = self.incoming_asks[number] = self._accepted_ask = RemoteReplyRef(self, number, deadline, asked)
-        slot.watched, slot.may_call = frame.watch, True
+        slot.watched = frame.watch
+        slot.may_call = True
         if is_query:
             self.queries.add(number)
         if budget is not None:
@@ -432,7 +435,8 @@ class PeerConnection:
         ``slot`` is the ask's reply ref. The client uses the number to report that there will be no reply.
         """
         self._last_asked = number = self._last_asked + 1
-        slot.carrier, slot.wire_number = self, number
+        slot.carrier = self
+        slot.wire_number = number
         self.asks_to_client[number] = slot
         return number
 

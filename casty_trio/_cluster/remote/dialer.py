@@ -92,7 +92,8 @@ class Dialer:
         if current_time() >= self._deadline:
             self._give_up("it could not be reached in time")
             return
-        attempt, uid = peer.next_dial(), self._runtime.uid
+        attempt = peer.next_dial()
+        uid = self._runtime.uid
         link: Link | None = None
         is_gone = False
         try:
@@ -152,7 +153,8 @@ class Dialer:
         self._pause_until = now + RETRY.delay(self._failures, self._runtime.env.rng, self._deadline - now)
 
     def _give_up(self, reason: str) -> None:
-        peer, self._deadline = self._peer, math.inf
+        peer = self._peer
+        self._deadline = math.inf
         if peer.connection is None and peer.has_waiting and not peer.member:
             self._peers.quarantine(peer, reason)
             peer.process_removed(None, reason)

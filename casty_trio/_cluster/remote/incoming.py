@@ -80,7 +80,8 @@ class IncomingFrames:
             slot.on_delay(frame.delay)
 
     def _on_nack(self, connection: PeerConnection, body: memoryview) -> None:
-        peer, nack = connection.peer, wire.unpack(wire.NackFrame, body)
+        peer = connection.peer
+        nack = wire.unpack(wire.NackFrame, body)
         slot = peer.asks.pop(nack.ask, None)
         if slot is not None:
             repeat_or_fail(slot, wire.nack_error(nack))
@@ -98,7 +99,8 @@ class IncomingFrames:
         """
         frame = wire.unpack_actor(body)
         slot = connection.accept_ask(frame, frame.path) if frame.ask else None
-        path, incarnation = frame.path, frame.incarnation
+        path = frame.path
+        incarnation = frame.incarnation
         target: ActorRef[Any] | None
         if connection.peer is not None:
             target = self._resolver.find_here(path, incarnation)
@@ -174,7 +176,8 @@ class IncomingFrames:
 
     def refuse_message(self, connection: PeerConnection, frame: Any, slot: RemoteReplyRef | None, error: Exception) -> None:
         """Log an invalid received message at a limited rate, make it a dead letter, and fail its ask ``slot``, if any."""
-        peer, text = connection.link.peer_name, "a message for %s from %s is refused: %s"
+        peer = connection.link.peer_name
+        text = "a message for %s from %s is refused: %s"
         target = escaped(", ".join(path for path, _ in wire.recipients_of(frame)))
         self._throttled_log.warning(("message", peer, frame.name[:KEY_LENGTH]), text, target, peer, error)
         self.reject_message(frame, slot, error)

@@ -110,7 +110,8 @@ class Node:
         self.connections: dict[PeerConnection, None] = {}
         self.nursery: ServiceNursery = ServiceNursery(runtime.name)
         self._addresses = addresses
-        runtime.host, runtime.port = addresses.host, addresses.port
+        runtime.host = addresses.host
+        runtime.port = addresses.port
         self._accepting = StopScope()
         self._connection_ended = anyio.Event()
         self.circular_asks: CircularAskDetector = CircularAskDetector(runtime)
@@ -252,7 +253,8 @@ class Node:
             return refusal
         pending.peer = self.peers.at(offer.host, offer.port)
         if pending.from_outside and is_loopback(offer.host):  # an `address_map` may still make it reachable
-            node_id, host = escaped(offer.node_id), escaped(offer.host)
+            node_id = escaped(offer.node_id)
+            host = escaped(offer.host)
             text = "%s announces %s, but connects from %s: set its host to an address that other machines can reach"
             self.throttled_log.warning(("loopback", node_id), text, node_id, host, pending.address)
         return None
@@ -294,7 +296,8 @@ class Node:
 
     async def serve(self, connection: PeerConnection) -> None:
         """Handle the frames of a connection until it ends."""
-        link, admission = connection.link, self.admission
+        link = connection.link
+        admission = self.admission
         pace = RateLimiter(admission.settings.client_rate, admission.client_limited) if connection.peer is None else None
         try:
             reason = await link.run(connection.on_frame, pace)

@@ -114,7 +114,8 @@ class RemoteRef(WatchableRef[Any]):
         return None if refs.is_reply(self._address.path) else self._peers.runtime.tracer
 
     def deliver(self, message: object, slot: ReplySlot | None) -> None:
-        peer, runtime = self._peer, self._peers.runtime
+        peer = self._peer
+        runtime = self._peers.runtime
         if running_thread() != runtime.thread:
             runtime.check_thread()
         try:
@@ -236,7 +237,8 @@ class Peer:
         messages for it are kept however long it is unreachable.
         """
         if (wanted, member) != (self.wanted, self.member):
-            self.wanted, self.member = wanted, member
+            self.wanted = wanted
+            self.member = member
             self.notify()
 
     def notify(self) -> None:
@@ -293,7 +295,8 @@ class Peer:
             MessageTooLargeError: as `write`.
         """
         while True:
-            connection, changed = self.connection, self.changed
+            connection = self.connection
+            changed = self.changed
             if connection is not None and uid in (0, self.uid):
                 with suppress(LinkClosedError):
                     await connection.link.send(kind, body)
@@ -321,7 +324,8 @@ class Peer:
 
     async def wait_for_room(self, kind: int, body: bytes, uid: int) -> None:
         """Wait until `write` may have room for a message, or the connection has changed."""
-        connection, changed = self.connection, self.changed
+        connection = self.connection
+        changed = self.changed
         if connection is not None and uid == self.uid:
             with suppress(LinkClosedError):
                 await connection.link.wait_for_room(kind, body)
@@ -387,7 +391,8 @@ class Peer:
         if slot is None:
             return 0, None, *self.encode(message)
         self._last_ask = number = self._last_ask + 1
-        slot.carrier, slot.wire_number = self, number
+        slot.carrier = self
+        slot.wire_number = number
         self._encoding_ask = slot  # for `write_ref`
         name, body = self.encode(message)
         self.asks[number] = slot
@@ -466,7 +471,8 @@ class Peer:
 
         Returns None on success. Otherwise, it returns the reason, and the caller closes the connection.
         """
-        peer, session = connection.link.peer, connection.link.session
+        peer = connection.link.peer
+        session = connection.link.session
         refusal = self._peers.refusal_of(peer)
         if refusal is not None:
             return refusal.reason
@@ -476,8 +482,11 @@ class Peer:
         self.disconnect("replaced by a newer connection")
         if self.uid and self.uid != peer.uid:
             self._peers.quarantine(self, "it has started anew")
-        self.uid, self.node_id, self.connection = peer.uid, connection.link.peer_name, connection
-        self.problem, self.has_other_secret = "", False
+        self.uid = peer.uid
+        self.node_id = connection.link.peer_name
+        self.connection = connection
+        self.problem = ""
+        self.has_other_secret = False
         for uid in sorted(({message.uid for message in self.held} | self.watches.uids()) - {0, self.uid}):
             self.process_removed(uid, "another start of it lives there")
         self.watches.attach(connection.link)
@@ -492,7 +501,8 @@ class Peer:
         """
         if self.connection is not connection:  # it was refused or replaced
             return
-        unsent, uid = connection.link.take_unsent(), connection.link.peer.uid
+        unsent = connection.link.take_unsent()
+        uid = connection.link.peer.uid
         held = [held for kind, body in unsent if kind in RESENDABLE and (held := self._requeue(kind, bytes(body), uid))]
         self.connection = None
         self.held.put_first(held)
@@ -758,7 +768,8 @@ class Peers:
 
     def _peer_of(self, address: ActorAddress, *, dial: bool) -> Peer:
         peer: Peer | None = None
-        host, port = address.host, address.port
+        host = address.host
+        port = address.port
         if host is not None and port is not None and 0 < port <= LAST_PORT and not self.lives_at(host, port):
             peer = self.at(host, port) if dial else self.known(host, port)
             if peer is not None and not dial and address.uid not in (0, peer.uid):
@@ -847,7 +858,8 @@ class Peers:
 
     async def _remove_after_goodbye(self, member: Member, reason: str, connection: PeerConnection) -> None:
         """Quarantine a member that has left, once it has closed its connection or its shutdown timeouts have passed."""
-        settings, peer = self.runtime.all_settings, connection.peer
+        settings = self.runtime.all_settings
+        peer = connection.peer
         with anyio.move_on_after(settings.shutdown.actors + settings.actors.grace + settings.actors.hook_timeout):
             while peer.connection is connection:
                 await peer.changed.wait()

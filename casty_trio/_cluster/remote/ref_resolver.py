@@ -50,7 +50,8 @@ class RefResolver:
             return refs.pack_reply(ref.number)
         if isinstance(ref, ClientActorRef) and ref.uid == connection.link.peer.uid:
             return refs.pack_address(ref.client_address(connection))
-        written, sent = self._peers.write_ref(ref), connection.sent_refs
+        written = self._peers.write_ref(ref)
+        sent = connection.sent_refs
         if written[0] == refs.BROADCAST:
             raise EncodeError(f"{ref!r} cannot be sent to a client: only nodes can use it")
         if written[0] == refs.SINGLETON:  # a client reaches it through this node
@@ -172,7 +173,8 @@ class RefResolver:
         match = refs.SLOT_PATH.fullmatch(path)
         if match is None:
             return None
-        uid, number = int(match[1]), int(match[2])
+        uid = int(match[1])
+        number = int(match[2])
         for connection in self._clients.connections_of(uid):
             if number in connection.incoming_asks:
                 return connection.incoming_asks[number]

@@ -216,7 +216,8 @@ class RemoteWatches:
         """Remove all watches that the other node has on local actors, because it has ended or was disconnected for long."""
         for watch in (*self._incoming.values(), *self._previous.values()):
             watch.cancel()
-        self._incoming, self._previous = {}, {}
+        self._incoming = {}
+        self._previous = {}
 
     # --- Connections --------------------------------------------------------------------------------------------------
 

@@ -200,7 +200,9 @@ class AllocationStability:
         In this period, even shards with entities may move. The period ends when the allocation strategy wants no more
         moves.
         """
-        self.is_final, self.movable_before, self.changed_at = False, math.inf, now
+        self.is_final = False
+        self.movable_before = math.inf
+        self.changed_at = now
 
     def has_waited(self, now: float) -> bool:
         """Whether `rebalance_interval` has passed since the last change of the members or hosts.
@@ -351,7 +353,9 @@ class ShardCoordinator:
 
     def set_strategy(self, now: float, strategy: AllocationStrategy) -> list[CoordinatorEffect]:
         """Use another allocation strategy from now on."""
-        self._strategy, self._rebalance_at, self._stability.is_final = strategy, now, False
+        self._strategy = strategy
+        self._rebalance_at = now
+        self._stability.is_final = False
         self._last_hosts = frozenset()
         return self._take_effects(now)
 
@@ -468,7 +472,8 @@ class ShardCoordinator:
         self._mark_used(now, sender, message.used)
         if self.active:
             self._rebalance_at = min(self._rebalance_at, now + self._settings.rebalance_interval)
-            hosted, handed_off = dict(message.hosted), {shard for shard, _, _ in message.handed_off}
+            hosted = dict(message.hosted)
+            handed_off = {shard for shard, _, _ in message.handed_off}
             for assignment in list(self.assignments.values()):
                 shard = assignment.shard
                 if assignment.number <= message.up_to or region is None:
@@ -481,7 +486,8 @@ class ShardCoordinator:
             self._rebalance_at = now  # its node leaves, and waits until its shards have moved
             self._stability.reset(now)
         if region is not None and (region.report.hosts or not message.hosts):
-            region.report, region.sent = message, 0
+            region.report = message
+            region.sent = 0
             region.acked = message.up_to  # it starts again from 0 when the type is spawned again
         elif message.routes:  # the type was spawned there
             self._regions[sender] = RegisteredRegion(message, now, message.up_to)
@@ -577,7 +583,8 @@ class ShardCoordinator:
         If ``old.target`` cannot host shards any more, the strategy chooses a new target. The move is cancelled if there is
         no possible host, or if the strategy chooses the current owner.
         """
-        target, hosts = old.target, self._possible_hosts
+        target = old.target
+        hosts = self._possible_hosts
         if target not in hosts and hosts:
             target = self._choose(old.shard, self._hosts(now))
         if target not in hosts or target == old.owner:
@@ -626,7 +633,9 @@ class ShardCoordinator:
         the shard. ``handed_off`` means that ``sender`` has stopped the shard for a move, and still has its unhandled
         messages.
         """
-        shard, owner, target = old.shard, old.owner, old.target
+        shard = old.shard
+        owner = old.owner
+        target = old.target
         match old.phase:
             case AssignmentPhase.UNASSIGNED if hosted:
                 self._assign(now, shard, AssignmentPhase.HOSTED, sender)
@@ -688,7 +697,8 @@ class ShardCoordinator:
         hosts = self._hosts(now) if self._unassigned else []
         if not hosts:
             return
-        self._is_new_type, self._must_rebalance = False, True
+        self._is_new_type = False
+        self._must_rebalance = True
         for shard in sorted(self._unassigned):
             self._assign(now, shard, AssignmentPhase.STARTING, 0, self._choose(shard, hosts))
 
@@ -760,7 +770,8 @@ class ShardCoordinator:
             return False
         wants_more = False
         for shard, target in moves:
-            owner, used = owners.get(shard, 0), shard in self._used
+            owner = owners.get(shard, 0)
+            used = shard in self._used
             if not {owner, target} <= self._last_hosts or owner == target or not self._is_worth_moving(shard, target):
                 continue
             if (not used or self._stability.has_waited(now)) and now >= self._throttle.movable_at(shard):
@@ -829,7 +840,8 @@ class ShardCoordinator:
         all_acked = all(region.acked >= self._number for region in self._regions.values())
         settled = max(member.up_number for member in self._members.values()) if self._stability.is_final and all_acked else 0
         status = regions, has_hosts, settled, others
-        changed, self._sent_status = status != self._sent_status, status
+        changed = status != self._sent_status
+        self._sent_status = status
         for uid, region in self._regions.items():
             if region.sent < self._number or changed:
                 region.sent = self._number

@@ -59,7 +59,8 @@ class CoordinatorService:
 
     def members_changed(self) -> None:
         """Pass the current members to the state machine, and whether any of them is unreachable or down."""
-        state, owners = self._node.cluster.state, self._node.possible_owners(self._name).values()
+        state = self._node.cluster.state
+        owners = self._node.possible_owners(self._name).values()
         unreachable = bool(state.unreachable) or any(member.status == MemberStatus.DOWN for member in state.members)
         self._perform(self.machine.set_members(self._node.now(), owners, unreachable=unreachable))
 
@@ -113,7 +114,8 @@ class CoordinatorService:
         self._node.runtime.publish(TakeOverAdvanced, self._name, step, self.machine.term[0], self.machine.missing_reports)
 
     def _perform_one(self, effect: CoordinatorEffect) -> None:
-        node, member = self._node, self._node.members.get
+        node = self._node
+        member = self._node.members.get
         match effect:
             case SendToNode(uid, message):
                 node.send(uid, self._name, message)
@@ -170,8 +172,10 @@ class LocalCoordinators:
         """Create the coordinator of the type ``name``. Returns None unless this node is the oldest with ``message.role``."""
         if self._node.oldest_host(message.role) != self._node.runtime.uid:
             return None
-        config, region = (message.num_shards, message.role), self._regions.get(name)
-        allocation, term = None, 0
+        config = (message.num_shards, message.role)
+        region = self._regions.get(name)
+        allocation = None
+        term = 0
         if region is not None and not region.router.has_ended:
             allocation = region.entities.behavior.allocation if region.config == config else None
             term = region.router.assignments.term[0]
@@ -189,7 +193,8 @@ class LocalCoordinators:
         """
         # The result rises with each change of the members. It also rises with time, in case the type was stopped on all
         # nodes while the members stayed the same.
-        view, table = self._node.cluster.gossip.view, self._node.cluster.gossip.table
+        view = self._node.cluster.gossip.view
+        table = self._node.cluster.gossip.table
         if table is not None:
             return table.version * TERMS_PER_GENERATION + sum(row.counter for row in table.rows)
         generation = view.generation if view is not None else 0

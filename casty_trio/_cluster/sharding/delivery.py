@@ -68,7 +68,9 @@ class EntityDelivery:
         if isinstance(message, TracedMessage):
             context, (recipient, content) = message.context, self.open_envelope(message.message)
             return recipient, TracedMessage(context, content)
-        path, behavior, kind = self.entities.path, self.entities.behavior, type(message).__name__
+        path = self.entities.path
+        behavior = self.entities.behavior
+        kind = type(message).__name__
         if behavior.extract_entity_id is None:
             expected = "messages by .worker(index)" if isinstance(behavior, Daemons) else "ShardEnvelope(entity_id, message)"
             raise UsageError(f"{path} takes {expected}, not {kind}")
@@ -122,7 +124,8 @@ class EntityDelivery:
         Raises:
             CircularAskError: the mailbox is full, and the entity waits for the caller.
         """
-        key, windows = (self.shard_type, entity_id), self.node.send_windows
+        key = (self.shard_type, entity_id)
+        windows = self.node.send_windows
         entity = self.entities.running(entity_id)
         if entity is not None:
             if entity.deferred is not None and entity.work.includes_caller:

@@ -88,7 +88,8 @@ class EntityFrameReceiver:
 
         ``lost`` has all unsent messages for ``peer``. Returns the rest of ``lost``, which the caller has to handle.
         """
-        rest, returned = list[BufferedMessage](), dict[str, list[tuple[int, EntityMessage]]]()
+        rest = list[BufferedMessage]()
+        returned = dict[str, list[tuple[int, EntityMessage]]]()
         running = {name: region for name, region in self._regions.items() if not region.router.has_ended}
         for unsent in lost:
             frame = wire.unpack_entity(unsent.body) if unsent.kind == FrameKind.ENTITY else None

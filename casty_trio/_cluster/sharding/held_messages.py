@@ -171,7 +171,9 @@ class ShardMessageBuffer:
         """
         messages = self._messages.pop(shard, deque[tuple[float, EntityMessage]]())
         self.count -= len(messages)
-        wanted, ended, later = deque[EntityMessage](), list[EntityMessage](), deque[tuple[float, EntityMessage]]()
+        wanted = deque[EntityMessage]()
+        ended = list[EntityMessage]()
+        later = deque[tuple[float, EntityMessage]]()
         for time, message in messages:
             if message[2] is not None and message[2].closed:
                 ended.append(message)
@@ -213,7 +215,8 @@ class ShardMessageBuffer:
 
         Returns the frame that did not fit, or empty bytes if no message is left.
         """
-        messages, unsent = self.take(shard), b""
+        messages = self.take(shard)
+        unsent = b""
         while messages:
             try:
                 unsent = send(messages[0])
@@ -335,7 +338,8 @@ class OutgoingHandOff:
             shard: the shard.
             epoch: the epoch of the new owner.
         """
-        peer, connection = self._cluster.connections.peer_of(uid), self._cluster.connections.connection_to(uid)
+        peer = self._cluster.connections.peer_of(uid)
+        connection = self._cluster.connections.connection_to(uid)
         if peer is None or connection is None:
             return
         messages = self.messages.get(shard, [])

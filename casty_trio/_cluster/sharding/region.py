@@ -189,7 +189,9 @@ class Region:
 
         If the region was rejected for its number of shards or its role, it tries to register again.
         """
-        node, router, now = self.node, self.router, self.node.now()
+        node = self.node
+        router = self.router
+        now = self.node.now()
         self._retry_at = math.inf
         if isinstance(router.rejection, ShardCountError):
             router.rejection, router.assignments = None, RegionAssignments(0, *self.config)
@@ -213,10 +215,12 @@ class Region:
     def take_over(self, previous: Region) -> None:
         """Take over the assignments and held messages of the type's previous region, after the type was spawned again."""
         previous.router.has_ended = True
-        router, last = self.router, previous.router
+        router = self.router
+        last = previous.router
         is_current = last.assignments.me == self.node.runtime.uid and not last.assignments.is_rejected
         if is_current and previous.config == self.config:
-            router.assignments, self._published_owners = last.assignments, previous._published_owners
+            router.assignments = last.assignments
+            self._published_owners = previous._published_owners
             if not router.forwards:
                 self._perform(router.assignments.reopen(self.node.now(), hosts=self._may_host))
         last.successor = router
@@ -259,7 +263,8 @@ class Region:
 
         If they work for too long, a rebalance postpones the move. A leaving node reports the shard as ready anyway.
         """
-        preparation, moves = self.entities.preparations[shard], self._moves
+        preparation = self.entities.preparations[shard]
+        moves = self._moves
         preparation.rules.is_short_of_time = moves.is_short_of_time(now)
         preparation.check(must_move=self._leaving)
         if moves.is_work_over(now) or self._cannot_commit:
@@ -291,7 +296,8 @@ class Region:
             self.node.notify()
 
     def _perform_one(self, effect: RegionEffect) -> None:  # noqa: C901 - one case for each effect
-        entities, shard_type = self.entities, self.shard_type
+        entities = self.entities
+        shard_type = self.shard_type
         match effect:
             case SendToNode(uid, message):
                 self.node.send(uid, shard_type, message)
@@ -381,7 +387,8 @@ class Region:
 
     def review_hosting(self) -> None:
         """Tell the coordinator if this node can take shards again, or no longer, for example after it has lost the store."""
-        may_host, assignments = self._may_host, self.router.assignments
+        may_host = self._may_host
+        assignments = self.router.assignments
         if may_host == assignments.hosts or (may_host and not self.entities.empty and not self._waits_for_store):
             return
         if self.shards.has_lost_store:
@@ -396,7 +403,8 @@ class Region:
     def _reject(self, reason: str) -> None:
         """Refuse all messages, because other nodes have another number of shards or another role. Register again later."""
         if self.router.rejection is None:
-            shard_type, units = self.shard_type, "workers" if isinstance(self.entities.behavior, Daemons) else "shards"
+            shard_type = self.shard_type
+            units = "workers" if isinstance(self.entities.behavior, Daemons) else "shards"
             config, reason = (each.replace("shards", units, 1) for each in (describe_config(*self.config), reason))
             text = "this node cannot host %r with %s: %s; its %s start here when the last of the others has left"
             self.node.throttled_log.warning(("rejected", shard_type), text, shard_type, config, reason, units)
@@ -451,14 +459,16 @@ class Region:
 
         Entities get ``work_for`` seconds for their open work. Handlers are cancelled after ``cancel_after`` seconds.
         """
-        now, self._leaving = self.node.now(), True
+        now = self.node.now()
+        self._leaving = True
         self._moves.leave(now, work_for, cancel_after)
         self._perform(self.router.assignments.set_hosts(now, hosts=False))
 
     @property
     def must_hand_off(self) -> bool:
         """Whether this node still has, or may get, shards or messages that another member can take."""
-        router, assignments = self.router, self.router.assignments
+        router = self.router
+        assignments = self.router.assignments
         is_alone = not assignments.me or self.node.is_only_host(router.role) or assignments.has_no_hosts
         if self.router.has_ended or router.rejection is not None or is_alone:
             return False
@@ -512,7 +522,8 @@ class Region:
         for shard in range(self.router.num_shards):
             self.shards.release_remembered_ids(shard)
         self.router.assignments = RegionAssignments(0, self.router.num_shards, hosts=False)
-        self._moves, self._waits_for_store = MoveSchedule(self.node.settings), False
+        self._moves = MoveSchedule(self.node.settings)
+        self._waits_for_store = False
         self.incoming = IncomingHandOff()
         self._retry_at = math.inf
 

@@ -377,7 +377,9 @@ class RegionAssignments:
         ``hosts`` tells whether this node may be given shards. The known owners may be outdated, so messages are buffered
         until the coordinator has sent all assignments again.
         """
-        self._open, self.hosts, self.has_assignments = True, hosts, False
+        self._open = True
+        self.hosts = hosts
+        self.has_assignments = False
         self._up_to = 0
         self._pending.clear()
         for shard in range(self._num_shards):
@@ -508,7 +510,10 @@ class RegionAssignments:
 
         Messages still go to the known owners of the shards.
         """
-        self.term, self._up_to, self.has_assignments, self.settled = term, 0, False, 0
+        self.term = term
+        self._up_to = 0
+        self.has_assignments = False
+        self.settled = 0
         self._last_report = self._confirmed_report = self._first_report = 0
         self._pending.clear()
         self._markers.clear()
@@ -572,7 +577,8 @@ class RegionAssignments:
         self._acknowledge()
 
     def _apply(self, assignment: Assignment) -> None:
-        shard, own = assignment.shard, self._owned.get(assignment.shard)
+        shard = assignment.shard
+        own = self._owned.get(assignment.shard)
         self._pending[shard] = assignment
         self._close_route(shard)
         ours = assignment.holder == self.me
@@ -600,7 +606,8 @@ class RegionAssignments:
 
     def _renew_token(self, assignment: Assignment) -> None:
         """Take a higher fencing token if a new coordinator confirms that this node hosts a shard."""
-        own, is_hosted = self._owned.get(assignment.shard), assignment.phase == AssignmentPhase.HOSTED
+        own = self._owned.get(assignment.shard)
+        is_hosted = assignment.phase == AssignmentPhase.HOSTED
         if own is not None and is_hosted and own.token[0] < self.term[0]:
             own.token = self.term[0], assignment.number
 
@@ -629,7 +636,8 @@ class RegionAssignments:
     def _start_move(self, own: OwnedShard, assignment: Assignment) -> None:
         if assignment.only_unused:  # the assignment that has ended an earlier move may have been left out
             self._cancel_move(assignment.shard, own)
-        own.number, own.target = assignment.number, assignment.target
+        own.number = assignment.number
+        own.target = assignment.target
         own.refuses_move = assignment.only_unused and own.used
         if own.stage < ShardStage.FLUSHING:
             own.stage = ShardStage.FLUSHING
@@ -650,7 +658,8 @@ class RegionAssignments:
         A shard that was already handed off stays stopped, because the move's target may run it. It starts again only when
         the coordinator assigns it back to this node.
         """
-        own.number, own.refuses_move = 0, False
+        own.number = 0
+        own.refuses_move = False
         if ShardStage.HOSTING < own.stage < ShardStage.HANDED_OFF:
             self._effects.append(ResumeShard(shard))
             own.stage = ShardStage.HOSTING
@@ -690,7 +699,8 @@ class RegionAssignments:
         """
         # Older messages may still be queued for the old owner. They come back at its removal, and must be sent first.
         for assignment in [each for each in self._pending.values() if each.phase == AssignmentPhase.HOSTED]:
-            shard, owner = assignment.shard, assignment.owner
+            shard = assignment.shard
+            owner = assignment.owner
             last = self._last_routes[shard]
             was_elsewhere = last in self._members and last not in (owner, self.me)
             if owner in self._members and (last in self._members_at_coordinator or not was_elsewhere):

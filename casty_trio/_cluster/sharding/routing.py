@@ -158,7 +158,8 @@ class SentEntityAsk(msgspec.Struct):
         """
         # All repetitions on a node pass here, also for asks that the node forwards for a client. A client also repeats asks
         # by itself: see `ClientAsks.repeat`.
-        router, slot = self.router, self.message[2]
+        router = self.router
+        slot = self.message[2]
         if self.is_waiting:
             return True
         if isinstance(error, ShardMovedError) and slot is not None:
@@ -284,7 +285,8 @@ class ShardRouter:
         This is needed after a split brain in which the other side had higher tokens.
         """
         # A removed owner cannot win its shard back in this way: the coordinator first asks all members for their shards.
-        term, coordinator = refused[0] + TERM_LEAP, self.assignments.term[1]
+        term = refused[0] + TERM_LEAP
+        coordinator = self.assignments.term[1]
         if self.assignments.accepts(shard) and self.assignments.fencing_token(shard) == refused and term < LAST_TERM:
             text = "the store has a later owner for a shard of %r that this node owns; requesting higher fencing tokens"
             self.node.throttled_log.warning(("token", self.shard_type), text, self.shard_type)
@@ -376,10 +378,8 @@ class ShardRouter:
             if shard in self.held:  # earlier messages go first
                 await self.node.wait_changed()
                 continue
-            unsent, peer = (
-                self._send(uid, (entity_id, message, None), is_new=False),
-                self.node.cluster.connections.peer_of(uid),
-            )
+            unsent = self._send(uid, (entity_id, message, None), is_new=False)
+            peer = self.node.cluster.connections.peer_of(uid)
             if not unsent or peer is None:
                 if peer is not None and peer.connection is not None:
                     peer.connection.link.end_turn()  # otherwise callers of this method would always go first
@@ -447,7 +447,8 @@ class ShardRouter:
         else:
             number, budget, name, body = peer.encode_with_ask(content, slot)
             head = number, budget, self.shard_type, self.num_shards
-            repeated, nested = slot.repeated > 0, slot.is_nested
+            repeated = slot.repeated > 0
+            nested = slot.is_nested
             packed = wire.pack_entity(*head, entity_id, name, body, slot.ask_id, repeated=repeated, nested=nested)
             if slot.watched:
                 packed = wire.with_fields(FrameKind.ENTITY, packed, watch=True)

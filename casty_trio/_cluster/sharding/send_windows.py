@@ -88,7 +88,8 @@ class SendWindows:
             try:
                 async with window.line:
                     while not window.is_open:
-                        window.messages, window.bytes = await _request_credit(query), CREDIT_BYTES
+                        window.messages = await _request_credit(query)
+                        window.bytes = CREDIT_BYTES
             finally:
                 window.waiting -= 1
         window.messages -= 1

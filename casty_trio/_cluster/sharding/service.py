@@ -171,7 +171,8 @@ class ShardingService:
         Returns None instead of creating a region in two cases: this node is the only member, or it already has
         `MAX_UNKNOWN_TYPES` regions of unknown types.
         """
-        region, has_others = self._regions.get(shard_type), len(self._node.members) > 1
+        region = self._regions.get(shard_type)
+        has_others = len(self._node.members) > 1
         if region is not None and region.router.has_ended and has_others:
             region = self._forwarding_region(shard_type, *region.config)
             self._add_region(region)
@@ -259,7 +260,8 @@ class ShardingService:
     # --- Members ------------------------------------------------------------------------------------------------------
 
     def cluster_changed(self) -> None:
-        node, members = self._node, self._cluster.members
+        node = self._node
+        members = self._cluster.members
         if all(member.uid != self._runtime.uid for member in members):  # this node is no member yet, or not any more
             if node.members and self._cluster.looks_for_cluster:
                 self.node_downed()  # the members of the other cluster own these shards
@@ -341,7 +343,8 @@ class ShardingService:
 
     def _add_remote_type(self, name: str, request: RequestReport) -> None:
         """Create a forwarding region for a type that a coordinator has announced, unless the type runs here."""
-        region, config = self._regions.get(name), (request.num_shards, request.role)
+        region = self._regions.get(name)
+        config = (request.num_shards, request.role)
         if region is None or (region.config != config and self.spawned_region(name) is None):
             self._add_region(self._forwarding_region(name, *config))
             self._node.routes_changed = True

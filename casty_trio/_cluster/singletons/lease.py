@@ -88,7 +88,8 @@ class LeaseHolder:
         """Acquire or renew the lease."""
         requested_at = self._now()
         granted = await self._call("acquired", partial(self._lease.acquire, self._holder))
-        until, is_first = requested_at + self._settings.lease_lost_after, self._held_until == -math.inf
+        until = requested_at + self._settings.lease_lost_after
+        is_first = self._held_until == -math.inf
         left = until - self._now()
         if self._released.is_set() or self._is_lost or granted is None:
             return
@@ -129,7 +130,8 @@ class LeaseHolder:
     def _lose(self, reason: str) -> None:
         self._node.cluster_log.warning("the lease of the singleton %r is lost: %s", self._name, reason)
         self._runtime.publish(LeaseLost, self._name, self._holder, reason)
-        self._held_until, self._is_lost = -math.inf, True
+        self._held_until = -math.inf
+        self._is_lost = True
         self._deadline.close()
         self._on_changed()
 

@@ -161,7 +161,8 @@ class SingletonRouter:
 
     def refuse_all(self, reason: str) -> None:
         """Refuse the held messages, and all later ones."""
-        self._refusal, self.host = reason, 0
+        self._refusal = reason
+        self.host = 0
         for _, message, slot in (*self._remaining.take(0), *self._held.take(0)):
             self._refuse(message, slot, reason)
 

@@ -93,7 +93,8 @@ class SingletonService:
                 manager.router.fail_asks_if_not_joined()
 
     def _update_members(self, manager: SingletonManager) -> None:
-        state, settings = self.cluster.state, self.cluster.runtime.all_settings.cluster
+        state = self.cluster.state
+        settings = self.cluster.runtime.all_settings.cluster
         unreachable = [member.uid for member in state.unreachable]
         manager.set_members(state.members, unreachable, removal_margin(settings, len(state.members)))
 
@@ -151,7 +152,8 @@ class SingletonService:
         return rest
 
     def _on_frame(self, connection: PeerConnection, body: memoryview) -> None:
-        message, sender = unpack(body), connection.link.peer.uid
+        message = unpack(body)
+        sender = connection.link.peer.uid
         manager = self._managers.get(message.name)
         if manager is not None:
             manager.receive(sender, message)

@@ -60,7 +60,8 @@ class ActorHandle:
     def measure_commit(self, outcome: Outcome) -> None:
         """Start to time and trace the commit of an outcome."""
         cell = self._cell
-        outcome.made_at, outcome.method = cell.runtime.clock(), cell.meter.method
+        outcome.made_at = cell.runtime.clock()
+        outcome.method = cell.meter.method
         if cell.runtime.tracer is not None:
             outcome.span = cell.runtime.tracer.start_commit(cell)
 
@@ -103,7 +104,8 @@ class ActorHandle:
         ``item`` is the stored message that the handler gets; None if the message does not come from the store.
         """
         stash = self._cell.extras.stash
-        stash.stored, stash.has_added = item, False
+        stash.stored = item
+        stash.has_added = False
 
     def was_stashed(self, slot: ReplySlot | None, item: StoredItem | None) -> bool:
         """Whether the handler has put its message into the stash since `watch_stash`.
@@ -145,7 +147,8 @@ class ActorHandle:
         Timers are cancelled or registered now, so that the next handler sees the change. The countdown of a new timer starts
         only after the commit.
         """
-        timers, waiting = self._cell.extras.timers, list[HeldCall]()
+        timers = self._cell.extras.timers
+        waiting = list[HeldCall]()
         for call in calls:
             if not isinstance(call, HeldTimer):
                 waiting.append(call)

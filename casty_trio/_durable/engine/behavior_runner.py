@@ -86,7 +86,8 @@ class BehaviorRunner(Runner):
 
         A snapshot is added, too, if one is due.
         """
-        state, outcome = transaction.storage.state, transaction.outcome
+        state = transaction.storage.state
+        outcome = transaction.outcome
         if not state.is_event_sourced:
             raise UsageError(f"{self._path}: Behaviors.persisted(...) belongs to Behaviors.event_sourced")
         outcome.then = then = SAME if result.then is None else result.then

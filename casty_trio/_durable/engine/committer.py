@@ -142,7 +142,9 @@ class Committer:
 
     def _next_commits(self, actors: list[DurableActor]) -> list[StateCommit]:
         """Build one `StateCommit` for each actor in order, and stop when the commits reach `BATCH_BYTES` together."""
-        at, number, size = self._runtime.env.wall_time(), self._calls.new_number(), 0
+        at = self._runtime.env.wall_time()
+        number = self._calls.new_number()
+        size = 0
         commits: list[StateCommit] = []
         for actor in actors:
             commit = actor.changes.next_commit(at, number)
@@ -194,7 +196,8 @@ class Committer:
 
     async def _check_next_claims(self) -> None:
         """Renew the claims of the next batch of actors for `check_claims`, and stop the actors that have another owner."""
-        actors, self._unchecked = self._unchecked[:BATCH], self._unchecked[BATCH:]
+        actors = self._unchecked[:BATCH]
+        self._unchecked = self._unchecked[BATCH:]
         actors = [actor for actor in actors if self._is_idle(actor)]  # the others notice it at their commit
         claims = [replace(actor.changes.claim, previous=actor.changes.claim.number) for actor in actors]
         try:
@@ -253,7 +256,8 @@ class Committer:
         The asks behind these changes are sent again where that is safe. The tells go back into the mailbox, which moves with
         the actor.
         """
-        cell, actor = hosted.cell, hosted.cell.extras.durable
+        cell = hosted.cell
+        actor = hosted.cell.extras.durable
         if isinstance(actor, DurableActor) and actor.changes:
             _allow_repetitions(actor, is_in_doubt=True)
             cell.ref.put_next(actor.told_messages())
@@ -275,7 +279,8 @@ def _allow_repetitions(actor: DurableActor, *, is_in_doubt: bool) -> None:
     ``is_in_doubt`` is whether the last commit may have taken effect. If so, the asks of that commit that have no idempotency
     key are not marked, because they could take effect twice.
     """
-    cell, changed = actor.cell, [slot for change in actor.changes for slot in change.asks]
+    cell = actor.cell
+    changed = [slot for change in actor.changes for slot in change.asks]
     in_doubt = {id(slot) for slot in actor.changes.sent_asks() if is_in_doubt and slot.key is None}
     queued = [item.slot for item in cell.mailbox.items if type(item) is AskedMessage]
     for slot in (*changed, cell.current.slot, *queued):

@@ -95,7 +95,8 @@ class MessageHandler:
 
         Then handle the message.
         """
-        is_stored, self._unused_keys = self._inbox.current is not None, NO_KEYS
+        is_stored = self._inbox.current is not None
+        self._unused_keys = NO_KEYS
         self._inbox.forget_unhandled()  # another owner may have handled them meanwhile
         self._cell.read_stored_messages_next()
         await self._actor.wait_stored()
@@ -165,7 +166,8 @@ class MessageHandler:
         async with self._actor.attempts.repeat(self._actor, ask_id, is_open) as may_run:
             if may_run:
                 return None if slot.closed else self._run(message, slot, ask_id)
-        name, advice = f"the ask {format_ask_id(ask_id)}", "Correct the handler before you ask again"
+        name = f"the ask {format_ask_id(ask_id)}"
+        advice = "Correct the handler before you ask again"
         slot.fail(PoisonMessageError(self._actor.report_set_aside(message, name, advice, HARMED_NODE)))
         return None
 
@@ -174,7 +176,8 @@ class MessageHandler:
 
         The attempt is counted in the store first. After too many unfinished attempts, the message is set aside instead.
         """
-        actor, position = self._actor, item.stored.position
+        actor = self._actor
+        position = item.stored.position
         try:
             async with actor.attempts.repeat(actor, position, lambda: self._inbox.current is item) as may_run:
                 if may_run:
@@ -281,7 +284,8 @@ class MessageHandler:
         The reply and the sends wait until all changes so far are stored. If the handler has failed, its error is raised in
         the cell.
         """
-        slot, item = transaction.slot, transaction.item
+        slot = transaction.slot
+        item = transaction.item
         if outcome.failure is not None:
             return self._fail(outcome, slot, item)
         if outcome.verdict != "ok":
@@ -291,7 +295,8 @@ class MessageHandler:
         if outcome.timers or outcome.cancels_timers:
             self._remove_messages(outcome, None if outcome.is_stashed else item)
         if item is not None:
-            self._inbox.current, outcome.cause = None, item
+            self._inbox.current = None
+            outcome.cause = item
             if not outcome.is_stashed:
                 self._inbox.succeeded(item, outcome)
         is_change = outcome.needs_commit

@@ -108,7 +108,8 @@ class DurableActor:
 
         Call this only when all changes are stored.
         """
-        claim, stored = replace(self.changes.claim, number=self._calls.new_number(), previous=0), None
+        claim = replace(self.changes.claim, number=self._calls.new_number(), previous=0)
+        stored = None
         with suppress(StaleOwnerError):
             stored = await self._calls.claim(self.cell_handle.path, claim)
         self._claim_expires = current_time() + self._claim_lifetime
@@ -222,7 +223,8 @@ class DurableActor:
         self.cell_handle.cancel_timers(self.inbox.timers)
         self.inbox.timers.clear()
         self.state.load(None, self.changes.revision)
-        self.changes.is_empty, self._claim_expires = True, -math.inf
+        self.changes.is_empty = True
+        self._claim_expires = -math.inf
 
     def renew_snapshot(self) -> None:
         """Queue a snapshot of the current state for the next commit. It replaces a snapshot that this program cannot use."""

@@ -138,7 +138,8 @@ class ActorInbox:
             await self._record_suspects(found)
         self._restore_timers(found, is_complete=len(found) < limit)
         ready: list[StoredMessage] = []
-        is_blocked, due = False, 0
+        is_blocked = False
+        due = 0
         for stored in found:
             if stored.is_future:
                 continue
@@ -196,7 +197,8 @@ class ActorInbox:
         try:
             cause, message = split_context(self._decode_message(stored.message))
         except CastyError as error:
-            cause, message = None, error
+            cause = None
+            message = error
         except Exception as error:  # noqa: BLE001 - otherwise, one row would make every read of this actor fail
             cause = None
             message = DecodeError(f"a stored message cannot be read: {describe_error(error)}")
@@ -254,13 +256,15 @@ class ActorInbox:
         self.forget_unhandled()
         outcome.failed.append(FailedMessage(stored.position, retry_in, storable_error(describe_error(failure))))
         name = f"the timer {stored.name!r}" if stored.name else "a stored message"
-        path, failures = self._actor.path, stored.failures + 1
+        path = self._actor.path
+        failures = stored.failures + 1
         if retry_in is None:
             advice = RETRY_ADVICE % stored.position
             self._actor.log_set_aside(f"{path} has failed {failures} times on {name}, which is set aside. {advice}")
             self._actor.dead_letter(item.message, f"set aside after {failures} failures")
         elif failures == 1:
-            waiting, advice = "" if stored.name else ", while later messages of its sender wait", WAITING_ADVICE
+            waiting = "" if stored.name else ", while later messages of its sender wait"
+            advice = WAITING_ADVICE
             text = f"{path} has failed on {name}, and tries it again for about an hour{waiting}. {advice % stored.position}"
             self._actor.log_retry(text)
 

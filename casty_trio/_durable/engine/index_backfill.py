@@ -67,7 +67,9 @@ class IndexBackfill:
 
     async def _fill(self) -> bool:
         """Add the missing fields to the index of each row, in one pass. Returns whether all states could be decoded."""
-        store, after, are_readable = self._calls.store, "", True
+        store = self._calls.store
+        after = ""
+        are_readable = True
         unindexed = partial(checked_list, store.unindexed, self._kind, self._fields, of=UnindexedState)
         while rows := await self._calls.retry(partial(unindexed, after, FILL_BATCH)):
             additions: list[tuple[UnindexedState, IndexValues]] = []
@@ -77,7 +79,8 @@ class IndexBackfill:
             if additions:
                 extend = partial(store.extend_index, self._kind, additions)
                 await self._calls.retry_in_background(extend, f"this node cannot fill the index of {self._kind}")
-            after, are_readable = rows[-1].entity_id, are_readable and len(additions) == len(rows)
+            after = rows[-1].entity_id
+            are_readable = are_readable and len(additions) == len(rows)
         return are_readable
 
     def _report(self, entity_id: str, error: Exception) -> None:

@@ -150,7 +150,8 @@ class Attempts:
 
     async def set_aside(self, actor: AttemptingActor, position: int, reason: str) -> None:
         """Set a stored message aside now. It may raise a `StoreUnavailableError`, see `StoreCalls.attempt`."""
-        claim, error = actor.changes.claim, storable_error(reason)
+        claim = actor.changes.claim
+        error = storable_error(reason)
         record = partial(self._calls.store.record_attempts, claim, position, MAX_ATTEMPTS + 1, error)
         await self._calls.attempt("record_attempts", record)
         self.poison_messages += 1
@@ -215,7 +216,8 @@ class Attempts:
 
         The thread of the watchdog calls this. The count is reset if the event loop continues.
         """
-        actor, message_id = attempt[0], _id_of(attempt[1])
+        actor = attempt[0]
+        message_id = _id_of(attempt[1])
         self._ending.append((actor, message_id))
         try:
             store = self._calls.store.duplicate()

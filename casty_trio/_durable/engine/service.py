@@ -289,7 +289,8 @@ class PersistenceService:
 
         The actor awaits it before its next message. The result is None for an actor that cannot have stored messages.
         """
-        cell, actor = ref.cell, ref.cell.extras.durable
+        cell = ref.cell
+        actor = ref.cell.extras.durable
         if isinstance(actor, DurableActor):
             return actor.inbox.read()
         try:

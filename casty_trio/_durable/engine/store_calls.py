@@ -197,7 +197,8 @@ class BatchedCalls(Generic[A, R]):
 
     async def get_all(self, arguments: list[A]) -> list[R]:
         """Wait for the results of several arguments, and return them in the same order. See `get` for errors."""
-        waiting, results = ParkingLot(), list[R]()
+        waiting = ParkingLot()
+        results = list[R]()
         requests = [_Request[A, R](argument, waiting) for argument in arguments]
         for request in requests:
             self._waiting[request] = 0
@@ -387,7 +388,8 @@ class StoreCalls:
                             "nodes"
                         )
                     await self.check_system()
-                    self._store_id, self._connected = store_id, True
+                    self._store_id = store_id
+                    self._connected = True
             except StoreLoginError as error:
                 if not self._store_id:  # later, a rotation of the password must not end all nodes together
                     self._end_system(error)
@@ -451,7 +453,8 @@ class StoreCalls:
         again, at growing intervals.
         """
         self._works_since = math.inf
-        is_first, self._problem = not self._problem, describe_error(error)
+        is_first = not self._problem
+        self._problem = describe_error(error)
         self.last_problem = self._problem
         if is_first:
             self._failed_at = start

@@ -161,11 +161,14 @@ class StoreMembership:
 
         With ``increases``, first increase the heartbeat counter in the row of this node.
         """
-        cluster, store, now = self._cluster, self._calls.store, self._runtime.env.now
+        cluster = self._cluster
+        store = self._calls.store
+        now = self._runtime.env.now
         if self._uid != self._runtime.uid:
             self._previous_uids |= {self._uid} - {0}
             self._uid, self._watcher, self._first_read_at = self._runtime.uid, self._new_watcher(), now()
-        started_at, known = now(), set(cluster.by_uid)
+        started_at = now()
+        known = set(cluster.by_uid)
         increases = increases and self._watcher.own_row is not None
         if increases:
             await self._call(partial(store.increase_counter, self._uid))
@@ -186,7 +189,8 @@ class StoreMembership:
         return self._next_change()
 
     async def _write(self, change: MemberChange) -> None:
-        cluster, is_member = self._cluster, bool(self._cluster.members)
+        cluster = self._cluster
+        is_member = bool(self._cluster.members)
         marked = [row for row in self.table.rows if row.uid in change.removed and row.joined]
         if not await self._call(partial(self._calls.store.change_members, self._runtime.name, change)):
             await anyio.sleep(self._runtime.env.rng.uniform(0, MIN_PAUSE * len(self.table.rows)))  # nodes take turns
@@ -212,7 +216,9 @@ class StoreMembership:
     async def _remove_own_rows(self) -> None:
         """Delete this node from the table of members, so that the next node need not wait for missed heartbeats."""
         self._scope.cancel()
-        store, name, uids = self._calls.store, self._runtime.name, {self._uid, *self._previous_uids}
+        store = self._calls.store
+        name = self._runtime.name
+        uids = {self._uid, *self._previous_uids}
         deadline = current_time() + REMOVAL_TIMEOUT
         # Shielded, because `_run` calls this method inside the scope that was just cancelled.
         with suppress(StoreUnavailableError), anyio.CancelScope(shield=True, deadline=deadline):
@@ -232,7 +238,8 @@ class StoreMembership:
         ``started_at`` is the time at which the read has started. ``known`` has the uids of the members at that time: a
         member that has joined later may be missing from the table.
         """
-        cluster, watcher = self._cluster, self._watcher
+        cluster = self._cluster
+        watcher = self._watcher
         view = cluster.gossip.view
         if cluster.gossip.ended:
             return
@@ -247,7 +254,8 @@ class StoreMembership:
         self._log_other_clusters(started_at)
 
     def _next_change(self) -> MemberChange | None:
-        cluster, watcher = self._cluster, self._watcher
+        cluster = self._cluster
+        watcher = self._watcher
         view = cluster.gossip.view
         if cluster.gossip.ended or self._uid != self._runtime.uid:  # the table has ended this membership
             return None
@@ -279,7 +287,9 @@ class StoreMembership:
 
         The delay ends when this node writes its first heartbeat to the table of members.
         """
-        own, listed, seeds = self._watcher.own_row, {row.address for row in self.table.rows}, self._cluster.gossip.seeds
+        own = self._watcher.own_row
+        listed = {row.address for row in self.table.rows}
+        seeds = self._cluster.gossip.seeds
         are_listed = bool(seeds) and listed.issuperset(seeds)
         return self._cluster.has_seeds and not are_listed and (own is None or not own.counter)
 
@@ -291,7 +301,9 @@ class StoreMembership:
                 self._cluster.node.throttled_log.warning(("other store", *address), text, *address, self._calls.store)
 
     def _log_waiting(self, unlisted: list[Address]) -> None:
-        log, members, now = self._cluster.node.cluster_log, self._watcher.members, self._runtime.env.now()
+        log = self._cluster.node.cluster_log
+        members = self._watcher.members
+        now = self._runtime.env.now()
         if now < max(self._first_read_at + REPORT_AFTER, self._reported_at + LOG_PERIOD) or not (unlisted or members):
             return
         self._reported_at = now

@@ -105,7 +105,8 @@ class StoredMessageDelivery:
         self._has_more_actors = False  # whether this node has got a shard since the last search
 
     async def _read_messages(self, requests: list[tuple[Key, int]]) -> list[list[StoredMessage]]:
-        keys, limit = [key for key, _ in requests], max(limit for _, limit in requests)
+        keys = [key for key, _ in requests]
+        limit = max(limit for _, limit in requests)
         found: dict[Key, list[StoredMessage]] = {key: [] for key in keys}
         call = partial(checked_list, self._store.messages, keys, limit, of=StoredMessage)
         for message in await self._calls.attempt("messages", call):
@@ -165,7 +166,9 @@ class StoredMessageDelivery:
         """
         # Any number of messages may wait for actors that cannot start. Without the cursor `last`, they could hide all newer
         # messages.
-        last, restart_at, woken = None, current_time() + FULL_SEARCH_INTERVAL, 0
+        last = None
+        restart_at = current_time() + FULL_SEARCH_INTERVAL
+        woken = 0
         has_backlog = await self._move_outbox()
         while True:
             found = await self._calls.retry(partial(checked_list, self._store.waiting, last, BATCH, of=DueMessage))
@@ -179,7 +182,8 @@ class StoredMessageDelivery:
             if len(found) == BATCH:
                 last = found[-1]
             elif self._has_more_actors or current_time() >= restart_at:
-                last, restart_at = None, current_time() + FULL_SEARCH_INTERVAL
+                last = None
+                restart_at = current_time() + FULL_SEARCH_INTERVAL
                 self._has_more_actors = False
                 self._woken.clear()
                 self._newer.clear()  # a database may use positions again after it has lost some messages

@@ -177,7 +177,8 @@ class EntityContext:
             refuse("the first argument of self.ctx.undo_on_rollback", called, "a method of self.ctx.entity(...)")
         if called.target.key is not None:
             raise UsageError(f"{called!r} has an idempotency_key=, so a retry could not call it again: leave the key out")
-        running, target = self._tell_on_rollback("undo_on_rollback", undo, args, kwargs), called.target
+        running = self._tell_on_rollback("undo_on_rollback", undo, args, kwargs)
+        target = called.target
         if not running.nested.undo_latest(CalledMethod(target.type.name, target.id, called.method.name)):
             del running.held_for_rollback[0]
             raise UsageError(f"no call of {called!r} is left to undo: use self.ctx.undo_on_rollback right after the call")
@@ -185,7 +186,8 @@ class EntityContext:
     def _tell_on_rollback(
         self, member: str, method: object, args: tuple[object, ...], kwargs: Mapping[str, object]
     ) -> RunningMethod:
-        running, calls = self._running(f"self.ctx.{member}"), list[HeldCall]()
+        running = self._running(f"self.ctx.{member}")
+        calls = list[HeldCall]()
         self._tell(member, calls, method, args, kwargs)
         running.held_for_rollback[:0] = calls
         return running
@@ -238,7 +240,8 @@ class EntityContext:
             raise UsageError(f"a timer calls a method of its own entity, not {remote!r}: schedule one that uses ctx.tell")
         if isinstance(name, str) and name.endswith(RECURRING):
             refuse("the name of a timer", name, f"a name that does not end with {RECURRING!r}")
-        call, running = self._new_call(remote, args, kwargs), self._running("self.ctx.schedule")
+        call = self._new_call(remote, args, kwargs)
+        running = self._running("self.ctx.schedule")
         recurring = RecurringTimers(self._actor, self._gateway)
         with _holding(running.held):
             if isinstance(when, Cron | Every):
@@ -264,7 +267,8 @@ class EntityContext:
         Examples:
             >>> self.ctx.emit(Deposited(amount))
         """
-        method, codec = self._running("self.ctx.emit"), self._gateway.codec
+        method = self._running("self.ctx.emit")
+        codec = self._gateway.codec
         codec.declare(type(event))  # only readers decode events, and they name the classes
         method.events.append(codec.encode(event))
 

@@ -95,7 +95,9 @@ class EntityEvents(AsyncIterator[tuple[int, T]]):
             raise StopAsyncIteration
         if self._wait_stored is not None and not self._has_read:
             await self._wait_stored()
-        target, after, seen = self._target, self._after, self._end_revision
+        target = self._target
+        after = self._after
+        seen = self._end_revision
         try:
             page: StoredHistory = await target.gateway.query(
                 target.type.name, target.id, ReadEvents(after, seen), is_known=self._has_read, needs_owner=seen is not None
@@ -116,7 +118,8 @@ class EntityEvents(AsyncIterator[tuple[int, T]]):
         is_at_end = not self._events or self._events[-1][0] == page.revision
         self._end_revision = page.revision if is_at_end else None
         self._after = max(after, page.deleted, 0 if page.is_empty else page.origin)
-        self._has_read, self._was_empty = True, page.is_empty
+        self._has_read = True
+        self._was_empty = page.is_empty
 
     def _check_complete(self, page: StoredHistory) -> None:
         """Raise an `EventsDeletedError` if events may be missing between the last one read and the new ``page``."""

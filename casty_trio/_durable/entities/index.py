@@ -78,7 +78,8 @@ class EntityIndex:
 
     def _check_field(self, field: str) -> tuple[Any, ...]:
         """Check that a field can be indexed, and return its possible types: one, or the members of its union."""
-        state, start = strip_annotation(self._type_with_fields), f"{self._owner} has {field!r} in index="
+        state = strip_annotation(self._type_with_fields)
+        start = f"{self._owner} has {field!r} in index="
         known = {each.name: each.annotation for each in fields_of(state)} if is_data(get_origin(state) or state) else {}
         if field not in known or not field.isidentifier():
             raise UsageError(f"{start}, which is no field of {name_of(state)}: its fields are {', '.join(known) or 'none'}")

@@ -202,13 +202,16 @@ class NestedCalls:
         try:
             key = self._key_of(call, await self._load_record())
             self._steps += 1
-            call.started, call.round, call.has_effect = self._steps, key.round, True
+            call.started = self._steps
+            call.round = key.round
+            call.has_effect = True
             reply = await ask(key)
         except NOT_HANDLED:
             call.has_effect = False
             raise
         except KeyReusedError:  # its name belongs to the call of an earlier attempt
-            call.started, call.has_effect = 0, False
+            call.started = 0
+            call.has_effect = False
             raise
         finally:
             self.waiting -= 1
@@ -314,14 +317,16 @@ class NestedCalls:
         The caller stores it. The result is None if this attempt has sent no call. ``failure`` is the exception of the
         method, if any: calls that were made while handling it count as clean-up.
         """
-        record, sent = self._record, [call for call in self._calls if call.started]
+        record = self._record
+        sent = [call for call in self._calls if call.started]
         if record is None or not sent:
             return None
         causes = _ids_of_causes(failure)
         work = [call for call in sent if id(call.handling) not in causes]
         clean_up = [call for call in sent if id(call.handling) in causes]
         last_effect = max((call.started for call in work if call.has_effect and not call.is_undone), default=0)
-        calls, was_further = dict(record.calls), bool(self._left_out(record))
+        calls = dict(record.calls)
+        was_further = bool(self._left_out(record))
         for call in sent:
             earlier = calls.get(call.name, EarlierCall())
             calls[call.name] = _update(earlier, call, last_effect, was_further, is_clean_up=id(call.handling) in causes)
@@ -370,7 +375,8 @@ def _find_unsafe_clean_up(work: list[NestedCall], clean_up: list[NestedCall]) ->
 
 def _ids_of_causes(failure: BaseException | None) -> set[int]:
     """The ids of an exception, and of all exceptions that have led to it."""
-    found, remaining = set[int](), [] if failure is None else [failure]
+    found = set[int]()
+    remaining = [] if failure is None else [failure]
     while remaining:
         error = remaining.pop()
         if id(error) not in found:

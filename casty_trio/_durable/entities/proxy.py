@@ -95,9 +95,11 @@ class RemoteMethod:
         """
         if (calls := stored_calls.get()) is not None:
             return calls.call(self, args, kwargs, identity)
-        method, target = self.method, self.target
+        method = self.method
+        target = self.target
         values = method.bind(args, kwargs)
-        arguments, identity = method.encode_arguments(values), values if identity is None else identity
+        arguments = method.encode_arguments(values)
+        identity = values if identity is None else identity
         outer = current_method.get()
         nested = None if outer is None or not outer.is_open else outer.nested
         own_key = None
@@ -122,7 +124,8 @@ class RemoteMethod:
 
         With a ``tracer``, the message carries the current trace context.
         """
-        target, arguments = self.target, self.method.encode_arguments(values, check=True)
+        target = self.target
+        arguments = self.method.encode_arguments(values, check=True)
         call = Call(self.method.name, arguments, id=target.gateway.runtime.env.token(16).hex())
         message = call if tracer is None else tracer.carry(call)
         return StoredMessage(target.type.name, target.id, target.gateway.codec.encode_message(message))
@@ -135,7 +138,8 @@ class RemoteMethod:
         return self.target.gateway.ask(self.target.ref(), new_message, self.target.timeout, False)
 
     async def _call(self, ask: Callable[[], Awaitable[object]]) -> Any:
-        method, target = self.method, self.target
+        method = self.method
+        target = self.target
         try:
             reply = await ask()
         except UnknownActorError:
@@ -234,7 +238,8 @@ class NoSuchMethodError(UsageError, AttributeError):
 
 
 def _no_method(entity_type: EntityType, name: str) -> NoSuchMethodError:
-    cls, known = entity_type.cls.__name__, ", ".join(entity_type.methods)
+    cls = entity_type.cls.__name__
+    known = ", ".join(entity_type.methods)
     if name == "state":
         return NoSuchMethodError(f"a proxy has no state, which stays on the entity's node: give {cls} a method for it")
     return NoSuchMethodError(f"a proxy of {cls} can only call the methods {known}, and has no {name!r}")

@@ -86,7 +86,9 @@ class RecurringTimers:
         If the timer ``name`` already recurs at the same times, it keeps its next due time. In that case, a call that is
         already due still happens.
         """
-        old, now, call = self._find(method, name), self._now(), replace(call, id="")
+        old = self._find(method, name)
+        now = self._now()
+        call = replace(call, id="")
         if old is not None and have_same_times(old.when, when):
             if (old.when, old.call) != (when, call):
                 self.start(method, replace(old, when=when, call=call))
@@ -107,7 +109,8 @@ class RecurringTimers:
 
         A call that is already due is not cancelled here, and neither is a timer that fires only once.
         """
-        inbox, stored_name = self._inbox, f"{name}{RECURRING}"
+        inbox = self._inbox
+        stored_name = f"{name}{RECURRING}"
         may_exist = not inbox.knows_all_timers and is_storable(stored_name)
         if name in method.ticks or stored_name in inbox.timers or may_exist:
             method.ticks[name] = None
@@ -115,7 +118,9 @@ class RecurringTimers:
 
     def on_tick(self, tick: Tick) -> None:
         """Handle a recurring timer that is due: schedule its method and its next tick, and report skipped runs."""
-        now, name, runtime = self._now(), tick.name, self._gateway.runtime
+        now = self._now()
+        name = tick.name
+        runtime = self._gateway.runtime
         due = due_times(tick.when, tick.due, now)
         runs = not is_skipped(tick.when, due.latest, now)
         if tick.reports_skips:
@@ -151,6 +156,7 @@ class RecurringTimers:
 
     @property
     def _inbox(self) -> ActorInbox:
-        persistence, entity = self._gateway.runtime.persistence, self._actor.entity
+        persistence = self._gateway.runtime.persistence
+        entity = self._actor.entity
         assert isinstance(persistence, PersistenceService)  # `actors` cannot name the class
         return persistence.inbox_of((entity.shard_type, entity.entity_id))

@@ -53,7 +53,8 @@ def is_contained(instance: object, name: str, state_members: frozenset[str] | No
 
 def members_of_classes(state_type: Any) -> frozenset[str] | None:
     """The names of all members, other than fields, of the classes in a state. None if a class cannot be inspected."""
-    annotations, names = [state_type], set[str]()
+    annotations = [state_type]
+    names = set[str]()
     for annotation in annotations:  # the loop adds further ones
         try:
             stripped = strip_annotation(annotation)
@@ -79,7 +80,8 @@ def _used_names(cls: type, method: object) -> frozenset[str] | None:
 
     None if this code might share a part of the state, for example through an assignment, a closure or a global object.
     """
-    members, names = [method], {"state", "ctx"}
+    members = [method]
+    names = {"state", "ctx"}
     for member in members:  # the loop adds further ones
         function = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
         if not isinstance(function, FunctionType) or function.__closure__:

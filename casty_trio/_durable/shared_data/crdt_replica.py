@@ -276,7 +276,8 @@ class Replica:
         growth = (_memory(added) if added is not None else 0) - sum(map(_memory, replaced.values()))
         if growth > 0 and self._memory + growth > MAX_MEMORY:
             raise UsageError(f"{change.key!r} cannot grow: all shared values need more than {MAX_MEMORY >> 20} MiB")
-        removed, edits = list(replaced), list[Edit]()
+        removed = list(replaced)
+        edits = list[Edit]()
         for first in range(0, max(1, len(removed)), MAX_REMOVED):
             number = self.versions.get(self.author, 0) + 1
             edit = Edit(self.author, number, added if first == 0 else None, tuple(removed[first : first + MAX_REMOVED]))
@@ -287,7 +288,11 @@ class Replica:
 
     def _plan(self, change: ValueChange, time: int, *, by_client: bool) -> tuple[Entry | None, Entries]:
         """Compute the entry that a change adds, if any, and the entries that it removes. Nothing is modified."""
-        key, field, kind, payload, entry_time = change.key, change.field, change.kind, change.payload, 0
+        key = change.key
+        field = change.field
+        kind = change.kind
+        payload = change.payload
+        entry_time = 0
         if change.action == "delete" and (not by_client or (field and kind == "map")):
             return None, dict(self.entries(key, field))  # of all kinds
         found = self._find_item(key, field, payload) if kind == "set" and payload else self.entries(key, field)
@@ -428,7 +433,8 @@ class Replica:
     def receive_part(self, sender: int, part: StatePart) -> None:
         """Collect one part of another node's snapshot of all values. After the last part, merge the snapshot."""
         if part.index == 0:
-            self._parts, self._transfer = [], (sender, part.number)
+            self._parts = []
+            self._transfer = (sender, part.number)
         if (sender, part.number) != self._transfer or part.index != len(self._parts):
             return  # a part was lost, or the copy of another node arrives: the next comparison starts again
         self._parts.append(part)
@@ -495,12 +501,14 @@ def edits_in_parts(edits: Iterable[Edit], part: int, *, confirm: bool) -> Iterat
 
 def split(items: Iterable[T], max_bytes: int, size_of: Callable[[T], int]) -> Iterator[tuple[T, ...]]:
     """Split items into parts of at most ``max_bytes`` bytes. A larger item is a part of its own."""
-    part, total = list[T](), 0
+    part = list[T]()
+    total = 0
     for item in items:
         size = size_of(item)
         if part and total + size > max_bytes:
             yield tuple(part)
-            part, total = [], 0
+            part = []
+            total = 0
         part.append(item)
         total += size
     if part:

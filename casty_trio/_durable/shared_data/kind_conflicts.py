@@ -103,7 +103,8 @@ class KindChecker:
         ``expected`` is the type that the writer expects the value to have. A value may have entries of several types. The
         entries that nodes have written take precedence over those that clients have written.
         """
-        use, shapes = self._uses.get((key, field)), self._shapes(key, field)
+        use = self._uses.get((key, field))
+        shapes = self._shapes(key, field)
         owners = [shape for shape in shapes if not shape.by_client]
         if use is not None and (use.is_established or not owners):
             if self._fits(new, use):

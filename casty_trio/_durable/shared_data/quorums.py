@@ -209,7 +209,8 @@ class Quorums:
                         await self._replicator.waiters.park()
         if reached():
             return
-        needed, members = self._needed(level), len(self._replicator.others) + 1
+        needed = self._needed(level)
+        members = len(self._replicator.others) + 1
         if not self._cluster.members:
             raise NotEnoughNodesError(f"{self._runtime.node_id} is in no cluster at the moment; its log says why")
         if needed > members:

@@ -143,9 +143,11 @@ class Replicator:
             await self._cluster.changed.wait()
 
     def _update_members(self) -> None:
-        now, uid = self._now(), self._runtime.uid
+        now = self._now()
+        uid = self._runtime.uid
         if self._replica.author != uid:  # this node has joined again as a new member
-            self._replica.author, self.is_caught_up = uid, False
+            self._replica.author = uid
+            self.is_caught_up = False
             if now - self._last_met > FORGET_AFTER:
                 self._replica.clear()
         if not self._cluster.members:
@@ -194,7 +196,8 @@ class Replicator:
         ``number`` identifies the request, and comes back in the reply. If no other node is the writer, this node commits
         through ``storage``. It also does so if the writer has been silent for `STORING_TIMEOUT` seconds.
         """
-        now, uid = self._now(), self._storing_node
+        now = self._now()
+        uid = self._storing_node
         if uid in self.others:
             self.send_edits(confirm=False)  # they have to arrive before the request
             self.send(protocol.StoreRequest(number, versions), uid)
@@ -205,7 +208,8 @@ class Replicator:
 
     def _choose_storing_node(self) -> None:
         """Choose the node that writes to the store: the oldest reachable member that has not lost the store."""
-        state, uid = self._cluster.state, self._runtime.uid
+        state = self._cluster.state
+        uid = self._runtime.uid
         if self.storage is not None and state.members:  # the last member still writes after it has left
             candidates = [member for member in state.members if member not in state.unreachable and member.status in STORING]
             with_store = [member for member in candidates if self._cluster.store.is_reached_by(member.uid)]
@@ -281,7 +285,8 @@ class Replicator:
 
     def on_frame(self, connection: PeerConnection, body: memoryview) -> None:
         """Handle a message of another node. Raises `ProtocolError` if it is malformed."""
-        uid, message = connection.link.peer.uid, protocol.unpack(body)
+        uid = connection.link.peer.uid
+        message = protocol.unpack(body)
         if uid not in self.others or uid in self._down:
             return
         self.start_sharing()
@@ -342,7 +347,8 @@ class Replicator:
         """Request the edits that this node lacks from a member, unless a transfer is already under way."""
         now = self._now()
         if now >= self._sending_until:
-            self._sender, self._sending_until = uid, now + COMPARE_INTERVAL
+            self._sender = uid
+            self._sending_until = now + COMPARE_INTERVAL
             self.send(protocol.Missing(self._replica.versions), uid)
 
     def _request_rest(self) -> None:
@@ -350,7 +356,8 @@ class Replicator:
 
         If a member has reported changes that this node still lacks, request them from that member.
         """
-        self._sender, self._sending_until = 0, -math.inf
+        self._sender = 0
+        self._sending_until = -math.inf
         for uid, known in self.reported.items():
             if self._replica.lacks(known.versions):
                 self.request_missing(uid)

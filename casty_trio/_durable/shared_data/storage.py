@@ -184,7 +184,8 @@ class DataStorage:
                 await self._load()
             if not (self._has_claims and (self._changed or self._requests)):
                 return
-            changed, self._changed = sorted(self._changed), set()
+            changed = sorted(self._changed)
+            self._changed = set()
             requests, versions = list(self._requests), dict(self._replica.versions)  # later requests need a later commit
             last = StatePart(0, ROWS, (), versions, self._replica.removed)
             entries = {row: self._entries(row) for row in changed}  # all at the same time, and encoded little by little
@@ -225,7 +226,8 @@ class DataStorage:
             if stored[row] != _encode_entries(row, self._entries(row)):
                 self._changed.add(row)
             await checkpoint()
-        self._has_claims, self._is_unreadable = True, False
+        self._has_claims = True
+        self._is_unreadable = False
         self._on_loaded()
 
     def _entries(self, row: int) -> list[tuple[EntryId, Entry]]:

@@ -110,7 +110,8 @@ class Activities:
             await self._take_marks()
 
     async def _take_marks(self) -> None:
-        now, counts = self._runtime.clock(), dict[int, int]()
+        now = self._runtime.clock()
+        counts = dict[int, int]()
         async for cells in self._walk():
             counts |= {cell.ref.incarnation: cell.handled for cell in cells}
         self._marks.append((now, counts))
@@ -168,7 +169,8 @@ class Activities:
 
     def tree(self) -> Tree:
         """The supervision tree of this node as a flat, bounded list. The entities of a type share one row."""
-        failures, root = self._runtime.recent_problems.failures(), self._runtime.top_level
+        failures = self._runtime.recent_problems.failures()
+        root = self._runtime.top_level
         shown = self._choose_rows(root)
         rows: list[TreeRow] = []
         remaining = [(0, cell) for cell in reversed(shown[root])]
@@ -185,7 +187,8 @@ class Activities:
     def _choose_rows(self, root: Children[Cell]) -> dict[Children[Cell], list[Cell]]:
         """Select up to `MAX_ROWS` actors for the displayed tree, breadth first. Returns them grouped by parent."""
         shown: dict[Children[Cell], list[Cell]] = {}
-        parents, left = deque([root]), MAX_ROWS
+        parents = deque([root])
+        left = MAX_ROWS
         while parents and left:
             parent = parents.popleft()
             shown[parent] = cells = list(islice(parent.cells.values(), min(left, MAX_CHILDREN)))
@@ -221,7 +224,8 @@ class Activities:
         path = path[:MAX_PATH_LENGTH]
         _, first, *others = path.split("/")
         key = (first, unquote(others[0])) if len(others) == 1 and self._is_sharded(first) else ("", "")
-        activity, failure = Activity(self._runtime.node_id, path, *key, status="stopped"), failures.get(path)
+        activity = Activity(self._runtime.node_id, path, *key, status="stopped")
+        failure = failures.get(path)
         if failure is None:
             return activity
         return replace(activity, failures=failure.count, last_failure=Failure(failure.at, failure.error, failure.place))

@@ -203,7 +203,8 @@ class ClusterView:
         return list({report.node_id: report for part in parts.of.values() for report in part}.values())
 
     async def _members_in_detail(self) -> ClusterDetail:
-        members, state = self._members, self._cluster.state
+        members = self._members
+        state = self._cluster.state
         parts = await self._gather(requests.GetCluster(), MemberPart, members)
 
         def in_detail(member: Member) -> MemberDetail:
@@ -254,7 +255,8 @@ class ClusterView:
         )
 
     async def _entity(self, request: requests.GetEntity) -> EntityDetail:
-        store, stored = self._store, EntityDetail(request.type, request.id)
+        store = self._store
+        stored = EntityDetail(request.type, request.id)
         if store is None:
             parts = await self._gather(request, EntityPart)
         else:
@@ -334,7 +336,8 @@ class ClusterView:
         if self._store is None:
             raise RequestRefusedError(f"{self._runtime.node_id} has no store, so it has no workflows")
         await self._store.check_open_workflow(request.type, request.id)  # another entity may have such a method, too
-        ref, arguments = self._gateway.entity_ref(request.type, request.id), {"force": encode(request.force)}
+        ref = self._gateway.entity_ref(request.type, request.id)
+        arguments = {"force": encode(request.force)}
         reply = await self._gateway.ask(ref, lambda reply_to: Call(method, arguments, reply_to), WORKFLOW_TIMEOUT, False)
         if not isinstance(reply, Returned):
             raise RequestRefusedError(f"there is no workflow {escaped(request.type)}/{escaped(request.id)} any more")
@@ -342,7 +345,8 @@ class ClusterView:
 
 async def _both(first: Callable[[], Awaitable[T]], second: Callable[[], Awaitable[U]]) -> tuple[T, U]:
     """Await two calls concurrently."""
-    firsts, seconds = list[T](), list[U]()
+    firsts = list[T]()
+    seconds = list[U]()
 
     async def run_second() -> None:
         seconds.append(await second())

@@ -81,7 +81,8 @@ def _work_of(now: TypeReport, before: TypeReport | None, seconds: float) -> Work
         durations = None
     else:
         durations = _or_none(_handling(now) - _handling(before))
-    calls, failures = max(0, now.handled - before.handled), max(0, now.failures - before.failures)
+    calls = max(0, now.handled - before.handled)
+    failures = max(0, now.failures - before.failures)
     return Work(calls / seconds, failures / seconds, now.queued, now.running, durations)
 
 

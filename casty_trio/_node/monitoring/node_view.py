@@ -76,7 +76,8 @@ class NodeView:
 
         It runs for ever.
         """
-        clock, report = self._runtime.clock, self._report()
+        clock = self._runtime.clock
+        report = self._report()
         self._samples = Samples(report)
         await self._activities.mark(report.actors, was_idle=False)
         due = clock() + STEP - self._runtime.env.wall_time() % STEP  # so all nodes take their samples together
@@ -144,7 +145,8 @@ class NodeView:
         entity = region.entities.running(entity_id)
         if entity is None:
             return msgspec.structs.replace(part, activity=activity if activity.failures else None)
-        cell, durable = entity.cell, entity.cell.extras.durable
+        cell = entity.cell
+        durable = entity.cell.extras.durable
         state = durable.state.encoded() if isinstance(durable, DurableActor) and cell.has_handler else None
         return msgspec.structs.replace(
             part,

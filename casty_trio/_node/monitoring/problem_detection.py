@@ -138,7 +138,8 @@ def status_of_queue(queue: QueueReport) -> Literal["paused", "blocked", "stalled
 
 def problem_of_queue(queue: QueueReport) -> Problem | None:
     """Return why ``queue`` admits none of its waiting workflows, with the remedy; None if it admits some, or none waits."""
-    waiting, paused = count(queue.queued, "queued workflow"), count(queue.paused, "paused workflow")
+    waiting = count(queue.queued, "queued workflow")
+    paused = count(queue.paused, "paused workflow")
     if queue.is_paused and queue.queued:
         return Problem("queue", queue.name, "", f"is paused, and has {waiting}. Resume it to start them", is_severe=False)
     if queue.is_blocked:

@@ -119,7 +119,8 @@ class InspectionService:
         return request
 
     def _check_permission(self, connection: PeerConnection, *, is_action: bool) -> None:
-        access, allows = self._runtime.all_settings.access, connection.has_permission
+        access = self._runtime.all_settings.access
+        allows = connection.has_permission
         if not (allows(access.client_operate) or (allows(access.client_inspect) and not is_action)):
             verb = "operate" if is_action else "inspect"
             raise RequestRefusedError(

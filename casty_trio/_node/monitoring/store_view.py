@@ -108,7 +108,8 @@ class StoreView:
 
     async def failed_messages(self, request: GetFailedMessages) -> FailedMessages:
         """One page of the stored messages that wait for a retry, or of those that are set aside."""
-        read, limit = self._store.set_aside if request.set_aside else self._store.retrying, request.limit
+        read = self._store.set_aside if request.set_aside else self._store.retrying
+        limit = request.limit
         try:
             found = await self._within(READ_TIMEOUT, partial(read, request.after, limit + 1))
         except StoreUnavailableError as error:
@@ -159,7 +160,8 @@ class StoreView:
         if self._count is None or self._count.is_outdated:
             self._last_count, self._count = self._count, _Count(self._store)
             self._nursery.start_soon(self._count.run, "counts the store")
-        count, detail = self._count, StoreDetail(type(self._store).__name__, shortened(safe_repr(self._store)))
+        count = self._count
+        detail = StoreDetail(type(self._store).__name__, shortened(safe_repr(self._store)))
         pages = count.pages
         with anyio.move_on_after(READ_TIMEOUT):
             await count.ended.wait()
@@ -185,7 +187,8 @@ class StoreView:
         """Return the result of a call to the store. Raises a `StoreUnavailableError` if it fails or exceeds the timeout."""
         results: list[T] = []
         failures: list[Exception] = []
-        ended, deadline = anyio.Event(), current_time() + timeout
+        ended = anyio.Event()
+        deadline = current_time() + timeout
 
         async def run() -> None:
             with catch_failures(failures.append), anyio.CancelScope(deadline=deadline):
@@ -228,7 +231,8 @@ class _Count:
         return current_time() >= self._valid_until
 
     async def run(self) -> None:
-        started, failures = current_time(), list[Exception]()
+        started = current_time()
+        failures = list[Exception]()
         with catch_failures(failures.append):
             with anyio.move_on_after(COUNTING_TIME) as messages:
                 await self._count_messages()
@@ -242,7 +246,8 @@ class _Count:
         self.ended.set()
 
     async def _count_messages(self) -> None:
-        after, is_last = 0, False
+        after = 0
+        is_last = False
         while not is_last:
             page = await self._store.list_messages(None, after, MESSAGE_PAGE)
             self.pages += 1

@@ -101,7 +101,8 @@ class StoredWorkflows:
 
     async def journal(self, kind: str, workflow_id: str, state: WorkflowState) -> list[JournalEntry] | None:
         """Read the first ``state.entries`` journal entries; None if the workflow has ended since ``state`` was read."""
-        entries, after = list[JournalEntry](), 0
+        entries = list[JournalEntry]()
+        after = 0
         while len(entries) < state.entries:
             events = (await self._store.history(kind, workflow_id, after, PAGE_ENTRIES, PAGE_BYTES)).events
             if not events:
@@ -121,8 +122,10 @@ class StoredWorkflows:
             history = await self._store.history(kind, workflow_id, 0, PAGE_ENTRIES, PAGE_BYTES)
             first = [decode(event) for _, event in history.events]
         openings = {each.number: (each, entry.at) for entry in (*first, *last) for each in entry.opened}
-        omitted, ended = max(0, state.entries - len(last)), {entry.number for entry in last}
-        shown, agents = _shown_operations(state, openings), AgentSteps()
+        omitted = max(0, state.entries - len(last))
+        ended = {entry.number for entry in last}
+        shown = _shown_operations(state, openings)
+        agents = AgentSteps()
         journal = tuple(_entry_details(last, omitted, openings, agents))
         # The journal was read after the state, so it may have the end of an operation that the state lists as open.
         still_open = [agents.describe(_open_detail(each, state, openings)) for each in shown if each.number not in ended]

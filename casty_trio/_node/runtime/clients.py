@@ -51,7 +51,8 @@ class ClientSubscriptions:
         """Return the handshake error for clients if this node lacks the role that accepts clients; otherwise None."""
         if self.takes_clients(self._cluster.self_node):
             return None
-        node_id, role = self._runtime.node_id, self._runtime.all_settings.receptionist.role
+        node_id = self._runtime.node_id
+        role = self._runtime.all_settings.receptionist.role
         return HandshakeError("receptionist", f"{node_id} takes no clients: connect to a node with the role {role!r}")
 
     def _on_subscribe(self, connection: PeerConnection, body: memoryview) -> None:

@@ -147,7 +147,8 @@ class MemberLifeCycle:
         raise WaitTimeoutError(text)
 
     def _are_up(self, n: int) -> bool:
-        state, uid = self._cluster.state, self._runtime.uid
+        state = self._cluster.state
+        uid = self._runtime.uid
         up = [member for member in state.members if member.status == MemberStatus.UP]
         return state.converged and len(up) >= n and any(member.uid == uid for member in up)
 
@@ -232,7 +233,8 @@ class MemberLifeCycle:
 
     def down(self, node: Member | str) -> None:
         """Declare a member down; see `ClusteredActorSystem.down`."""
-        wanted, members = node.uid if isinstance(node, Member) else node, self._cluster.members
+        wanted = node.uid if isinstance(node, Member) else node
+        members = self._cluster.members
         uids = [member.uid for member in members if wanted in (member.uid, member.node_id)]  # two while a node starts again
         if not uids:
             raise UsageError(f"{node!s:.100} is no member: these are {', '.join(each.node_id for each in members)}")

@@ -140,13 +140,15 @@ class ClusterRuntime:
         """Create the service of the shared values and, if there is a store, that of the durable actors."""
         runtime = self.node.runtime
         if calls is not None:
-            wake, forget = self.sharding.wake_entity, self.sharding.forget_entity
+            wake = self.sharding.wake_entity
+            forget = self.sharding.forget_entity
             runtime.persistence = PersistenceService(runtime, calls, codec, self._refs.message_codec(), wake, forget)
         return DataService(self.cluster, codec, calls)
 
     def _connect(self) -> None:
         """Register the services' callbacks for changes of the membership and of connections. Their order matters."""
-        cluster, runtime = self.cluster, self.node.runtime
+        cluster = self.cluster
+        runtime = self.node.runtime
         cluster.on_changed += [
             self.sharding.cluster_changed,
             self.receptionist.registry.cluster_changed,

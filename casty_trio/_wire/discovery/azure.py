@@ -99,7 +99,8 @@ class AzureTableDiscovery(NodeDirectory):
         Raises:
             DiscoveryError: the table cannot be written.
         """
-        now, row = self._env.now(), _row_of(host, port)
+        now = self._env.now()
+        row = _row_of(host, port)
         if self.read_only or now < self._renewed_at.get(row, -math.inf) + self.renew_every:
             return
         await self._call(lambda client: self._write_row(client, host, port))

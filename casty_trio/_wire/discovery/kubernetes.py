@@ -151,7 +151,8 @@ class KubernetesApi:
         Raises:
             OSError: this process runs in no pod, its account cannot be used, or the API does not respond.
         """
-        host, port = self._env.variable(HOST), self._env.variable(PORT) or "443"
+        host = self._env.variable(HOST)
+        port = self._env.variable(PORT) or "443"
         if not host:
             raise OSError(f"{HOST} is not set: this process runs in no pod")
         base = f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"

@@ -213,11 +213,13 @@ def parse_address(text: str, port: int, where: str) -> tuple[str, int]:
         >>> parse_address("10.0.0.1:1", 2, ""), parse_address("[::1]:1", 2, ""), parse_address("::1", 2, "")
         (('10.0.0.1', 1), ('::1', 1), ('::1', 2))
     """
-    host, given = text.strip(), str(port)
+    host = text.strip()
+    given = str(port)
     if host.startswith("[") or host.count(":") == 1:
         head, colon, tail = host.rpartition(":")
         if colon and not tail.endswith("]"):
-            host, given = head, tail
+            host = head
+            given = tail
     host = host.removeprefix("[").removesuffix("]")
     if not host or not (given.isascii() and given.isdecimal()) or not 0 < int(given) < 65_536:
         raise DiscoveryError(f"{where}: {text!r:.100} is no host:port")

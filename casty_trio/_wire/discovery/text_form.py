@@ -94,7 +94,8 @@ def create_from_text(text: str, kinds: Mapping[str, Callable[..., T]], what: str
 def _convert(text: str, hint: Any) -> object:
     """Convert the text of an option to the type of the parameter."""
     for alternative in get_args(hint) or (hint,):
-        origin, arguments = get_origin(alternative), get_args(alternative)
+        origin = get_origin(alternative)
+        arguments = get_args(alternative)
         if origin is Mapping:
             pairs = (pair.partition("=") for pair in text.split(";"))
             return {key: value if arguments[1] is str else value.split(",") for key, _, value in pairs}

@@ -167,7 +167,8 @@ class CattrsHooks:
 
         The function has no limits against malicious input. `body_reader` adds them.
         """
-        decode, read = self._directory.decoder(self.wire(annotation)).decode, self.reader(annotation)
+        decode = self._directory.decoder(self.wire(annotation)).decode
+        read = self.reader(annotation)
         is_native = self._inspector.native(annotation)
         if not self._inspector.holds_times(annotation):
             return decode if is_native else lambda body: read(decode(body))
@@ -175,12 +176,14 @@ class CattrsHooks:
 
         def decode_with_zones(body: Any) -> Any:
             try:
-                decoded, is_bare = decode(body), False
+                decoded = decode(body)
+                is_bare = False
             except msgspec.ValidationError:
                 if not may_have_zones(body):
                     raise
                 # msgspec refuses the extension of a zoned time, so leave the extensions for `read` to decode.
-                decoded, is_bare = decode_bare(body), True
+                decoded = decode_bare(body)
+                is_bare = True
             was_bare, self._is_bare = self._is_bare, is_bare
             try:
                 return read(decoded)
@@ -438,9 +441,11 @@ class CattrsHooks:
         return write, read
 
     def _record_writer(self, info: TypeInfo) -> Write:
-        cls, steps = info.cls, [(field.key, field.name, self.writer(field.annotation)) for field in info.fields]
+        cls = info.cls
+        steps = [(field.key, field.name, self.writer(field.annotation)) for field in info.fields]
 
-        keys, required = {field.name for field in info.fields}, {field.name for field in info.fields if field.required}
+        keys = {field.name for field in info.fields}
+        required = {field.name for field in info.fields if field.required}
 
         def write_dict(value: Any) -> Any:
             if not isinstance(value, dict):
@@ -465,7 +470,9 @@ class CattrsHooks:
         return write_dict if cls is dict or is_model(cls) else write_object
 
     def _model_functions(self, info: TypeInfo) -> tuple[Write, Read]:
-        cls, write_record, check = info.cls, self._record_writer(info), model_check(info.cls)
+        cls = info.cls
+        write_record = self._record_writer(info)
+        check = model_check(info.cls)
         readers = {field.name: self.reader(field.annotation) for field in info.fields}
 
         def write(model: Any) -> Any:
@@ -490,7 +497,8 @@ class CattrsHooks:
         is_exception = issubclass(info.cls, BaseException)
 
         def read(record: dict[str, Any]) -> Any:
-            arguments, derived = dict[str, Any](), dict[str, Any]()
+            arguments = dict[str, Any]()
+            derived = dict[str, Any]()
             for field, read in steps:
                 if field.key in record:
                     item = read(record[field.key])
@@ -603,7 +611,8 @@ def _union_classes(info: TypeInfo, inspector: TypeInspector) -> tuple[dict[type,
     The dict maps the exact class of a value to its member. The tuple has the members that are base classes without fields,
     which accept their subclasses.
     """
-    by_class, open_bases = dict[type, Any](), list[type]()
+    by_class = dict[type, Any]()
+    open_bases = list[type]()
     for member in info.parts:
         inner = inspector.info(member)
         match inner.kind:
@@ -673,7 +682,8 @@ def custom_type_test(converter: cattrs.Converter | None) -> Callable[[Any], bool
     """
     if converter is None:
         return lambda annotation: False
-    custom, usual = converter, cattrs.Converter()
+    custom = converter
+    usual = cattrs.Converter()
 
     def is_custom(annotation: Any) -> bool:
         pairs = (

@@ -433,12 +433,14 @@ class Codec:
 
     def _prepare(self, cls: type, annotation: Any) -> RegisteredType:
         """Create the functions that encode and decode the values of a class."""
-        write, encode = self._hooks.writer(annotation), self._encoder.encode
+        write = self._hooks.writer(annotation)
+        encode = self._encoder.encode
         encode_value: Callable[[Any], bytes] = encode if write is identity else lambda value: encode(write(value))
         untagged = frozenset(self._inspector.untagged_classes(annotation))
         kinds = {info.kind for info in self._inspector.reach(annotation)}
         may_use_hooks = TypeKind.CUSTOM in kinds or (TypeKind.OPEN in kinds and self._has_converter)
-        decode, is_bounded = self._hooks.body_reader(annotation), self._inspector.is_bounded(annotation)
+        decode = self._hooks.body_reader(annotation)
+        is_bounded = self._inspector.is_bounded(annotation)
         # The library fills the typed fields of its own messages itself, and each call sends some of these messages.
         # The classes that hold the program's values, such as the result of a step, belong to no submodule.
         is_own = cls.__module__.startswith("casty_trio.") and TypeKind.OPEN not in kinds

@@ -98,7 +98,8 @@ def decode_for_logs(message: Any) -> Any:
 def _extensions(body: bytes) -> list[tuple[int, int, int, int]]:
     """Find the refs in an encoded body. Returns (start, extension code, start of the payload, end) for each one."""
     found: list[tuple[int, int, int, int]] = []
-    position, size = 0, len(body)
+    position = 0
+    size = len(body)
     while True:
         fixed = _FIXED.match(body, position)
         assert fixed is not None  # it also matches nothing
@@ -111,10 +112,12 @@ def _extensions(body: bytes) -> list[tuple[int, int, int, int]]:
             position += 1 + width + int.from_bytes(body[position + 1 : position + 1 + width], "big")
             continue
         if first in _FIXED_EXTENSIONS:
-            payload, length = position + 2, _FIXED_EXTENSIONS[first]
+            payload = position + 2
+            length = _FIXED_EXTENSIONS[first]
         elif first in _EXTENSIONS:
             width = _EXTENSIONS[first]
-            payload, length = position + 2 + width, int.from_bytes(body[position + 1 : position + 1 + width], "big")
+            payload = position + 2 + width
+            length = int.from_bytes(body[position + 1 : position + 1 + width], "big")
         else:
             raise DecodeError("the message is incomplete or not MessagePack")
         if payload + length > size:

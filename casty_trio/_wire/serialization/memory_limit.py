@@ -116,7 +116,9 @@ def _count_containers(body: memoryview, items: int, allowed: float) -> tuple[int
 
     Returns the count, and the offset in bytes at which counting has stopped.
     """
-    containers, position, end = 0, 0, len(body)
+    containers = 0
+    position = 0
+    end = len(body)
     for _ in range(items):
         if position >= end or containers > allowed:
             break

@@ -40,7 +40,8 @@ def estimate_size(message: object, limit: float = MAX_MEASURED) -> int:
         >>> estimate_size([set() for _ in range(1_000)]) > 200_000
         True
     """
-    size, todo = 0, [message]
+    size = 0
+    todo = [message]
     seen: set[object] = set()  # the `id` of each object with parts, and those of the keys of each dict
     for value in todo:  # the list grows meanwhile
         measure = _measures.get(type(value)) or _learn(type(value))

@@ -112,7 +112,8 @@ def check_classes(value: object, copy: object) -> None:
 
 def all_parts(value: object) -> list[Any]:
     """Return a list of a value and of all items and fields in it, at any depth. The value must not contain itself."""
-    found, level = [value], [value]
+    found = [value]
+    level = [value]
     while level:
         getters = {cls: getter for cls in set(map(class_of, level)) if (getter := _parts_getter(cls)) is not None}
         level = [part for whole in level if class_of(whole) in getters for part in getters[class_of(whole)](whole)]
@@ -127,7 +128,8 @@ def named_parts(value: object) -> dict[str, Any]:
 
 
 def _check_class(place: tuple[type, str | None], part: object, copied: object) -> None:
-    cls, arrived = class_of(part), class_of(copied)
+    cls = class_of(part)
+    arrived = class_of(copied)
     if cls is not arrived and _fields_getter(cls) is not None:
         raise EncodeError(
             f"{name_of(place[0])} contains a {name_of(cls)}, which would arrive as a {name_of(arrived)}: correct "
@@ -159,7 +161,8 @@ def _differences(value: object, copy: object) -> Iterator[tuple[tuple[type, str 
         seen[id(part), id(copied)] = part, copied
         cls = class_of(part)
         if _fields_getter(cls) is not None and generic_origin(cls) is generic_origin(class_of(copied)):
-            fields, copies = named_parts(part), named_parts(copied)
+            fields = named_parts(part)
+            copies = named_parts(copied)
             todo += [((cls, name), field, copies.get(name, ...)) for name, field in fields.items() if name != UNSET]
         elif (pairs := _pairs(as_builtin(part), copied)) is None:
             yield place, part, copied
@@ -172,7 +175,8 @@ def _pairs(part: Any, copied: Any) -> Iterable[Pair] | None:
 
     The result is None if the two differ already, for example in class or length.
     """
-    cls, arrived = class_of(part), class_of(copied)
+    cls = class_of(part)
+    arrived = class_of(copied)
     if ActorRef in cls.__mro__:
         return () if ActorRef in arrived.__mro__ else None
     if _loses_container_class(cls, arrived):
@@ -196,7 +200,8 @@ def _pairs_of_keys(keys: Iterable[Any], copies: Iterable[Any]) -> list[Pair]:
     Keys without an equal copy are paired by a hash of their data.
     """
     left = {copy: copy for copy in copies}
-    pairs, others = list[Pair](), list[Any]()
+    pairs = list[Pair]()
+    others = list[Any]()
     for key in keys:
         if key in left:
             pairs.append((key, left.pop(key)))
@@ -207,7 +212,9 @@ def _pairs_of_keys(keys: Iterable[Any], copies: Iterable[Any]) -> list[Pair]:
 
 def _fingerprint(key: object) -> int:
     """Return a hash of the data in a key that does not depend on the identity of objects."""
-    found, seen, leaves = [key], {id(key)}, list[object]()
+    found = [key]
+    seen = {id(key)}
+    leaves = list[object]()
     for each in found:  # grows
         if isinstance(each, (*_LEAVES, ActorRef)):
             leaves.append(each if _is_equal(each, each) and each.__hash__ is not None else None)
@@ -228,7 +235,8 @@ def _pairs_of_objects(part: Any, copied: Any) -> Iterable[Pair] | None:
     if has_own_format and not hasattr(cls, "__iter__") and _is_equal(part, copied):
         return ()  # equal values may have several forms, as in Protocol Buffers
     # `==` is not enough, because the class may compare only ids.
-    state, copied_state = _state_of(part), _state_of(copied)
+    state = _state_of(part)
+    copied_state = _state_of(copied)
     if state is None or copied_state is None:
         return () if cls.__eq__ is object.__eq__ or _is_equal(part, copied) else None
     return [(state, copied_state)]

@@ -137,7 +137,8 @@ class Connector:
             HandshakeTimeoutError: this took more than ``handshake_timeout`` seconds. It is an `OSError`, too.
             HandshakeError: one side refused the other; ``code`` is the reason.
         """
-        session, timeout = self._session(identity, admit, numbers, dialer=True), self._limits.handshake_timeout
+        session = self._session(identity, admit, numbers, dialer=True)
+        timeout = self._limits.handshake_timeout
         host, port = self._address_map(host, port)
         with anyio.move_on_after(timeout):
             await self.wait_for_secrets()

@@ -174,8 +174,13 @@ class FrameReader:
             if len(self.rest) < self._needed:
                 return frames
             received, self.rest = self.rest, bytearray()
-        view, end, plain, max_frame = memoryview(received).toreadonly(), len(received), self._plain, self._max_frame
-        offset, last, append = 0, end - HEADER_SIZE, frames.append
+        view = memoryview(received).toreadonly()
+        end = len(received)
+        plain = self._plain
+        max_frame = self._max_frame
+        offset = 0
+        last = end - HEADER_SIZE
+        append = frames.append
         while offset <= last:
             length, kind = unpack_header(received, offset)
             stop = offset + LENGTH_SIZE + length
@@ -226,8 +231,10 @@ class FrameReader:
             return
         if kind == self._split:
             self._partial += body
-            body, self._partial = memoryview(self._partial).toreadonly(), bytearray()
-            self._split, self._plain = 0, RUNNING_KINDS - SESSION_KINDS
+            body = memoryview(self._partial).toreadonly()
+            self._partial = bytearray()
+            self._split = 0
+            self._plain = RUNNING_KINDS - SESSION_KINDS
         frames.append((kind, body))
         self.has_session_frames = self.has_session_frames or kind in SESSION_KINDS
 

@@ -345,7 +345,9 @@ class Link:
                 tasks.cancel_scope.cancel()
 
     async def _read(self, on_frame: Callable[[int, memoryview], None], pace: Callable[[int], float] | None) -> None:
-        stream, session, loop = self._stream, self.session, running_loop()
+        stream = self._stream
+        session = self.session
+        loop = running_loop()
         data = b""  # the session may have messages that arrived with the end of the handshake
         while True:
             size = len(data)
@@ -354,11 +356,13 @@ class Link:
             del data  # the session may have copied it, to join it with the bytes before
             self._frames_in += len(frames)
             part_size = min(max(len(frames) // PARTS, MIN_PART), MAX_PART)
-            part_start, started = 0, loop.clock()
+            part_start = 0
+            started = loop.clock()
             for start in range(0, len(frames) or 1, MIN_PART):  # also without messages, there may be replies to send
                 if start - part_start >= part_size or (start and loop.clock() - started > PART_TIME):
                     await loop.checkpoint()
-                    part_start, started = start, loop.clock()
+                    part_start = start
+                    started = loop.clock()
                 if not self._handle(frames[start : start + MIN_PART], on_frame):
                     break
             if pace is not None and (pause := pace(size)) > 0:
@@ -378,7 +382,8 @@ class Link:
 
     def _handle(self, frames: list[Frame], on_frame: Callable[[int, memoryview], None]) -> bool:
         """Pass received frames to ``on_frame``, and reply to PINGs. Returns False if ``on_frame`` raised `ProtocolError`."""
-        session, fine = self.session, True
+        session = self.session
+        fine = True
         try:
             for kind, body in frames:
                 on_frame(kind, body)
@@ -435,7 +440,9 @@ class Link:
         silence of the peer.
         """
         settings = self.session.limits
-        bytes_in, silent_since, pinged_at = self._bytes_in, anyio.current_time(), inf
+        bytes_in = self._bytes_in
+        silent_since = anyio.current_time()
+        pinged_at = inf
         with self._keep_alive_scope:
             while True:
                 dead_at = max(silent_since + settings.dead_after, pinged_at + settings.keep_alive)
@@ -444,12 +451,15 @@ class Link:
                 now = anyio.current_time()
                 self._lateness = now - due
                 if self._bytes_in != bytes_in:
-                    bytes_in, silent_since, pinged_at = self._bytes_in, now, inf
+                    bytes_in = self._bytes_in
+                    silent_since = now
+                    pinged_at = inf
                     paused, self._paused = self._paused, False
                     if not self.unconfirmed and not paused:
                         continue
                 elif now - due > LATE:
-                    silent_since, pinged_at = silent_since + now - due, pinged_at + now - due
+                    silent_since = silent_since + now - due
+                    pinged_at = pinged_at + now - due
                 elif now >= dead_at:
                     if not self._queue.is_ending:  # a closing connection has its own time limit
                         self.abandon(f"nothing came from the peer for {now - silent_since:.1f} s")

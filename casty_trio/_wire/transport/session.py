@@ -436,7 +436,8 @@ class Session:
         return messages
 
     def _receive_handshake(self, data: bytes) -> None:
-        reader, part = self._handshake_reader, data
+        reader = self._handshake_reader
+        part = data
         try:
             while self.state in HANDSHAKING and (frames := reader.feed(part)):
                 [(kind, body)], part = frames, b""
@@ -513,7 +514,8 @@ class Session:
 
         ``proof`` shows that the peer has the cluster's secret. ``uid_secret`` shows that a client's uid is its own.
         """
-        offer, authenticator = self._candidate, self._authenticator
+        offer = self._candidate
+        authenticator = self._authenticator
         assert offer is not None  # the transcript contains it
         if not authenticator.verify(self._transcript, proof, self._peer_side):
             remedy = authenticator.remedy if proof else authenticator.remedy_without_proof(offer.role)

@@ -28,7 +28,8 @@ class Delay(msgspec.Struct, frozen=True, array_like=True):
 
     def escape(self) -> Delay:
         """Return a copy whose strings are safe for errors and logs, because they come from a peer."""
-        text, details = escaped(self.text, MAX_CHARACTERS), escaped(self.details, MAX_CHARACTERS)
+        text = escaped(self.text, MAX_CHARACTERS)
+        details = escaped(self.details, MAX_CHARACTERS)
         return Delay(self.node and escaped(self.node, MAX_CHARACTERS), self.waited_for, text, details)
 
 
@@ -44,5 +45,6 @@ def timeout_error(text: str, delay: Delay | None) -> AskTimeoutError:
     place = f" on {delay.node}" if delay.node else ""
     details = f" ({delay.details})" if delay.details else ""
     error = AskTimeoutError(f"{text}{place}: {delay.text}{details}")
-    error.node, error.waited_for = delay.node, delay.waited_for
+    error.node = delay.node
+    error.waited_for = delay.waited_for
     return error

@@ -265,7 +265,8 @@ class WriteQueue:
         self._seal()
         self.peak = max(self.peak, self._sealed_bytes + self._control_size)
         chunks, self._control, self._control_size = self._control, [], 0
-        sealed, size = self._sealed, 0
+        sealed = self._sealed
+        size = 0
         while sealed and not self._is_faulty and (not size or size + len(sealed[0]) <= SLICE):
             chunks.append(sealed.popleft())
             size += len(chunks[-1])
@@ -337,7 +338,8 @@ class WriteQueue:
         """
         if share == 1 and self._has_turn:
             share = 2  # others may have used the room since
-        chunks, limit = self._frames_of(kind, body), share * self._limit
+        chunks = self._frames_of(kind, body)
+        limit = share * self._limit
         size = sum(map(len, chunks))
         if (self._waiters and share == 1) or not self._fits(size, limit):
             self.refused += 1

@@ -83,7 +83,8 @@ class EndlessCodeDetector:
             self._progress = None
             return
         progress = id(loop), loop.progress
-        self._seconds, self._progress = self._seconds + interval if progress == self._progress else 0.0, progress
+        self._seconds = self._seconds + interval if progress == self._progress else 0.0
+        self._progress = progress
         if self._seconds >= MAX_BLOCKING_TIME and loop.running_task is not None:
             self._seconds, loop.mistake = 0.0, loop.mistake or EndlessCode()
             ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(loop.thread), ctypes.py_object(EndlessCode))

@@ -230,7 +230,8 @@ class WorkflowTask(asyncio.Task[T]):
         if outcome is None:
             self.deliver(request)
         elif (outcome.request is None or (outcome.is_group and request.is_repeated)) and not outcome.is_set:
-            outcome.request, self.was_cancelled = request, True
+            outcome.request = request
+            self.was_cancelled = True
             outcome.on_cancel(False)
         return True
 
@@ -524,7 +525,8 @@ class LoopTimers:
         self._count(handle, 1)
 
     def remove(self, handle: Handle) -> None:
-        handles, handle.timers = self._by_time[handle.time], None
+        handles = self._by_time[handle.time]
+        handle.timers = None
         del handles[handle]
         self._count(handle, -1)
         if not handles:
@@ -604,7 +606,9 @@ class WorkflowLoop(EventLoop):
         ``change`` feeds in an input, such as the result of a step. Afterwards the caller has to check `mistake`, which is
         set if the workflow has done something that a replay could not repeat.
         """
-        outer, library, hooks = asyncio._get_running_loop(), sniffio.thread_local.name, sys.get_asyncgen_hooks()
+        outer = asyncio._get_running_loop()
+        library = sniffio.thread_local.name
+        hooks = sys.get_asyncgen_hooks()
         outer_task = None if outer is None else asyncio.current_task(outer)
         trio_run = vars(GLOBAL_RUN_CONTEXT).copy()
         self._outer_exception, self.thread = sys.exception(), threading.get_ident()
@@ -625,7 +629,10 @@ class WorkflowLoop(EventLoop):
             if outer is not None and outer_task is not None:
                 asyncio._enter_task(outer, outer_task)
             vars(GLOBAL_RUN_CONTEXT).update(trio_run)
-            self._outer_exception, self.thread, self._handle, self.running_task = None, 0, None, None
+            self._outer_exception = None
+            self.thread = 0
+            self._handle = None
+            self.running_task = None
 
     @property
     def progress(self) -> tuple[int, int, int]:
@@ -680,7 +687,8 @@ class WorkflowLoop(EventLoop):
         for _ in range(MAX_CLOSING_ROUNDS):
             if not (self.tasks or self._generators):
                 break
-            self.mistake, self._cancelled_up_to = None, 0
+            self.mistake = None
+            self._cancelled_up_to = 0
             self.run(self._cancel_by_force)
         for task in list(self.tasks):  # they swallow each cancellation
             self.run(partial(self._finalize_task, task))
@@ -742,9 +750,12 @@ class WorkflowLoop(EventLoop):
         task: WorkflowTask[Any] | None = (
             handle.owner if isinstance(owner, WorkflowTask) and _is_step(handle.callback) else None
         )
-        self._handle, self.running_task = handle, task
+        self._handle = handle
+        self.running_task = task
         if task is not None:
-            task.last_context, task.is_at_checkpoint, self._steps = handle.context, False, self._steps + 1
+            task.last_context = handle.context
+            task.is_at_checkpoint = False
+            self._steps = self._steps + 1
             self._ready += self._parked  # the task may start a wait that a cancelled scope has to end
             self._parked.clear()
             if task.lent:

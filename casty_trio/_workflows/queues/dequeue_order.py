@@ -168,7 +168,9 @@ class DequeueOrder:
 
         Returns their requests, so that the caller can notify them, and whether it has stopped because of ``max_count``.
         """
-        state, limit, admitted = self._state, self._state.limits.limit, list[Ticket]()
+        state = self._state
+        limit = self._state.limits.limit
+        admitted = list[Ticket]()
         for _ in range(max_count):
             if state.is_paused or state.declared is None or not state.queued or (limit and state.running >= limit):
                 return admitted, False
@@ -181,7 +183,8 @@ class DequeueOrder:
             else:
                 continue
             await self._change(entry, TicketStatus.RUNNING, entry.ticket)
-            state.admitted, state.last_admitted = state.admitted + 1, self._now
+            state.admitted = state.admitted + 1
+            state.last_admitted = self._now
             admitted.append(entry.ticket)
         return admitted, True
 
@@ -217,7 +220,8 @@ class DequeueOrder:
     # --- Lanes --------------------------------------------------------------------------------------------------------
 
     async def _join_lane(self, ticket: Ticket, since: float) -> None:
-        entry, name = TicketRow(ticket, TicketStatus.WAITING, since, self._next_number()), _lane_key(ticket)
+        entry = TicketRow(ticket, TicketStatus.WAITING, since, self._next_number())
+        name = _lane_key(ticket)
         lane = await self._get(name, _Lane) or _Lane(bool(ticket.key))
         self._items.put(name + _sortable(entry.sequence), encode(_InLane(ticket.id, ticket.priority)))
         self._add(entry, lane)

@@ -82,7 +82,8 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         await self._commit(order)
 
     async def give_way(self, ticket: Ticket, declared: Limits | None = None) -> None:
-        order, had_too_many = await self._start_transaction(declared), self.state.has_too_many_paused
+        order = await self._start_transaction(declared)
+        had_too_many = self.state.has_too_many_paused
         await order.give_way(ticket)
         if self.state.has_too_many_paused and not had_too_many:
             text = "the queue admits no new workflows, because %d are paused: correct the cause, and resume or cancel them"
@@ -119,7 +120,8 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         all overrides. ``default`` has the declared limits as the caller knows them. It is used only if neither this node nor
         the queue's state knows the declared limits.
         """
-        order, before = await self._start_transaction(self._known_limits(default)), self.state.limits
+        order = await self._start_transaction(self._known_limits(default))
+        before = self.state.limits
         self.state.overrides = {} if limits is None else self.state.overrides | limits
         self._on_new_limits(before)
         await self._commit(order)
@@ -162,7 +164,8 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         It checks up to `BATCH` admitted workflows, whose ticket ids are greater than ``after``. If a workflow's stored state
         does not show the admission, the queue sends it ``admit`` again. A deleted workflow responds by releasing the place.
         """
-        state, now = self.state, self._now()
+        state = self.state
+        now = self._now()
         order = await self._start_transaction(self._node.declared.get(self.ctx.id))
         holders = await order.holders(after, BATCH) if state.queued else []
         for entry in holders:
@@ -196,7 +199,8 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         First, the delayed workflows whose delay ends by the time ``due`` start to wait for a place. The default ends no
         delay.
         """
-        state, now = self.state, self._now()
+        state = self.state
+        now = self._now()
         next_due = await order.end_delays(due, BATCH)
         admitted, has_more = await order.admit(BATCH)
         state.oldest = await order.oldest()
@@ -238,7 +242,8 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         return declared
 
     def _declare(self, declared: Limits) -> None:
-        state, before = self.state, self.state.limits
+        state = self.state
+        before = self.state.limits
         if declared == state.previous and self._cell.runtime.repeat_log.allows(f"limits of the queue {self.ctx.id}"):
             text = "nodes declare this queue with both (%s) and (%s): unless a deploy is under way, use one definition"
             hold(self.ctx.log.warning, text, state.declared, declared)
@@ -246,7 +251,8 @@ class QueueEntity(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         self._on_new_limits(before)
 
     def _on_new_limits(self, before: Limits) -> None:
-        old, new = before.limit_per_key, self.state.limits.limit_per_key
+        old = before.limit_per_key
+        new = self.state.limits.limit_per_key
         if self.state.queued and old is not None and (new is None or new > old):
             self.ctx.schedule("refresh", 0, self.refresh_lanes, "")
 

@@ -143,7 +143,8 @@ class QueueState(msgspec.Struct, omit_defaults=True):
         return limit is not None and self.paused >= limit
 
     def info(self, name: str) -> QueueInfo:
-        limits, counts = self.limits, (self.queued, self.running, self.paused)
+        limits = self.limits
+        counts = (self.queued, self.running, self.paused)
         times = [None if each is None else datetime.fromtimestamp(each, UTC) for each in (self.oldest, self.last_admitted)]
         flags = bool(self.overrides), self.is_paused
         return QueueInfo(name, limits.limit, limits.limit_per_key, *flags, *counts, times[0], times[1], self.admitted)

@@ -105,5 +105,6 @@ class RowCache:
             self._add_range(start, rows[-1][0] + b"\0" if len(rows) == limit else END)
 
     def _add_range(self, start: bytes, end: bytes) -> None:
-        first, last = bisect_left(self._bounds, start), bisect_right(self._bounds, end)
+        first = bisect_left(self._bounds, start)
+        last = bisect_right(self._bounds, end)
         self._bounds[first:last] = [start] * (first % 2 == 0) + [end] * (last % 2 == 0)  # merges the ranges that it touches

@@ -149,7 +149,9 @@ class Execution:
         self.pause: PauseReason | None = None
         self.warnings: list[str] = []
         self.unawaited: dict[object, Any] = {}  # the coroutines of operations that ``run`` has not awaited yet
-        self._main, self._errors, self._retired = main, errors, retired
+        self._main = main
+        self._errors = errors
+        self._retired = retired
         self._stored = StoredOperations(journal.entries, retired)
         self._task: WorkflowTask[bytes] | None = None
         self._fresh: dict[Request, None] = {}  # made since the loop was last idle
@@ -203,9 +205,11 @@ class Execution:
             is_new: whether the journal has only the start, which ``run`` has not seen yet.
             force: continue although the code differs from the journal. `left_over` then lists the unmatched operations.
         """
-        entries, opened = list(self.journal.entries), 0
+        entries = list(self.journal.entries)
+        opened = 0
         self._seen = max((position for position, entry in enumerate(entries, 1) if entry.timers >= 0), default=0)
-        self._is_forced, self._may_skip = force, not force
+        self._is_forced = force
+        self._may_skip = not force
         if is_new:
             self._enter(RUNNING)
         times = [now]
@@ -274,9 +278,12 @@ class Execution:
         """
         numbers = [number for number in self._early if number in self.open]
         for number in numbers:
-            request, _ = self.open.pop(number), self._early.pop(number)
+            request = self.open.pop(number)
+            _ = self._early.pop(number)
             self._mark_in_doubt(request)
-            request.number, request.after, self._fresh[request] = 0, number, None
+            request.number = 0
+            request.after = number
+            self._fresh[request] = None
         if numbers:
             self._settle(lambda: None)
         return bool(numbers)
@@ -432,7 +439,8 @@ class Execution:
         Returns a function that wakes tasks, for example by delivering an outcome. Returns None if ``run`` has to wait for
         the next journal entry, or if this call has ended or paused the execution.
         """
-        loop, task = self.loop, self._task
+        loop = self.loop
+        task = self._task
         if loop.mistake is not None:
             self._set_pause(_pause_for(loop.mistake))
         elif task is not None and task.done() and not self._is_finishing:
@@ -575,13 +583,15 @@ class Execution:
         except CastyError as error:
             self._set_pause(PauseReason(str(error), error))
             return []
-        journal, opened = self.journal, list[Operation]()
+        journal = self.journal
+        opened = list[Operation]()
         for name in self._new_patches:
             opened.append(Operation(len(journal.operations) + 1, "patch", name))
             journal.add_operation(opened[-1], at)
         for request, stored_form in zip(self.wanted, stored_forms, strict=True):
             in_doubt = self._in_doubt.get((request.name, request.arguments.key)) if self._in_doubt else None
-            number, repeats = len(journal.operations) + 1, in_doubt.pop(0) if in_doubt else 0
+            number = len(journal.operations) + 1
+            repeats = in_doubt.pop(0) if in_doubt else 0
             new = partial(Operation, number, request.kind, request.name, *stored_form, request.after, repeats)
             target = request.target and (
                 request.target[0],

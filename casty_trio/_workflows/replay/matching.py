@@ -87,7 +87,8 @@ class Arguments(NamedTuple):
         return is_same
 
     def _decode(self, encoded: bytes) -> dict[str, Any]:
-        parts, method = {name: bytes(raw) for name, raw in _decode_map(encoded or b"\x80").items()}, self.method
+        parts = {name: bytes(raw) for name, raw in _decode_map(encoded or b"\x80").items()}
+        method = self.method
         if method is None:
             return parts
         known = parts.keys() & method.parameters.keys()  # a deploy may have removed a parameter
@@ -101,7 +102,8 @@ class Arguments(NamedTuple):
         if self.method is None or earlier.keys() != values.keys():
             return False
         known = {stored.fields[start : start + 2] for start in range(0, len(stored.fields), 2)}
-        added, codecs = {key for key in self.method.field_keys if _hash_of(key) not in known}, self.method.parameters
+        added = {key for key in self.method.field_keys if _hash_of(key) not in known}
+        codecs = self.method.parameters
 
         def plain(name: str, value: object) -> object:
             return _without(msgspec.msgpack.decode(codecs[name].encode(value)), added)
@@ -165,7 +167,8 @@ class StoredOperations:
                 self._add(operation)
 
     def _add(self, operation: Operation) -> None:
-        number, identity = operation.number, identity_of(operation)
+        number = operation.number
+        identity = identity_of(operation)
         if number not in self.optional:
             self.missing[number] = operation
         self._by_name.setdefault(operation.name, OrderedDict())[number] = operation

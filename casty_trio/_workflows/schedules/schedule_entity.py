@@ -76,7 +76,8 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
 
     async def set(self, definition: Definition) -> None:
         self._check_not_declared("change schedule= of the class, or choose another name")
-        self.state.is_declared, self.state.declarations = False, None
+        self.state.is_declared = False
+        self.state.declarations = None
         self.ctx.unschedule(REVIEW)
         self._define(definition)
 
@@ -86,7 +87,8 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
 
     async def pause(self) -> None:
         self._definition()
-        self.state.is_paused, self.state.next_run = True, 0.0
+        self.state.is_paused = True
+        self.state.next_run = 0.0
         self.ctx.unschedule(FIRE)
 
     async def resume(self) -> None:
@@ -137,7 +139,8 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
 
         If several planned times are due, as after a downtime, all but the latest count as missed.
         """
-        state, timer = self.state, self.ctx.planned_time
+        state = self.state
+        timer = self.ctx.planned_time
         now = max(self._now(), 0.0 if timer is None else timer.timestamp())  # the clock of the store may be ahead
         if state.definition is None or not 0 < state.next_run <= now:
             return
@@ -162,7 +165,8 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
         return self.state.definition
 
     def _define(self, definition: Definition) -> None:
-        state, now = self.state, self._now()
+        state = self.state
+        now = self._now()
         old, state.definition = state.definition, definition
         if state.is_paused or (old is not None and have_same_times(old.when, definition.when)):
             return
@@ -184,7 +188,8 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
 
         While nodes declare different values, a recurring timer checks whether another value has to take effect.
         """
-        state, when = self.state, declarations.current
+        state = self.state
+        when = declarations.current
         if declarations.is_disputed:
             self.ctx.schedule(REVIEW, REVIEW_INTERVAL, self.review)
         else:
@@ -211,7 +216,8 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
     # --- Runs ---------------------------------------------------------------------------------------------------------
 
     def _start(self, definition: Definition, run_id: str, planned: float) -> None:
-        state, zone = self.state, zone_of(definition.when)
+        state = self.state
+        zone = zone_of(definition.when)
         start = ScheduledStart(self.ctx.id, planned, zone, definition.argument, definition.key, definition.priority)
         call = Call("start_scheduled", {"start": encode(start)}, id=self._node.runtime.env.token(16).hex())
         with untraced():
@@ -236,7 +242,8 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
 
         This also removes ended workflows from ``state.runs``.
         """
-        state, when = self.state, definition.when
+        state = self.state
+        when = definition.when
         found = [(run, await self._status_of(run)) for run in state.runs]
         # The start for a previous class of the schedule may wait for ever, because that class was renamed or removed.
         found = [(run, status) for run, status in found if status != "sent" or run.workflow == definition.workflow]

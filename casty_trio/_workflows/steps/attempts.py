@@ -195,7 +195,11 @@ class StepAttempts:
         self.freed: list[int] = []
         self.unstarted: set[int] = set()
         self.usage_names: set[str] = set()
-        self._cell, self._errors, self._limits, self._run_step, self._notify = cell, errors, limits, run_step, notify
+        self._cell = cell
+        self._errors = errors
+        self._limits = limits
+        self._run_step = run_step
+        self._notify = notify
         self._crashes = 0  # as stored
         self._turn: StopScope | None = None
         self._has_turn = False
@@ -251,7 +255,8 @@ class StepAttempts:
         if not is_working or crashes <= HARMLESS_CRASHES:
             if self._turn is not None:
                 self._turn.cancel()
-            self._turn, self._has_turn = None, False
+            self._turn = None
+            self._has_turn = False
         elif self._want_turn:
             self._request_turn()
 
@@ -286,7 +291,8 @@ class StepAttempts:
     # --- In the task of an attempt ------------------------------------------------------------------------------------
 
     async def _run(self, attempt: Attempt) -> None:
-        cell, task = self._cell, attempt.task
+        cell = self._cell
+        task = attempt.task
         assert task is not None  # see `start`
 
         def on_wait() -> None:
@@ -310,7 +316,8 @@ class StepAttempts:
             if usage := attempt.recorder.take():  # its result has been passed on, so a copy without one carries the rest
                 self.ended[replace(attempt, result=None, usage=usage, is_taken=False)] = None
         elif not attempt.is_taken:
-            attempt.usage, self.ended[attempt] = attempt.recorder.take(), None
+            attempt.usage = attempt.recorder.take()
+            self.ended[attempt] = None
         self._notify()
 
     async def _admit(self, attempt: Attempt, admission: Admission) -> None:
@@ -319,7 +326,8 @@ class StepAttempts:
         An invalid rate sets ``attempt.result`` to a failure. So does a timeout of the wait for a thread. If the shard has
         started to move during the wait, neither field is set, and the step gets a new attempt later.
         """
-        policy, options = self._cell.policy, attempt.work.options
+        policy = self._cell.policy
+        options = attempt.work.options
         assert isinstance(policy, HostedActor)  # it is an entity
         try:
             await admission.pass_own_limits(f"{self._cell.context.entity.shard_type}.{attempt.name}", options)
@@ -361,7 +369,8 @@ class StepAttempts:
             self._notify()
 
     async def _attempt(self, attempt: Attempt) -> None:
-        work, failures = attempt.work, list[Exception]()
+        work = attempt.work
+        failures = list[Exception]()
         leave_trace()  # of the message that has woken the workflow
         for variable, value in work.context.items():
             variable.set(value)
@@ -449,7 +458,8 @@ class StepAttempts:
         raise timeout_error()
 
     async def _in_thread(self, attempt: Attempt, function: Callable[[], object]) -> object:
-        deadline, attempt.is_in_thread = current_time() + attempt.work.options.timeout, True
+        deadline = current_time() + attempt.work.options.timeout
+        attempt.is_in_thread = True
         try:
             # The list is for Trio, which refuses a bare coroutine.
             [value] = await self._cell.runtime.env.run_sync(lambda: [with_working_connections(function)])

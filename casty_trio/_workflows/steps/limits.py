@@ -72,7 +72,9 @@ class OrderedSemaphore:
         self.taken: int = 0
         self.released: int = 0
         self.waiting: list[_Waiter] = []
-        self._runtime, self._on_stall, self._numbers = runtime, on_stall, count()
+        self._runtime = runtime
+        self._on_stall = on_stall
+        self._numbers = count()
         self._timer: ScheduledCall | None = None
 
     def take_if_free(self) -> bool:
@@ -228,7 +230,10 @@ class Admission(ExitStack):
         self.waits_for: str = ""
         self.has_waited: bool = False
         self.use_permit: Callable[[], bool] = lambda: True
-        self._limits, self._meter, self._since, self._on_wait = limits, meter, since, on_wait
+        self._limits = limits
+        self._meter = meter
+        self._since = since
+        self._on_wait = on_wait
         self._has_place_on_node = False
 
     async def pass_own_limits(self, step: str, options: StepOptions) -> None:
@@ -236,7 +241,8 @@ class Admission(ExitStack):
 
         Raises a `UsageError` if the name of the rate has another definition, or cannot be stored.
         """
-        limits, rate = self._limits, options.rate
+        limits = self._limits
+        rate = options.rate
         name = "" if rate is None else limits.rates.define(rate, step)
         if options.limit_per_node is not None:
             places = self.enter_context(limits.places_of(step, options.limit_per_node))
@@ -288,7 +294,9 @@ class Admission(ExitStack):
 
         ``label`` names the limit in the metrics. ``description`` names it in the status of the workflow.
         """
-        started, self.waits_for, self.has_waited = anyio.current_time(), description, True
+        started = anyio.current_time()
+        self.waits_for = description
+        self.has_waited = True
         self._meter.waiting[label] += 1
         self._on_wait()
         try:

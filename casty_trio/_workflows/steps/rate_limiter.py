@@ -143,7 +143,8 @@ class PermitPool:
         self._uses = sorted(reservation.uses)
         self._used = sum(count for _, count in self._uses)
         self._nodes: dict[int, _Borrower] = {}
-        self._reserved, self._reserved_until = 0, -math.inf
+        self._reserved = 0
+        self._reserved_until = -math.inf
         self._spread_until = -math.inf  # when the permits so far would have been lent at even intervals
 
     def lend(self, report: PermitReport, now: float) -> Grant:
@@ -175,7 +176,8 @@ class PermitPool:
         return Grant(node.held, delay)
 
     def _add_uses(self, times: Iterable[float], rate: Rate) -> None:
-        uses, width = self._uses, rate.per / GROUPS_PER_PERIOD
+        uses = self._uses
+        width = rate.per / GROUPS_PER_PERIOD
         for time in times:
             index = bisect_left(uses, (time - time % width, 0))
             if index < len(uses) and uses[index][0] < time - time % width + width:
@@ -210,11 +212,13 @@ class PermitPool:
 
     def _delay(self, needed: int, rate: Rate, now: float) -> float:
         """The seconds until ``needed`` permits may be available; at most one period or `MAX_DELAY`."""
-        missing, time = needed - self._free(rate), now
+        missing = needed - self._free(rate)
+        time = now
         for used_at, count in self._uses:
             if missing <= 0:
                 break
-            missing, time = missing - count, used_at + _period(rate)
+            missing = missing - count
+            time = used_at + _period(rate)
         if missing > 0:  # they are lent, and may come back unused
             time = max(time, now + rate.per / 4)
         if rate.per < MAX_SPREAD_PERIOD:
@@ -274,7 +278,8 @@ class RateLimiterEntity(Entity[Reservation], name=RATE_TYPE, num_shards=16):
         now = self._clock()
         offset = self._runtime.env.wall_time() - now
         pool = self._memory.pool = self._memory.pool or PermitPool(self.state.shifted(-offset))
-        before, grant = pool.reservation, pool.lend(report, now)
+        before = pool.reservation
+        grant = pool.lend(report, now)
         if pool.reservation is not before:
             self.state = pool.reservation.shifted(offset)
         if len(pool.rates) > 1 and self._runtime.repeat_log.allows("definitions of a rate"):

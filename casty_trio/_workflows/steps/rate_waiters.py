@@ -69,8 +69,12 @@ class RateLine:
         self, name: str, rate: Rate, gateway: EntityGateway, numbers: Iterator[int], clock: Callable[[], float]
     ) -> None:
         self.due: float = math.inf
-        self._name, self._rate, self._gateway, self._numbers = name, rate, gateway, numbers
-        self._runtime, self._now = gateway.runtime, clock
+        self._name = name
+        self._rate = rate
+        self._gateway = gateway
+        self._numbers = numbers
+        self._runtime = gateway.runtime
+        self._now = clock
         self._limiter: RateLimiterEntity = new_proxy(gateway, RateLimiterEntity, name, REPORT_TIMEOUT, None)
         self._waiting: list[Permit] = []
         self._lock = threading.Lock()  # threads use permits, so it protects the next three attributes
@@ -129,7 +133,8 @@ class RateLine:
         """
         failures = 0
         while True:
-            self._changed, self.due = anyio.Event(), math.inf
+            self._changed = anyio.Event()
+            self.due = math.inf
             try:
                 serve()
                 delay = await self._report()
@@ -142,7 +147,8 @@ class RateLine:
                 continue
             if delay is None:
                 return
-            failures, self.due = 0, self._now() + max(delay, MIN_INTERVAL)
+            failures = 0
+            self.due = self._now() + max(delay, MIN_INTERVAL)
             await anyio.sleep(MIN_INTERVAL)
             with anyio.move_on_after(self.due - self._now()):
                 await self._changed.wait()
@@ -156,8 +162,10 @@ class RateLine:
             sent, held, used = self._now(), list(self._held), list(self._used)
         # If the last permits are still unused, their steps wait for a place. Further ones are of more use on other nodes.
         first = held or self._waiting[: min(self._rate.count, MAX_REPORTED)]
-        ages, waiting = [max(0.0, sent - time) for time in used], [each.since for each in first]
-        rate, number = self._rate, next(self._numbers)
+        ages = [max(0.0, sent - time) for time in used]
+        waiting = [each.since for each in first]
+        rate = self._rate
+        number = next(self._numbers)
         grant = await self._limiter.lend(
             PermitReport(self._runtime.uid, number, rate.count, rate.per, ages, len(held), waiting, self._loan)
         )
@@ -172,7 +180,8 @@ class RateLine:
         ``sent`` is the time of the request to which ``grant`` replies. The validity of the permits counts from ``sent``.
         ``may_take`` is True if that request asked for new permits, and False if it only renewed unused permits.
         """
-        loan, took = self._loan, self._now() - sent
+        loan = self._loan
+        took = self._now() - sent
         self._valid_until, self._loan = sent + loan, max(MIN_LOAN, 4 * min(took, REPORT_TIMEOUT))
         permits = max(0, grant.permits - len(self._used))  # steps have used them while the report was under way
         del self._held[permits:]  # the entity has moved, or the loan had expired

@@ -65,7 +65,8 @@ def admin_app(
     check_flag("actions", actions)
     if is_ready is not None and not callable(is_ready):
         refuse("is_ready", is_ready, "a function that returns a bool")
-    admin, tokens = Admin(system, actions), Tokens(token)
+    admin = Admin(system, actions)
+    tokens = Tokens(token)
     login = None if protected and token is None else Login(admin, tokens)
     routes = probe_routes(admin, is_ready)
     if login is not None:

@@ -36,7 +36,8 @@ class Guard:
         self._actions = actions
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        request, is_reading = HTTPConnection(scope), scope.get("method") in READING
+        request = HTTPConnection(scope)
+        is_reading = scope.get("method") in READING
         if is_from_other_site(request):
             raise HTTPException(403, OTHER_SITE)
         if self._login is not None and (response := self._login.intercept(request)) is not None:

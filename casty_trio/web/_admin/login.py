@@ -92,7 +92,8 @@ class Login:
 
         Otherwise it returns the response to send: a refusal, or a redirect that exchanges the token in a link for a cookie.
         """
-        system, is_reading = self._admin.find_system(request), request.scope.get("method") in READING
+        system = self._admin.find_system(request)
+        is_reading = request.scope.get("method") in READING
         keys = self._keys(request)
         if is_reading and (key := _matching(keys, request.query_params.get("token", ""))):
             return self._admit(request, key, _own_address(request))  # the token leaves the address bar
@@ -109,7 +110,8 @@ class Login:
         if is_from_other_site(request):
             raise HTTPException(403, OTHER_SITE)
         form = await read_form(request)
-        key, target = _matching(self._keys(request), form.get("token", "")), form.get("next", "")
+        key = _matching(self._keys(request), form.get("token", ""))
+        target = form.get("next", "")
         return self._page(request, target, "This is not the token.") if key is None else self._admit(request, key, target)
 
     def _keys(self, request: HTTPConnection) -> list[bytes]:

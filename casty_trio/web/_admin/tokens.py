@@ -50,7 +50,8 @@ class Tokens:
                 f"the admin token must be a string of at least {MIN_TOKEN} characters: 'casty-trio secret' prints one"
             )
         self._own = own
-        self._logged_token, self._logged_at = "", -math.inf
+        self._logged_token = ""
+        self._logged_at = -math.inf
 
     def valid(self, system: Observed | None) -> list[str]:
         """Return all tokens that the app accepts now. Login links use the first one."""
@@ -85,7 +86,9 @@ class Tokens:
 
         Nothing is logged if the program has given the token, or if the link was logged recently.
         """
-        token, now = self.valid(system)[0], self._env.wall_time()
+        token = self.valid(system)[0]
+        now = self._env.wall_time()
         if self.are_generated and (token != self._logged_token or now >= self._logged_at + LINK_PERIOD):
-            self._logged_token, self._logged_at = token, now
+            self._logged_token = token
+            self._logged_at = now
             log.warning("%s", self.invitation(system, url))

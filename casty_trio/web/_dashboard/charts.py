@@ -24,7 +24,8 @@ def chart(values: Sequence[float | None]) -> Chart:
     if len(heights) == 1:
         heights *= 2
     peak = max(heights)
-    step, scale = WIDTH / (len(heights) - 1), (HEIGHT - 2 * _HEADROOM) / (peak or 1)
+    step = WIDTH / (len(heights) - 1)
+    scale = (HEIGHT - 2 * _HEADROOM) / (peak or 1)
     line = "M" + " ".join(
         f"{index * step:.1f},{HEIGHT - _HEADROOM - value * scale:.1f}" for index, value in enumerate(heights)
     )

@@ -68,7 +68,8 @@ async def overview(visit: Visit) -> Variables:
 
 
 async def one_type(visit: Visit) -> Variables:
-    inspector, name = visit.inspector, visit.text("name")
+    inspector = visit.inspector
+    name = visit.text("name")
     found = await _together(cluster=inspector.cluster, history=inspector.history, top=partial(inspector.top, type=name))
     reports = types_of(found["cluster"]).get(name)
     if reports is None:
@@ -95,7 +96,9 @@ async def workflows(visit: Visit) -> Variables:
     }
     types = {name: reports for name, reports in types.items() if reports}
     name = visit.query.get("type", next(iter(types), ""))
-    status, after, reports = visit.query.get("status", ""), visit.query.get("after", ""), types.get(name, [])
+    status = visit.query.get("status", "")
+    after = visit.query.get("after", "")
+    reports = types.get(name, [])
     wanted = cast("WorkflowStatus | None", status or None)  # the inspector checks it
     page = await visit.inspector.workflows(name, status=wanted, after=after, limit=50) if name else None
     problems = [each for each in find_problems(cluster, Top()) if each.kind == "paused" and each.subject == name]

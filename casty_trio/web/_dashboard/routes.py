@@ -132,9 +132,11 @@ class _Dashboard:
 
     def _explain(self, request: Request, error: CastyError | HTTPException) -> Response:
         if isinstance(error, HTTPException):
-            status, text = error.status_code, error.detail
+            status = error.status_code
+            text = error.detail
         else:
-            status, text = 400 if isinstance(error, RequestRefusedError | SettingsError) else 503, str(error)
+            status = 400 if isinstance(error, RequestRefusedError | SettingsError) else 503
+            text = str(error)
         return self._render(request, "error.html", {"status": status, "text": text}, status)
 
     def _render(self, request: Request, template: str, variables: pages.Variables, status: int = 200) -> Response:

@@ -100,7 +100,9 @@ class HostedEntityContext(Context[Any]):
         return EntityInfo(own.entities.router.shard_type, own.entity_id, own.shard, own.fencing_token, own.cluster)
 
     def passivate(self) -> None:
-        cell, entity, request = self._cell, self._entity, self._entity.planned_stop
+        cell = self._cell
+        entity = self._entity
+        request = self._entity.planned_stop
         cell.runtime.check_thread()
         got_stop_message = request is not None and request.end_limit is not None
         handles_it = request is not None and cell.current.message is request.message
@@ -140,7 +142,8 @@ class HostedEntity(HostedActor):
     )
 
     def __init__(self, entities: EntityChildren, entity_id: str, name: str, shard: int) -> None:
-        sharded, cluster = entities.behavior, entities.node.cluster
+        sharded = entities.behavior
+        cluster = entities.node.cluster
         self.entities: EntityChildren = entities
         self.entity_id: str = entity_id
         self.shard: int = shard
@@ -221,7 +224,8 @@ class HostedEntity(HostedActor):
 
         If new messages have arrived during a passivation, this call may cancel the passivation and return True.
         """
-        waits, cell = super().waits_longer(request, waited), self.cell
+        waits = super().waits_longer(request, waited)
+        cell = self.cell
         is_idle = not (self.mailbox.items or cell.extras.is_storing) and cell.busy_since is None  # else it may reply soon
         if self.paused is not None and self.paused.has_messages and (is_idle or not waits):
             self.entities.use_again(self.paused)
@@ -404,7 +408,8 @@ class PausedEntity:
     def take(self) -> list[EntityMessage]:
         """Remove and return all messages, in order."""
         messages = self.unhandled + self._queued
-        self.unhandled, self._queued = [], []
+        self.unhandled = []
+        self._queued = []
         for _, message, _ in messages:
             self.entity.mailbox.load.remove(message)
         return messages
@@ -684,7 +689,8 @@ class EntityChildren(Children[ActorCell[Any]]):
 
         ``has_new_state`` means that the entity has stored a state again since the deletion. Such an entity keeps running.
         """
-        shard, target = self.router.shard_of(entity_id), self.targets.get(entity_id)
+        shard = self.router.shard_of(entity_id)
+        target = self.targets.get(entity_id)
         if isinstance(self.behavior, Daemons) or entity_id in self._unstored:
             return
         if self.remembering is not None:
@@ -735,7 +741,9 @@ class EntityChildren(Children[ActorCell[Any]]):
         super().forget(cell)
         entity = cell.policy
         assert isinstance(entity, HostedEntity)  # there are no other children
-        entity_id, shard, paused = entity.entity_id, entity.shard, entity.paused
+        entity_id = entity.entity_id
+        shard = entity.shard
+        paused = entity.paused
         del self.targets[entity_id]
         self.direct.pop(entity_id, None)
         self._passivator.remove(entity)

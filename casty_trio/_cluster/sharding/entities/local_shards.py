@@ -30,7 +30,8 @@ class LocalShards:
     @property
     def has_lost_store(self) -> bool:
         """Whether the type needs the store, and this node cannot reach it while other possible hosts can."""
-        name, node = self._router.shard_type, self._node
+        name = self._router.shard_type
+        node = self._node
         is_stored = name in node.durable_types or name in node.remembered_types
         return is_stored and node.cluster.store.has_lost_store(self._router.role)
 

@@ -164,7 +164,8 @@ class EntityMailbox(MailboxChannel[Any]):
         - The mailbox is full only because a move of the shard has delayed messages (not with the rule ``drop_oldest``).
         - ``item`` is an ask after a `send`. Each `send` that leaves the mailbox full allows one ask (not with ``reject``).
         """
-        entity, task = self._entity, self._entity.cell.task
+        entity = self._entity
+        task = self._entity.cell.task
         is_own = entity.work.includes_caller or (task is not None and running_task() is task)
         if is_own or type(item) is MessagesWaiting:
             return True
@@ -186,7 +187,8 @@ class EntityMailbox(MailboxChannel[Any]):
         The ask overtakes only ordinary asks. It stays behind tells, and behind other asks for which a move waits.
         """
         # The senders of the overtaken asks wait for their replies, so the order of each sender's messages stays.
-        queue, place = self._items, 0
+        queue = self._items
+        place = 0
         for index, item in enumerate(queue):
             if type(item) is AskedMessage and item.slot is slot:
                 del queue[index]

@@ -172,7 +172,8 @@ class RememberedEntities:
         The other cluster may have added or deleted ids in the same store.
         """
         for shard, ids in self._owned.items():
-            ids.changes, ids.is_claimed = {**dict.fromkeys(ids.stored, True), **ids.changes}, False
+            ids.changes = {**dict.fromkeys(ids.stored, True), **ids.changes}
+            ids.is_claimed = False
             self._call_store(shard)
 
     def revive_shard(self, shard: int) -> None:

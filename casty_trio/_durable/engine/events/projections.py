@@ -167,7 +167,8 @@ class ProjectionRun:
 
     async def _save(self) -> bool:
         """Store the position if it has changed. Returns whether the claim is still valid."""
-        position, store = self.position, self._calls.store
+        position = self.position
+        store = self._calls.store
         if position == self._saved:
             row = await store.read(PROJECTIONS, self._claim.entity_id)
             return row is not None and row.last_commit == self._claim.number

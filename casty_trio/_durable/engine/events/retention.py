@@ -128,7 +128,8 @@ class EventRetention:
 
         An event is old if its time is not after ``at`` (seconds since 1970), and its position is not after ``last``.
         """
-        store, limit = self._calls.store, BATCH // len(ids)
+        store = self._calls.store
+        limit = BATCH // len(ids)
         first = await store.covered_events(kind, ids, limit)
         old = [event for event in first if event.at <= at and event.position <= last]
         if old:

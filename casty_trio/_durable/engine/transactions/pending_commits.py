@@ -26,7 +26,9 @@ def combine(changes: list[Outcome]) -> Outcome:
     items: dict[bytes, bytes | None] = {}
     for change in changes:
         if change.state_revision != UNCHANGED:
-            total.state, total.state_revision, total.index = change.state, change.state_revision, change.index
+            total.state = change.state
+            total.state_revision = change.state_revision
+            total.index = change.index
         events += change.events
         tags += change.tags
         items.update(change.items)
@@ -90,7 +92,9 @@ class PendingCommits(list[Outcome]):
         """Remove the snapshots from the changes. Returns whether there were any."""
         changes = [change for change in self if change.has_snapshot]
         for change in changes:
-            change.state, change.state_revision, change.has_snapshot = None, UNCHANGED, False
+            change.state = None
+            change.state_revision = UNCHANGED
+            change.has_snapshot = False
         return bool(changes)
 
     def next_commit(self, at: float, number: int) -> StateCommit:
@@ -102,7 +106,8 @@ class PendingCommits(list[Outcome]):
             at: time in seconds since 1970.
             number: random number of the commit.
         """
-        changes, size = self[:1], 0
+        changes = self[:1]
+        size = 0
         for change in self[1:]:
             size += change.added_bytes
             if self._singles or change.erases_until or size > MAX_SHARED_BYTES:
@@ -136,7 +141,8 @@ class PendingCommits(list[Outcome]):
         """Remove and return the changes of the current commit, after the store has accepted it."""
         changes = self[: self._sent]
         del self[: self._sent]
-        self._last_commit, self.is_in_doubt = self._number, False
+        self._last_commit = self._number
+        self.is_in_doubt = False
         self._singles = max(0, self._singles - 1)
         return changes
 
@@ -170,7 +176,8 @@ class PendingCommits(list[Outcome]):
             The changes of the commit if it has taken effect. Otherwise, the list is empty, and the changes stay pending. If
             another owner has taken the row, `is_lost` is set.
         """
-        self.claim, self.is_in_doubt = replace(self.claim, number=self._number), False
+        self.claim = replace(self.claim, number=self._number)
+        self.is_in_doubt = False
         if stored is not None and stored.last_commit == self._number:
             return self.accepted()
         self.is_lost = stored is None or stored.last_commit != self._last_commit
@@ -195,6 +202,7 @@ class PendingCommits(list[Outcome]):
 
     def lose(self) -> list[Outcome]:
         """Mark the actor as unable to commit, and remove and return all its unstored changes."""
-        changes, self.is_lost = self.copy(), True
+        changes = self.copy()
+        self.is_lost = True
         self.clear()
         return changes

@@ -94,7 +94,9 @@ class DurableState:
             DecodeError: the stored state cannot be read, or the handler does not accept its class.
         """
         self._keep(stored, revision)
-        self.is_stored, self.generated, self._unknown = stored is not None, [], None
+        self.is_stored = stored is not None
+        self.generated = []
+        self._unknown = None
         self.value = self._create(stored)
         if self.is_event_sourced:
             return
@@ -198,7 +200,8 @@ class DurableState:
         self.value = new_state.value
         if outcome.state_revision != UNCHANGED:
             self._keep(new_state.encoded, outcome.revision)
-            self.is_stored, self.generated = True, []
+            self.is_stored = True
+            self.generated = []
             if self._unknown is not None and outcome.state is not None:  # their objects may have moved
                 self._unknown = find_unknown_fields(self._codec, outcome.state)
         elif outcome.events:
@@ -263,7 +266,8 @@ class DurableState:
             self._failed_snapshot = outcome.revision
             self._on_snapshot_failed(self._path, str(error))
         else:
-            outcome.state_revision, outcome.has_snapshot = outcome.revision, True
+            outcome.state_revision = outcome.revision
+            outcome.has_snapshot = True
         return NewState(state, outcome.state)
 
     def _encode_snapshot(self, state: object) -> tuple[bytes, object]:

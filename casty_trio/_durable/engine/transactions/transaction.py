@@ -112,7 +112,8 @@ class Transaction:
         Raises:
             UsageError: a message, a timer or the reply cannot be stored. The caller has to roll back.
         """
-        outcome, slot = self.outcome, self.slot
+        outcome = self.outcome
+        slot = self.slot
         if slot is not None and slot.key is not None and (outcome.held or outcome.needs_commit):
             reply = held_reply(slot, outcome.held)
             if reply is not None or not outcome.is_stashed:
@@ -129,7 +130,8 @@ class Transaction:
         If ``failure`` is None, the transaction stays usable: the caller may add a reply to it, and then call `finish`.
         """
         drop_calls(self.outcome.held)
-        self.outcome, self._new_state = Outcome(self._revision, held=list(sends), failure=failure), None
+        self.outcome = Outcome(self._revision, held=list(sends), failure=failure)
+        self._new_state = None
         self._store_sends()
         # Also if the encoding is the same: the program may have put an equal object into the state that others share.
         self.storage.state.restore()
@@ -145,7 +147,8 @@ class Transaction:
 
     def _store_message(self, call: HeldMessage) -> HeldCall:
         """Add a message for an entity to the commit. Returns the deferred send that tells the entity to read it."""
-        storage, messages = self.storage, self.outcome.messages
+        storage = self.storage
+        messages = self.outcome.messages
         key = call.recipient.shard_type, call.recipient.entity_id
         check_key(storage.path, "the id of an entity", key[1])
         if key[0] == storage.key[0]:  # this program reads the message, perhaps after a restart
@@ -159,7 +162,8 @@ class Transaction:
         A timer that fires once has its message in the store, so its timer in memory only wakes the actor. A periodic timer
         is not stored.
         """
-        storage, timers = self.storage, self.outcome.timers
+        storage = self.storage
+        timers = self.outcome.timers
         if not call.name:
             raise UsageError(f"{storage.path}: a timer needs a name")
         check_key(storage.path, "the name of a timer", call.name)

@@ -136,7 +136,8 @@ class MethodRunner(Runner):
     # --- Before the method --------------------------------------------------------------------------------------------
 
     def run(self, transaction: Transaction) -> Outcome | Coroutine[Any, Any, Outcome]:
-        call, state = transaction.message, transaction.storage.state
+        call = transaction.message
+        state = transaction.storage.state
         try:
             if type(call) is Tick and transaction.item is not None:
                 return self._on_tick(transaction, call)
@@ -153,7 +154,8 @@ class MethodRunner(Runner):
         run = RunningMethod(
             self._context, state.value, transaction.outcome.held, partial(self._nested_calls, transaction, call)
         )
-        run.planned, run.wait_stored = call.planned, transaction.wait_stored
+        run.planned = call.planned
+        run.wait_stored = transaction.wait_stored
         invocation = Invocation(transaction, call, method, arguments, run, transaction.key is not None)
         if self._needs_task(method.name):
             return self._run_in_task(invocation)
@@ -191,7 +193,9 @@ class MethodRunner(Runner):
 
     def _nested_calls(self, transaction: Transaction, call: Call) -> NestedCalls:
         call_id = self._actor.ask_id or call.id or self._runtime.env.token(16).hex()
-        key, slot, item = transaction.key, transaction.slot, transaction.item
+        key = transaction.key
+        slot = transaction.slot
+        item = transaction.item
         if key is None and item is None and not (slot is not None and slot.repeated):
             return NestedCalls(call_id, keep=0)
         read_record = partial(_read_failure_record, transaction.storage)
@@ -203,7 +207,8 @@ class MethodRunner(Runner):
 
     async def _await_method(self, invocation: Invocation) -> None:
         """Await a method, and hold back what it sends. Its result or its error is left in ``invocation.run``."""
-        run, task = invocation.run, running_task()
+        run = invocation.run
+        task = running_task()
         current_method.set(run)
         method_calls.set(HeldMethodCalls(run.held, lambda: run.is_open and running_task() is task))
         lent: dict[str, object] = {}
@@ -225,7 +230,9 @@ class MethodRunner(Runner):
     async def _run_in_task(self, invocation: Invocation) -> Outcome:
         """Run a method that may await in a task of its own, cancel it at its time limit, and return its outcome."""
         # A nursery that is left open cannot be repaired within its task, and would end the node when the entity stops.
-        task, actor_task, title = new_isolated_task(), running_task(), invocation.method.title
+        task = new_isolated_task()
+        actor_task = running_task()
+        title = invocation.method.title
         place = ""
 
         def time_out() -> None:
@@ -241,7 +248,8 @@ class MethodRunner(Runner):
 
         if self._resources is not None:
             self._resources.user = task
-        gate, limit = self._runtime.gate, self._runtime.call_later(self.time_limit, time_out)
+        gate = self._runtime.gate
+        limit = self._runtime.call_later(self.time_limit, time_out)
         try:
             await task.run(function if gate is None else partial(gate.guard, function), title)
         except BaseException as cancellation:  # noqa: BLE001 - the actor has to stop, and `MessageHandler` raises it again
@@ -271,7 +279,9 @@ class MethodRunner(Runner):
 
     def _finish(self, invocation: Invocation) -> Outcome:
         """End the transaction of a method that has returned: add its changes, and its result as the reply."""
-        transaction, method, run = invocation.transaction, invocation.method, invocation.run
+        transaction = invocation.transaction
+        method = invocation.method
+        run = invocation.run
         if run.has_nested_calls:
             run.nested.check_end()
         result = _encode_result(method, run.result)
@@ -335,8 +345,11 @@ class MethodRunner(Runner):
 
     def _refuse(self, invocation: Invocation, error: ApplicationError) -> Outcome:
         """Roll back a method that has raised an `ApplicationError`, and send the error as its reply."""
-        transaction, call, run = invocation.transaction, invocation.call, invocation.run
-        state, outcome = transaction.storage.state, transaction.roll_back(None, run.held_for_rollback)
+        transaction = invocation.transaction
+        call = invocation.call
+        run = invocation.run
+        state = transaction.storage.state
+        outcome = transaction.roll_back(None, run.held_for_rollback)
         self._record_failure(invocation)
         outcome.verdict = "application_error"
         if call.reply_to is None:
@@ -350,7 +363,8 @@ class MethodRunner(Runner):
 
     def _roll_back(self, invocation: Invocation, failure: BaseException) -> Outcome:
         """Roll back a method that has failed or was cancelled, and record its nested calls for the next attempt."""
-        transaction, run = invocation.transaction, invocation.run
+        transaction = invocation.transaction
+        run = invocation.run
         if isinstance(failure, AttributeError) and failure.obj is self._instance:
             failure.add_note(LIFETIME_OF_ATTRIBUTES)
         unsafe = run.nested.refusal if isinstance(failure, Exception) else None
@@ -366,7 +380,8 @@ class MethodRunner(Runner):
 
         The record is left out for an ask without an idempotency key whose nested calls have had no effect.
         """
-        transaction, nested = invocation.transaction, invocation.run.nested
+        transaction = invocation.transaction
+        nested = invocation.run.nested
         # Any ask may be repeated after a fault. That is soon, so only its effects are worth a commit.
         if invocation.has_key or transaction.item is not None or nested.has_effects:
             record = nested.record_failure(invocation.run.error)

@@ -74,7 +74,8 @@ class EntityService:
         attributes consistent with their state, and so keep their object between calls; see `ObjectFactory`.
         """
         entity_type = self.gateway.type_of(cls)
-        name, class_name = entity_type.name, entity_type.cls.__name__
+        name = entity_type.name
+        class_name = entity_type.cls.__name__
         if self._runtime.persistence is None:
             raise UsageError(f"{class_name} stores its state: give the system a store, such as store='state.db'")
         if name in self.served:

@@ -33,7 +33,8 @@ if TYPE_CHECKING:
 
 def report_system(runtime: ActorRuntime) -> NodeReport:
     """The report of a system, without the fields that concern a cluster."""
-    meters, persistence = runtime.meters, runtime.persistence
+    meters = runtime.meters
+    persistence = runtime.persistence
     now = runtime.clock() if runtime.running else runtime.stopped_at
     started: dict[TypeMeter, float] = {}
     for cell, at in runtime.slow_actors.handlers.items():  # the oldest comes first
@@ -59,7 +60,8 @@ def report_system(runtime: ActorRuntime) -> NodeReport:
 
 def report_node(node: ClusterRuntime, queues: tuple[QueueReport, ...]) -> NodeReport:
     """The report of a node of a cluster."""
-    report, state = report_system(node.node.runtime), node.cluster.state
+    report = report_system(node.node.runtime)
+    state = node.cluster.state
     types = {each.name: each for each in report.types}
     for region in node.sharding.spawned_regions:
         name = region.cell.meter.type.name
@@ -155,7 +157,8 @@ def _report_method(name: str, meter: MethodMeter) -> MethodReport:
 
 def _add_region(report: TypeReport, region: Region) -> TypeReport:
     """Return a copy of ``report`` with the shard and routing counts of ``region`` added."""
-    router, remembering = region.router, region.entities.remembering
+    router = region.router
+    remembering = region.entities.remembering
     coordinator = region.node.members.get(region.node.oldest_host(router.role))
     # Added and not set, because a node with very many types reports several of them together as `(other)`.
     return replace(
@@ -173,7 +176,8 @@ def _add_region(report: TypeReport, region: Region) -> TypeReport:
 
 
 def _report_store(service: PersistenceService, now: float) -> StoreReport:
-    calls, loading = service.calls, service.loading_since
+    calls = service.calls
+    loading = service.loading_since
     queues = [actor.changes for actor in service.committer.changed_actors if actor.changes]
     return StoreReport(
         name=type(calls.store).__name__,

@@ -54,7 +54,8 @@ class Histogram(msgspec.Struct, frozen=True):
 
         As in Prometheus, the result is interpolated within its bucket, and is at most the last of the `BUCKETS`.
         """
-        rank, bounds = fraction * self.count, (0.0, *BUCKETS, BUCKETS[-1])
+        rank = fraction * self.count
+        bounds = (0.0, *BUCKETS, BUCKETS[-1])
         for index, (count, total) in enumerate(zip(self.counts, accumulate(self.counts), strict=True)):
             if count and total >= rank:
                 return bounds[index + 1] - (bounds[index + 1] - bounds[index]) * (total - rank) / count

@@ -66,7 +66,8 @@ class AnnotationCodec:
         Raises:
             EncodeError: the value cannot be encoded, or fails the check.
         """
-        codec, held = self._codec, self._holder(value)
+        codec = self._codec
+        held = self._holder(value)
         encoded = codec.codec.encode(held, codec.write_lasting_ref)[1][len(self._prefix) :]
         if check:
             try:

@@ -203,7 +203,8 @@ class StateCodec:
 
     def decode_message(self, stored: bytes) -> Any:
         """Decode a message as `decode` does. It is a `TracedMessage` if it was stored with a context."""
-        message, context = self.decode(stored), _decode_message(stored).context
+        message = self.decode(stored)
+        context = _decode_message(stored).context
         return with_context(context, message) if len(context) else message
 
     def _encode_body(self, value: object) -> tuple[str, bytes]:

@@ -85,7 +85,8 @@ def find_unknown_fields(codec: StateCodec, stored: bytes, expected: Any = None) 
     This visits each part of the state. Skip it if the decoded state is encoded to the same bytes again.
     """
     name, body = codec.upcast(stored, expected)
-    plain, finder = decode_plain(body), _ObjectFinder(codec, frozenset())
+    plain = decode_plain(body)
+    finder = _ObjectFinder(codec, frozenset())
     objects = finder.find(name, plain)
     classes = {each.cls: each for each in objects if each.unknown}
     if not classes:
@@ -178,7 +179,8 @@ class _ObjectFinder:
         for item in items:
             first = len(self._objects)
             found.append((self._visit(annotation, item, None), self._objects[first:]))
-        totals, seen = Counter(content for content, _ in found), Counter[Hashable]()
+        totals = Counter(content for content, _ in found)
+        seen = Counter[Hashable]()
         for content, objects in found:
             seen[content] += 1
             # Equal items are numbered. They keep their paths as long as their count stays the same.
@@ -188,7 +190,8 @@ class _ObjectFinder:
     def _object_content(self, info: TypeInfo, plain: Any) -> Hashable:
         cls = generic_origin(declaring_class(info))
         values: dict[Any, Any] = dict(plain) if is_map(plain) else dict(enumerate[Any](plain))
-        keys, content = field_keys(cls, info.fields, plain), list[Hashable]()
+        keys = field_keys(cls, info.fields, plain)
+        content = list[Hashable]()
         for field in info.fields:
             if keys[field.name] in values:
                 part = self._visit(field.annotation, values.pop(keys[field.name]), field.name)
@@ -233,8 +236,10 @@ def _match(old_objects: list[_Object], new_objects: list[_Object]) -> list[tuple
     """
     classes = {each.cls for each in old_objects if each.unknown}
     unmatched = {(each.cls, each.place): each for each in new_objects if each.cls in classes}
-    kept, changed = list[tuple[_Object, _Object]](), list[tuple[_Object, _Object]]()
-    gone, added = list[_Object](), defaultdict[Hashable, list[_Object]](list)
+    kept = list[tuple[_Object, _Object]]()
+    changed = list[tuple[_Object, _Object]]()
+    gone = list[_Object]()
+    added = defaultdict[Hashable, list[_Object]](list)
     for old in (each for each in old_objects if each.cls in classes):
         new = unmatched.pop((old.cls, old.place), None)
         if new is None:
@@ -274,7 +279,9 @@ def _match_moved(gone: list[_Object], added: dict[Hashable, list[_Object]]) -> l
     Raises an `EncodeError` if it is ambiguous which new object inherits the unknown fields of an old object. An old object
     without a match counts as deleted if all added objects of its class have a match.
     """
-    pairs, lost, unexplained = list[tuple[_Object, _Object]](), list[_Object](), dict(added)
+    pairs = list[tuple[_Object, _Object]]()
+    lost = list[_Object]()
+    unexplained = dict(added)
     for key, twins in _by_content(gone).items():
         successors = added.get(key, [])
         if 0 < len(successors) < len(twins) and any(each.unknown != twins[0].unknown for each in twins):

@@ -40,9 +40,11 @@ class Trie:
         self.size: int = 0
 
     def get(self, key: object, default: Any = ABSENT) -> Any:
-        node, bits = self._root, hash(key)
+        node = self._root
+        bits = hash(key)
         while isinstance(node, tuple):
-            node, bits = node[bits % WIDTH], bits >> BITS
+            node = node[bits % WIDTH]
+            bits = bits >> BITS
         return node.get(key, default)
 
     def __iter__(self) -> Iterator[Any]:

@@ -238,7 +238,8 @@ def _closure(function: types.FunctionType) -> Mapping[str, object]:
 def _behaviour_messages(annotation: object) -> Iterator[Any]:
     """Yield the ``Message`` of every ``Behavior[Message]`` in a return annotation, also inside awaitables."""
     for member in union_members(annotation):
-        origin, arguments = get_origin(member), get_args(member)
+        origin = get_origin(member)
+        arguments = get_args(member)
         if origin in _AWAITABLES:
             yield from _behaviour_messages(arguments[-1])
         elif inspect.isclass(origin) and arguments and issubclass(origin, Behavior):

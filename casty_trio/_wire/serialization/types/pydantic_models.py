@@ -88,7 +88,8 @@ def model_record(model: Any) -> dict[str, Any]:
     names = model.__pydantic_fields__
     if _is_dataclass(model):
         return {name: getattr(model, name) for name in names if hasattr(model, name)}
-    values, given = model.__dict__, model.__pydantic_fields_set__
+    values = model.__dict__
+    given = model.__pydantic_fields_set__
     record: dict[str, Any] = {name: values[name] for name in names if name in values} | (model.__pydantic_private__ or {})
     if model.__pydantic_extra__:
         record[EXTRA] = model.__pydantic_extra__
@@ -200,7 +201,8 @@ def _type_of_values(annotation: Any, config: dict[str, Any]) -> Any:
     For example, ``AwareDatetime`` becomes `datetime`. ``config`` is the configuration of the model. If it sets
     ``use_enum_values``, an enum becomes a union of the enum and the types of its values.
     """
-    origin, arguments = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    arguments = get_args(annotation)
     if origin is Annotated:
         return _type_of_values(arguments[0], config)
     if is_union(annotation):
@@ -267,7 +269,8 @@ def _check_fields(model: Any, validate: Callable[[Any], Any]) -> Any:
     for name, field in model.__pydantic_fields__.items():
         if name in values and field.validation_alias is None:
             raise ValueError(f"an extra value hides the field {name}")
-        value, factory = getattr(model, name), field.default_factory
+        value = getattr(model, name)
+        factory = field.default_factory
         default: object = factory() if factory in _EMPTY_CONTAINERS else field.default
         if field.init is not False and not (type(value) is type(default) and value == default):
             values[name] = value

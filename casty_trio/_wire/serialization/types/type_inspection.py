@@ -141,7 +141,8 @@ def _read_fields(annotation: Any) -> tuple[Field, ...]:
 
 def _key_of_typed_dict(cls: Any, name: str, hint: Any) -> Field:
     """Return the `Field` for the key ``name`` of the typed dict ``cls``. ``hint`` is the key's resolved annotation."""
-    required, metadata = name in cls.__required_keys__, list[object]()
+    required = name in cls.__required_keys__
+    metadata = list[object]()
     # `__required_keys__` misses `Required` and `NotRequired` in annotations that are strings.
     while (origin := get_origin(hint)) is typing.Annotated or is_qualifier(origin):
         required = origin is typing.Required or (required and origin is not typing.NotRequired)

@@ -186,7 +186,8 @@ class TypeRegistry:
 
         Returns False if the type contains a base class that may get further subclasses.
         """
-        todo, seen = [(annotation, MESSAGE_TYPE)], dict[int, TypeInfo]()
+        todo = [(annotation, MESSAGE_TYPE)]
+        seen = dict[int, TypeInfo]()
         while todo:
             further, place = todo.pop()
             info = self._inspector.info(further, place)
