@@ -93,7 +93,6 @@ from casty_trio._node.shutdown_signals import SignalScope
 from casty_trio._node.system import ActorSystem, ClusteredActorSystem, shutdown_on_signals
 from casty_trio._stores.postgres.store import PostgresStore
 from casty_trio._stores.sqlite.store import MemoryStore, SqliteStore
-from casty_trio._stores.state_store import StateStore
 from casty_trio._wire.serialization.custom_serializers import Serializer, as_converter
 from casty_trio._wire.serialization.types.type_names import message
 from casty_trio._workflows.context import WorkflowContext, current_workflow
@@ -218,7 +217,6 @@ __all__ = [
     "Situation",
     "SnapshotEvery",
     "SqliteStore",
-    "StateStore",
     "StaticQuorum",
     "StepFailedError",
     "StepKeywords",

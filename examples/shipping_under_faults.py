@@ -1,14 +1,14 @@
 """Customers order from a warehouse, while simulated machines crash, pause and lose their connections.
 
 The warehouse has a durable entity for each customer, which counts the shipped orders. Customers repeat an order until it is
-confirmed. The test bench checks with five plans of faults that every order is shipped once. It also finds the bug of a
-careless warehouse, which ships repeated orders again, and shrinks the plan to the smallest one that shows this bug.
+confirmed. Five simulations with random faults check that every order is shipped once. Further ones find the bug of a
+careless warehouse, which ships repeated orders again.
 """
 
 from __future__ import annotations
 
 import logging
-from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
@@ -22,23 +22,13 @@ from casty_trio import (
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    Env,
     MemoryStore,
     NodeDownedError,
 )
-from casty_trio.testing import (
-    Bench,
-    Invariant,
-    InvariantError,
-    NodeProgram,
-    Plan,
-    Swarm,
-    _faults as faults,
-    run_plan,
-    shrink,
-)
+from casty_trio.testing import SimulatedEnv, Simulation, simulate
 
 PORT = 25_520
+NODES = ("node-1", "node-2", "node-3")
 
 
 @dataclass(frozen=True)
@@ -61,17 +51,15 @@ def warehouse(customer: str, *, careful: bool) -> Behavior[Order]:
     return Behaviors.durable_state(initial_state=0, on_command=on_command)
 
 
-class ShippedOnce(Invariant):
-    """The warehouse has shipped each confirmed order once."""
+@dataclass(frozen=True)
+class Confirmation:
+    """The number of a customer's orders, and the number of deliveries. They must be equal."""
 
-    name = "every order is shipped once"
-
-    def confirmed(self, customer: str, ordered: int, shipped: int) -> None:
-        if shipped != ordered:
-            self.fail(f"{customer} has ordered {ordered} times, and got {shipped} deliveries")
+    ordered: int
+    shipped: int
 
 
-async def order_items(system: ClusteredActorSystem, customer: str, invariant: ShippedOnce) -> None:
+async def order_items(system: ClusteredActorSystem, customer: str, confirmations: list[Confirmation]) -> None:
     """Order one item after the other, and repeat each order until it is confirmed."""
     orders: ActorRef[Order] = system.entity_ref("warehouse", customer)
     for number in count(1):
@@ -81,62 +69,63 @@ async def order_items(system: ClusteredActorSystem, customer: str, invariant: Sh
                 shipped = await system.ask(orders, partial(Order, number), timeout=1.0)
             except AskError:
                 await trio.sleep(0.5)
-        invariant.confirmed(customer, number, shipped)
+        confirmations.append(Confirmation(number, shipped))
         await trio.sleep(0.5)
 
 
-def setup(bench: Bench, *, careful: bool = True) -> NodeProgram:
-    """Add the invariant to the bench, and return the program of each node."""
-    invariant = bench.observer.add(ShippedOnce())
-    bench.expected = (NodeDownedError,)  # the others may remove a node that they cannot reach
-    seeds = [(name, PORT) for name in bench.names]
+async def inject_fault(sim: Simulation) -> None:
+    """Crash a node, pause it, or cut its connections to another one. The seed decides."""
+    rng = sim.rng("faults")
+    name, other = rng.sample(NODES, 2)
+    host = sim.host(name)
+    match rng.choice(["crash", "pause", "cut"]):
+        case "crash":
+            host.crash()
+        case "pause":
+            host.pause()
+            await trio.sleep(rng.uniform(1, 4))
+            host.resume()
+        case "cut":
+            sim.network.cut(name, other)
+
+
+async def scenario(sim: Simulation, *, careful: bool) -> list[Confirmation]:
+    """Run three nodes, each with a customer, through four faults."""
+    confirmations: list[Confirmation] = []
     store = MemoryStore()  # in production, a database server that all nodes use
 
-    async def node(env: Env, name: str) -> None:
-        async with ClusteredActorSystem(
-            "shop", name, PORT, name, seed_nodes=seeds, env=env, store=store, insecure=True
-        ) as system:
-            bench.observer.attach(name, system)
-            system.spawn(Behaviors.sharded(partial(warehouse, careful=careful), num_shards=10), "warehouse")
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(order_items, system, f"customer {system.address.uid}", invariant)
-                await bench.told_to_leave(name)
-                nursery.cancel_scope.cancel()
+    async def node(env: SimulatedEnv, name: str) -> None:
+        with suppress(NodeDownedError):  # the others may remove a node that they cannot reach
+            async with ClusteredActorSystem("shop", name, PORT, name, env=env, store=store, insecure=True) as system:
+                system.spawn(Behaviors.sharded(partial(warehouse, careful=careful), num_shards=10), "warehouse")
+                await order_items(system, f"customer {system.address.uid}", confirmations)
 
-    return node
+    async def keep_running(name: str) -> None:
+        while True:
+            await sim.host(name).run(node)
+            await trio.sleep(2)
 
-
-careless = partial(setup, careful=False)
-
-SWARM = Swarm(
-    kinds=(faults.Crash, faults.Kill, faults.Pause, faults.Partition, faults.Stall, faults.CutAtByte, faults.Slow),
-    nodes=(3, 3),
-    length=(15.0, 20.0),
-    calm=5.0,
-    pace=(1.0, 3.0),
-    max_duration=5.0,
-)
+    async with trio.open_nursery() as nursery:
+        for name in NODES:
+            nursery.start_soon(keep_running, name)
+        for _ in range(4):
+            await trio.sleep(5)
+            await inject_fault(sim)
+        await trio.sleep(10)  # the cluster recovers, and confirms the repeated orders
+        nursery.cancel_scope.cancel()
+    return confirmations
 
 
-def ships_twice(plan: Plan) -> bool:
-    try:
-        run_plan(careless, plan)
-    except InvariantError as error:
-        return error.invariant == ShippedOnce.name
-    return False
+def ships_once(seed: int, *, careful: bool) -> bool:
+    confirmations = simulate(partial(scenario, careful=careful), seed).value
+    assert confirmations, "a run without orders would prove nothing"
+    return all(each.shipped == each.ordered for each in confirmations)
 
 
 def main() -> None:
     logging.disable(logging.WARNING)  # unreachable nodes are expected
-    plans = [SWARM.plan(seed) for seed in range(5)]
-    injected: Counter[str] = Counter()
-    for plan in plans:
-        injected.update(run_plan(setup, plan).faults)
-    print(f"the careful warehouse: {len(plans)} plans, with {', '.join(sorted(set(injected) - {'Heal'}))}")
-
-    found = next(plan for plan in map(SWARM.plan, range(100)) if ships_twice(plan))
-    smallest = shrink(careless, found)
-    print(f"the careless warehouse: the bug is found, and the smallest plan has {len(smallest.steps)} fault")
+    print("the careful warehouse ships each order once:", all(ships_once(seed, careful=True) for seed in range(5)))
+    print("the careless warehouse ships each order once:", all(ships_once(seed, careful=False) for seed in range(100)))
 
 
 if __name__ == "__main__":

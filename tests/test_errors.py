@@ -6,7 +6,7 @@ import pytest
 
 from casty_trio import ActorStoppedError, StepFailedError
 from casty_trio.errors import BroadcastAskTimeoutError, HandshakeError, HandshakeTimeoutError
-from casty_trio.testing import InvariantError
+from tests.fault_plans.observer import InvariantError
 
 ERRORS: list[Exception] = [
     BroadcastAskTimeoutError("no reply of n2", {"n1": 1}, {"n2": ActorStoppedError("it has stopped")}),

@@ -98,7 +98,7 @@ class ActorSystem(System):
         settings: all `Settings`, or one section of them, such as `ActorSettings`.
         env: access to the clock, randomness and sockets; by default, the real ones.
         store: keeps the state of durable actors; see `Behaviors.durable_state`. It is the path of a SQLite file, a
-            connection string of PostgreSQL, or a `StateStore`. It belongs to the first system that uses it, by its name.
+            connection string of PostgreSQL, or a store object. It belongs to the first system that uses it, by its name.
 
     Examples:
         >>> import trio

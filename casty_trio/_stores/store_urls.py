@@ -29,7 +29,7 @@ def parse_store(value: StateStore | str | PathLike[str]) -> StateStore:
     if isinstance(value, StateStore):
         return value
     if not isinstance(value, str | PathLike):
-        refuse("store", value, "a StateStore, a path or a connection string")
+        refuse("store", value, "a store object, a path or a connection string")
     if isinstance(value, str) and is_dsn(value) and value == value.strip():
         return PostgresStore(value)
     return SqliteStore(value)  # it refuses each string that was probably not meant as a path

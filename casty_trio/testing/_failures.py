@@ -35,36 +35,12 @@ class LivelockError(CastyError):
     """Tasks of a simulation keep running while no virtual time passes. The notes say where each task is."""
 
 
-class NodeFailedError(CastyError):
-    """The program of a simulated node ended with an unexpected error, which is the cause."""
-
-
 class UnexpectedFailureError(CastyError, AssertionError):
     """An actor failed during a test that has not allowed this; the cause is the exception of the actor."""
 
 
 class WorkflowCheckError(CastyError, AssertionError):
     """A run of `check_workflow` differs or fails. The message names the point, the difference and the likely cause."""
-
-
-class InvariantError(CastyError, AssertionError):
-    """An invariant was violated. The notes contain the events before the violation.
-
-    Attributes:
-        invariant: the name of the invariant.
-        node: the node where the violation was observed; empty if it concerns all.
-        at: the virtual time in seconds.
-    """
-
-    def __init__(self, invariant: str, node: str, at: float, seen: str) -> None:
-        super().__init__(invariant, node, at, seen)  # the arguments of the constructor, so that the error can be pickled
-        self.invariant: str = invariant
-        self.node: str = node
-        self.at: float = at
-        self._seen = seen
-
-    def __str__(self) -> str:
-        return f"{self.invariant}: {f'{self.node}, ' if self.node else ''}{self.at:.6f} s: {self._seen}"
 
 
 class ActorFailures:

@@ -600,8 +600,7 @@ def simulate(
         SimulationTimeoutError: the scenario has not finished at the deadline.
         DeadlockError: all tasks wait, and there is no timer left.
         LivelockError: tasks keep running while no time passes.
-        NestedSimulationError: an event loop is already running in this thread.
-        UnsupportedTrioError: this version of Trio cannot be made deterministic.
+        UsageError: an event loop is already running in this thread, or this version of Trio cannot be made deterministic.
         BaseException: any exception of the scenario, unchanged, with the seed in a note.
 
     Examples:

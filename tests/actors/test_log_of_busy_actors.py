@@ -10,7 +10,7 @@ import pytest
 from trio.testing import MockClock
 
 from casty_trio import ActorContext, ActorSystem, Behaviors, MemoryStore
-from casty_trio.stores import StateClaim, StoredState
+from casty_trio._stores.records import StateClaim, StoredState
 from tests.event_loops import run
 
 Ctx = ActorContext[Any]

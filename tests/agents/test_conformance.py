@@ -18,8 +18,9 @@ from pydantic_ai import Agent
 from pydantic_ai.durable_exec.conformance import DurableEngineSuite, EngineRun
 
 from casty_trio import ClusteredActorSystem, Workflow
+from casty_trio._stores.records import StateCommit
 from casty_trio.pydantic_ai import CastyDurability
-from casty_trio.stores import SqliteStore, StateCommit
+from casty_trio.stores import SqliteStore
 
 pytestmark = [pytest.mark.slow, pytest.mark.anyio]
 

@@ -14,9 +14,10 @@ from casty_trio import ClusteredActorSystem, Every
 from casty_trio._cli.commands import main
 from casty_trio._cli.state import BATCH
 from casty_trio._node.monitoring import store_view
+from casty_trio._stores.records import StoredMessage
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.settings import AccessSettings
-from casty_trio.stores import SqliteStore, StoredMessage
+from casty_trio.stores import SqliteStore
 from tests.node.monitoring.jobs import Binder, Nightly, Scan
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]

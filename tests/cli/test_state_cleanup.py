@@ -16,11 +16,10 @@ from casty_trio import ActorRef, ActorSystem, Behavior, Behaviors, ClusteredActo
 from casty_trio._cli.commands import main
 from casty_trio._cli.store import state_deletion, state_messages
 from casty_trio._durable.shared_data import storage
-from casty_trio._stores.records import StateClaim, StateCommit, StoredMessage
-from casty_trio._stores.state_store import MAX_ATTEMPTS
+from casty_trio._stores.records import FailedMessage, StateClaim, StateCommit, StoredMessage
+from casty_trio._stores.state_store import MAX_ATTEMPTS, StateStore
 from casty_trio._stores.store_urls import parse_store
 from casty_trio._wire.serialization.stored.state_codec import encode
-from casty_trio.stores import FailedMessage, StateStore
 from tests.durable.engine.notes import Do, ask, with_events
 from tests.stores.postgres import new_database
 

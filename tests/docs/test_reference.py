@@ -3,13 +3,11 @@
 import re
 from pathlib import Path
 from types import FunctionType
-from typing import get_args, get_type_hints
 
 import pytest
 
 import casty_trio
 from casty_trio import errors, events, settings, statistics, stores
-from casty_trio.stores import StateStore
 
 PACKAGE = Path(casty_trio.__file__).parent
 PAGE = (Path(__file__).parents[2] / "docs" / "reference/api.md").read_text(encoding="utf-8")
@@ -62,16 +60,3 @@ def test_public_classes_have_exactly_the_documented_members(name: str) -> None:
         *getattr(cls, "__struct_fields__", ()),
     }  # documented in the docstring
     assert {name for name in dir(cls) if not name.startswith("_")} - fields == names
-
-
-def test_all_types_in_the_signatures_of_a_store_are_public() -> None:
-    """Otherwise, a program's own store would import them from internal modules."""
-    methods = [getattr(StateStore, name) for name in StateStore.__abstractmethods__]
-    todo = [each for method in methods for each in get_type_hints(method).values()]
-    types = set[str]()
-    while todo:
-        each = todo.pop()
-        todo.extend(get_args(each))
-        if getattr(each, "__module__", "").startswith("casty_trio"):
-            types.add(each.__name__)
-    assert types - set(stores.__all__) == set()

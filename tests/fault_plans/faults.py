@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 from casty_trio.testing._network import Conditions, Network, Undo, Way, do_nothing, stall
 
 if TYPE_CHECKING:
-    from casty_trio.testing._nodes_and_invariants import Nodes
+    from tests.fault_plans.nodes import Nodes
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,9 +14,9 @@ from typing import Any, Final
 
 from casty_trio._base.settings import LinkSettings
 from casty_trio._base.validation import check_choice, check_count, check_seconds, refuse
-from casty_trio.testing import _faults as faults
-from casty_trio.testing._faults import Step
 from casty_trio.testing._network import Conditions
+from tests.fault_plans import faults
+from tests.fault_plans.faults import Step
 
 FORMING: Final = 10.0
 """Earliest time of a fault, in seconds, so that the cluster has formed."""

@@ -15,12 +15,12 @@ from typing import Any
 
 import trio
 
-from casty_trio.testing._failures import InvariantError
-from casty_trio.testing._faults import Heal, Stage, Step
 from casty_trio.testing._network import Undo
-from casty_trio.testing._nodes_and_invariants import Ending, Nodes, Observer
-from casty_trio.testing._plan import Plan
 from casty_trio.testing._simulation import NodeProgram, Simulation, all_tasks, run_scenario
+from tests.fault_plans.faults import Heal, Stage, Step
+from tests.fault_plans.nodes import Ending, Nodes
+from tests.fault_plans.observer import InvariantError, Observer
+from tests.fault_plans.plan import Plan
 
 LEAVE_TIMEOUT = 60.0
 """Seconds in which all nodes must have left at the end."""

@@ -12,9 +12,9 @@ from math import inf
 from typing import Any
 
 from casty_trio.errors import UsageError
-from casty_trio.testing._failures import InvariantError
-from casty_trio.testing._plan import Knobs, Plan
-from casty_trio.testing._plan_runner import Setup, run_plan
+from tests.fault_plans.observer import InvariantError
+from tests.fault_plans.plan import Knobs, Plan
+from tests.fault_plans.runner import Setup, run_plan
 
 TRIES = 200
 """Default number of attempts."""

@@ -15,24 +15,14 @@ import trio
 
 from casty_trio import ActorSystem, Behaviors
 from casty_trio.events import DeadLetter, Event, LinkLost, NodeGone
-from casty_trio.testing import (
-    Bench,
-    Invariant,
-    InvariantError,
-    Knobs,
-    Life,
-    NodeFailedError,
-    Plan,
-    SimulatedEnv,
-    Simulation,
-    Swarm,
-    TestProbe,
-    _faults as faults,
-    run_plan,
-    shrink,
-    simulate,
-)
-from casty_trio.testing._faults import Crash, Kill, Leave, Pause
+from casty_trio.testing import SimulatedEnv, Simulation, TestProbe, simulate
+from tests.fault_plans import faults
+from tests.fault_plans.faults import Crash, Kill, Leave, Pause
+from tests.fault_plans.nodes import NodeFailedError
+from tests.fault_plans.observer import Invariant, InvariantError, Life
+from tests.fault_plans.plan import Knobs, Plan, Swarm
+from tests.fault_plans.runner import Bench, run_plan
+from tests.fault_plans.shrinking import shrink
 from tests.run_results import silence
 from tests.sim import invariants
 from tests.sim.invariants import AsksEnd, Conservation, Liveness, MessageOrder, QueueLimits, WatchesEnd
@@ -608,7 +598,8 @@ import random
 junk = [bytearray(random.randrange(16, 3_000)) for _ in range(20_000)]
 random.shuffle(junk)
 del junk[::2]
-from casty_trio.testing import Swarm, run_plan
+from tests.fault_plans.plan import Swarm
+from tests.fault_plans.runner import run_plan
 from tests.sim.clustered import clustered_with_crashes
 report = run_plan(clustered_with_crashes, Swarm().plan(8))
 print(report.digest, report.faults)

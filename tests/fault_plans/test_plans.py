@@ -12,19 +12,12 @@ import trio
 from hypothesis import given, strategies as st
 
 from casty_trio.errors import SettingsError, UsageError
-from casty_trio.testing import (
-    Bench,
-    Conditions,
-    Knobs,
-    Plan,
-    SimulatedEnv,
-    Simulation,
-    Swarm,
-    _faults as faults,
-    shrink,
-    simulate,
-)
-from casty_trio.testing._faults import Crash, Pause, Restart, Step
+from casty_trio.testing import Conditions, SimulatedEnv, Simulation, simulate
+from tests.fault_plans import faults
+from tests.fault_plans.faults import Crash, Pause, Restart, Step
+from tests.fault_plans.plan import Knobs, Plan, Swarm
+from tests.fault_plans.runner import Bench
+from tests.fault_plans.shrinking import shrink
 
 A, B, C = "node-1", "node-2", "node-3"
 

@@ -29,15 +29,14 @@ from casty_trio import (
     NodeDownedError,
     Passivation,
 )
-from casty_trio._stores.records import DueMessage, StoredMessage
-from casty_trio.stores import StateClaim, StateCommit, StoredState
-from casty_trio.testing._nodes_and_invariants import Invariant, Life
+from casty_trio._stores.records import DueMessage, StateClaim, StateCommit, StoredMessage, StoredState
 from casty_trio.testing._simulation import NodeProgram, SimulatedEnv
+from tests.fault_plans.observer import Invariant, Life
 from tests.sim.hand_offs import HandOffs
 from tests.sim.memberships import system_of
 
 if TYPE_CHECKING:
-    from casty_trio.testing._plan_runner import Bench
+    from tests.fault_plans.runner import Bench
 
 __all__ = ["Deposit", "DurableChanges", "SimulatedStore", "accounts"]
 

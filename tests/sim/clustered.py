@@ -12,7 +12,10 @@ import trio
 from casty_trio import ClusteredActorSystem, ClusterState, MemberStatus
 from casty_trio.errors import NodeDownedError
 from casty_trio.events import Event, MemberDowned, MemberExited, MemberLeft, MemberRemoved, UnreachableMember
-from casty_trio.testing import Bench, Invariant, Life, Network, NodeProgram, SimulatedEnv
+from casty_trio.testing import Network, SimulatedEnv
+from casty_trio.testing._simulation import NodeProgram
+from tests.fault_plans.observer import Invariant, Life
+from tests.fault_plans.runner import Bench
 from tests.internals import is_downed, member_of, observations_of, refuses_connections
 from tests.sim.entities import EntityTraffic, Item, Tally
 from tests.sim.hand_offs import HandOffs, first_fault

@@ -22,11 +22,11 @@ from casty_trio._base.interfaces.events import (
     ShardHomeChanged,
     TakeOverAdvanced,
 )
-from casty_trio.testing import Bench, Plan
-from casty_trio.testing._faults import Crash, Kill, Leave, Pause, Stage, Step
 from casty_trio.testing._network import Undo
-from casty_trio.testing._nodes_and_invariants import Invariant, Life
-from casty_trio.testing._plan import FORMING
+from tests.fault_plans.faults import Crash, Kill, Leave, Pause, Stage, Step
+from tests.fault_plans.observer import Invariant, Life
+from tests.fault_plans.plan import FORMING, Plan
+from tests.fault_plans.runner import Bench
 
 STEPS: Final = ("initiated", "held", "flushed", "stopped", "started", "released")
 """The steps of a hand-off, in order."""

@@ -15,7 +15,8 @@ import trio
 
 from casty_trio._base.interfaces.events import DeadLetter, Event, LinkLost, NodeGone
 from casty_trio._node.system import ClusteredActorSystem
-from casty_trio.testing._nodes_and_invariants import Change, Invariant, Life
+from tests.fault_plans.nodes import Change
+from tests.fault_plans.observer import Invariant, Life
 from tests.internals import message_counts, node_of, runtime_of
 
 __all__ = [

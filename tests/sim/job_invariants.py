@@ -22,8 +22,8 @@ from casty_trio._workflows.queues.records import QUEUE_TYPE
 from casty_trio._workflows.schedules.records import SCHEDULE_TYPE
 from casty_trio.errors import HandlerTimeoutError, StaleOwnerError
 from casty_trio.events import ActorFailed, Event
-from casty_trio.testing import Invariant, Life
 from casty_trio.testing._simulation import WALL_TIME_AT_START
+from tests.fault_plans.observer import Invariant, Life
 from tests.sim.method_invariants import decode
 from tests.sim.post_office import CHORES, INTERVAL, MAIL, QUEUES, Job
 from tests.sim.store_server import StoreServer

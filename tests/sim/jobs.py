@@ -22,7 +22,9 @@ from casty_trio import AskError, ClusteredActorSystem, Every
 from casty_trio._workflows.queues.records import QUEUE_TYPE
 from casty_trio._workflows.schedules.records import SCHEDULE_TYPE
 from casty_trio.errors import UnknownScheduleError, UnknownWorkflowError
-from casty_trio.testing import Bench, Invariant, NodeProgram
+from casty_trio.testing._simulation import NodeProgram
+from tests.fault_plans.observer import Invariant
+from tests.fault_plans.runner import Bench
 from tests.sim.job_invariants import DECLARED, SCHEDULED, Endings, Limits, Order, Pauses, PlannedTimes, Rules, Run, Tables
 from tests.sim.methods import KINDS, Access, nodes_and_client
 from tests.sim.post_office import CLASSES, INTERVAL, QUEUES, Clerk, Collection, Job, Round, Script

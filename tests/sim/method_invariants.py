@@ -12,7 +12,7 @@ import msgspec
 from casty_trio import AskError
 from casty_trio.errors import CircularAskError, HandlerTimeoutError, KeyReusedError, StaleOwnerError
 from casty_trio.events import ActorFailed, Event
-from casty_trio.testing import Invariant, Life
+from tests.fault_plans.observer import Invariant, Life
 from tests.sim.store_server import StoreServer
 from tests.sim.tills import TILLS, Book, Line, PlannedBugError, ending_of, events_of, is_sold_out, messages_of, number_of
 

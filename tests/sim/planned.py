@@ -19,9 +19,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from casty_trio.testing import Plan, run_plan
-from casty_trio.testing._faults import Leave, Step
 from tests.doc_tables import DOCS, write_between
+from tests.fault_plans.faults import Leave, Step
+from tests.fault_plans.plan import Plan
+from tests.fault_plans.runner import run_plan
 from tests.run_results import describe_failure, keep, read, silence
 from tests.sim.clustered import clustered
 

@@ -30,8 +30,9 @@ from casty_trio._cluster.membership.gossip import Gossip
 from casty_trio._cluster.membership.membership_view import MembershipView, Observation, SeenView
 from casty_trio._cluster.sharding.region_assignments import RegionAssignments
 from casty_trio.settings import DetectorSettings
-from casty_trio.testing import Swarm, run_plan
-from casty_trio.testing._failures import InvariantError
+from tests.fault_plans.observer import InvariantError
+from tests.fault_plans.plan import Swarm
+from tests.fault_plans.runner import run_plan
 from tests.run_results import silence
 from tests.sim.clustered import clustered_with_crashes
 

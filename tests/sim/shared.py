@@ -21,13 +21,13 @@ from casty_trio import ClusteredActorSystem, MemoryStore, NodeDownedError
 from casty_trio._base.interfaces.shared_data import Entry, EntryId
 from casty_trio._durable.shared_data import storage
 from casty_trio.errors import NotEnoughNodesError
-from casty_trio.testing._nodes_and_invariants import Invariant, Life
 from casty_trio.testing._simulation import NodeProgram, SimulatedEnv
+from tests.fault_plans.observer import Invariant, Life
 from tests.sim.accounts import SimulatedStore
 from tests.sim.majorities import MajorityReads, write_and_read
 
 if TYPE_CHECKING:
-    from casty_trio.testing._plan_runner import Bench
+    from tests.fault_plans.runner import Bench
 
 __all__ = ["SharedNumbers", "shared"]
 

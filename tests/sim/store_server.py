@@ -11,11 +11,11 @@ from msgspec.structs import replace
 
 from casty_trio import ClusteredActorSystem
 from casty_trio._durable.engine.inbox import RETRY_DELAYS
+from casty_trio._stores.records import FailedMessage, StateCommit
 from casty_trio._stores.sqlite.store import Database, SqliteTables
-from casty_trio.stores import FailedMessage, StateCommit
-from casty_trio.testing import Bench
-from casty_trio.testing._faults import Stage, Step
 from casty_trio.testing._network import Undo, do_nothing
+from tests.fault_plans.faults import Stage, Step
+from tests.fault_plans.runner import Bench
 from tests.sim.accounts import AccountStore
 
 T = TypeVar("T")

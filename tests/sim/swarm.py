@@ -19,8 +19,9 @@ from pathlib import Path
 from typing import Any
 
 from casty_trio._cli.imports import import_object
-from casty_trio.testing import Report, Setup, Swarm, run_plan
 from tests.doc_tables import DOCS, write_between
+from tests.fault_plans.plan import Swarm
+from tests.fault_plans.runner import Report, Setup, run_plan
 from tests.run_results import describe_failure, keep, read, silence
 from tests.sim.hand_offs import HAND_OFFS, kind_of
 

@@ -16,10 +16,11 @@ from casty_trio._durable.engine.inbox import ActorInbox
 from casty_trio._durable.engine.store_calls import StoreCalls
 from casty_trio._durable.engine.transactions.outcome import Outcome
 from casty_trio._durable.engine.transactions.pending_commits import PendingCommits
-from casty_trio._stores.records import StoredMessage
+from casty_trio._stores.records import StateCommit, StoredMessage
 from casty_trio._stores.sqlite.store import MemoryStore
-from casty_trio.stores import StateCommit
-from casty_trio.testing import InvariantError, Swarm, run_plan
+from tests.fault_plans.observer import InvariantError
+from tests.fault_plans.plan import Swarm
+from tests.fault_plans.runner import run_plan
 from tests.sim.accounts import accounts
 
 

@@ -9,9 +9,11 @@ import pytest
 import trio
 
 from casty_trio.errors import NodeDownedError
-from casty_trio.testing import Bench, Life, Plan, SimulatedEnv, Simulation, simulate
-from casty_trio.testing._faults import Leave
-from casty_trio.testing._nodes_and_invariants import Invariant
+from casty_trio.testing import SimulatedEnv, Simulation, simulate
+from tests.fault_plans.faults import Leave
+from tests.fault_plans.observer import Invariant, Life
+from tests.fault_plans.plan import Plan
+from tests.fault_plans.runner import Bench
 from tests.sim.clustered import clustered
 from tests.sim.hand_offs import HAND_OFFS, PARTS, STEPS, CrashAtHandOff, HandOffs, Move, draw_crashes, kind_of
 

@@ -12,9 +12,10 @@ import trio
 from casty_trio._cluster.singletons.placement import SingletonState
 from casty_trio._cluster.singletons.routing import SingletonRouter
 from casty_trio._cluster.singletons.singleton import SingletonManager
-from casty_trio.testing import InvariantError, Plan, Swarm, run_plan
-from casty_trio.testing._faults import Leave
-from casty_trio.testing._nodes_and_invariants import Life
+from tests.fault_plans.faults import Leave
+from tests.fault_plans.observer import InvariantError, Life
+from tests.fault_plans.plan import Plan, Swarm
+from tests.fault_plans.runner import run_plan
 from tests.sim.clustered import clustered, clustered_with_crashes
 from tests.sim.planned import planned
 from tests.sim.singletons import OneSingleton

@@ -8,9 +8,11 @@ import pytest
 
 from casty_trio import KeepLease
 from casty_trio._cluster.remote.dialer import Dialer
-from casty_trio.testing import Bench, InvariantError, Plan, run_plan
-from casty_trio.testing._faults import LongPause
 from casty_trio.testing._simulation import NodeProgram
+from tests.fault_plans.faults import LongPause
+from tests.fault_plans.observer import InvariantError
+from tests.fault_plans.plan import Plan
+from tests.fault_plans.runner import Bench, run_plan
 from tests.sim.accounts import accounts
 from tests.sim.splits import SWARM, ExpiringLease, OneCluster, echoes, splits
 

@@ -6,8 +6,9 @@ import random
 
 import pytest
 
-from casty_trio.testing import Plan, run_plan
-from casty_trio.testing._faults import Partition
+from tests.fault_plans.faults import Partition
+from tests.fault_plans.plan import Plan
+from tests.fault_plans.runner import run_plan
 from tests.sim.store_splits import (
     CHECK_TIME,
     SETTLED_AFTER,

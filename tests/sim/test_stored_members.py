@@ -7,8 +7,9 @@ from typing import Final
 
 import pytest
 
-from casty_trio.testing import Plan, run_plan
-from casty_trio.testing._faults import Crash, Isolate, Restart, Step
+from tests.fault_plans.faults import Crash, Isolate, Restart, Step
+from tests.fault_plans.plan import Plan
+from tests.fault_plans.runner import run_plan
 from tests.long_cases import long_after
 from tests.sim.store_server import StoreFault
 from tests.sim.stored_members import SWARM, stored_members

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio.testing import Bench, SimulatedEnv
+from casty_trio.testing import SimulatedEnv
 from tests import run_results
+from tests.fault_plans.runner import Bench
 from tests.sim import swarm
 
 HERE = "tests.sim.test_swarm"

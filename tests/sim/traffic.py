@@ -20,7 +20,7 @@ from casty_trio._base.interfaces.events import Terminated
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._node.system import ClusteredActorSystem
 from casty_trio.errors import AskError, AskTimeoutError, EncodeError, ReplyNotSentError
-from casty_trio.testing._nodes_and_invariants import Invariant, Life
+from tests.fault_plans.observer import Invariant, Life
 from tests.internals import node_of
 from tests.sim.invariants import (
     PROMPT,
@@ -35,7 +35,7 @@ from tests.sim.invariants import (
 )
 
 if TYPE_CHECKING:
-    from casty_trio.testing._plan_runner import Bench
+    from tests.fault_plans.runner import Bench
 
 __all__ = ["MESSAGES", "Traffic", "TrafficNote", "TrafficQuestion", "TrafficResult"]
 

@@ -13,8 +13,8 @@ import trio
 from casty_trio import AskError
 from casty_trio.errors import CircularAskError, HandlerTimeoutError, KeyReusedError, StaleOwnerError
 from casty_trio.events import ActorFailed, Event
-from casty_trio.testing import Invariant, Life
 from casty_trio.testing._simulation import WALL_TIME_AT_START
+from tests.fault_plans.observer import Invariant, Life
 from tests.sim.method_invariants import decode
 from tests.sim.store_server import StoreServer
 from tests.sim.tills import PlannedBugError

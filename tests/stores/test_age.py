@@ -7,7 +7,7 @@ import pytest
 from trio.testing import MockClock
 
 from casty_trio import ActorSystem, MemoryStore
-from casty_trio.stores import StateClaim, StateCommit, StoredReply
+from casty_trio._stores.records import StateClaim, StateCommit, StoredReply
 from casty_trio.testing import wait_all_tasks_blocked
 
 pytestmark = pytest.mark.anyio

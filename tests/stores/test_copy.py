@@ -24,11 +24,12 @@ from casty_trio._cluster.membership.member_table import MemberChange, MemberRow
 from casty_trio._stores import copying
 from casty_trio._stores.bulk_access import open_bulk_access
 from casty_trio._stores.copying import CLAIM_COLUMNS, NOT_COPIED, Progress, copied_tables, copy_store
+from casty_trio._stores.records import FailedMessage, StateClaim, StateCommit, StoredMessage, StoredReply
 from casty_trio._stores.sql_store import MAX_ERASED, SqlStore
-from casty_trio._stores.state_store import MAX_ATTEMPTS
+from casty_trio._stores.state_index import StateQuery
+from casty_trio._stores.state_store import MAX_ATTEMPTS, StateStore
 from casty_trio._stores.store_urls import parse_store
 from casty_trio.errors import SettingsError, StoreLayoutError
-from casty_trio.stores import FailedMessage, StateClaim, StateCommit, StateQuery, StateStore, StoredMessage, StoredReply
 from tests.stores.postgres import new_database
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]

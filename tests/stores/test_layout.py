@@ -20,13 +20,14 @@ from psycopg.conninfo import make_conninfo
 from casty_trio import ActorSystem, PostgresStore, Settings
 from casty_trio._cli.commands import main
 from casty_trio._stores.postgres import store as postgres_store
+from casty_trio._stores.records import StateClaim, StateCommit
 from casty_trio._stores.sqlite import store as sqlite_store
+from casty_trio._stores.state_store import StateStore
 from casty_trio._stores.store_urls import parse_store
 from casty_trio.errors import SettingsError, StoreLayoutError, StoreUnavailableError
 from casty_trio.settings import ActorSettings
-from casty_trio.stores import StateClaim, StateCommit, StateStore
-from casty_trio.testing import check_state_store
 from tests.durable.engine.accounts import account, deposit
+from tests.stores.conformance import check_state_store
 from tests.stores.postgres import new_database, query
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]

@@ -61,7 +61,7 @@ def test_connection_string_names_a_postgres_database(text: str) -> None:
         ("db.internal:5432", "looks like a connection string"),
         ("Server=db;Database=shop", "must be a connection string such as"),
         ("DATABASE_URL=postgresql://db/shop", "must be a connection string such as"),
-        (5432, "a StateStore, a path or a connection string"),
+        (5432, "a store object, a path or a connection string"),
     ],
 )
 def test_anything_else_is_refused_by_both_systems(text: Any, reason: str) -> None:

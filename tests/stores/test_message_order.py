@@ -19,8 +19,8 @@ from casty_trio import (
     MemoryStore,
     OneForOneStrategy,
 )
+from casty_trio._stores.records import FailedMessage, StateClaim, StateCommit, StoredMessage
 from casty_trio._wire.serialization.stored.state_codec import encode
-from casty_trio.stores import FailedMessage, StateClaim, StateCommit, StoredMessage
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import Carts, run_node_and_client
 

@@ -20,11 +20,11 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from casty_trio import ClusteredActorSystem, PostgresStore, Workflow, step
 from casty_trio._cluster.membership.member_table import MemberChange, MemberRow
 from casty_trio._stores.postgres.statements import MAX_PREPARED
+from casty_trio._stores.records import StateClaim, StateCommit, StoredMessage, StoredReply, StoredState
 from casty_trio.leases import PostgresLease
-from casty_trio.stores import StateClaim, StateCommit, StoredMessage, StoredReply, StoredState
-from casty_trio.testing import check_state_store
 from tests.cluster.remote.nodes import until
 from tests.event_loops import long_on_asyncio
+from tests.stores.conformance import check_state_store
 from tests.stores.postgres import crash, new_database, pgbouncer, query, shared_server, with_standby
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, long_on_asyncio]

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from casty_trio import ActorSystem, SqliteStore
-from casty_trio.stores import StateClaim, StateCommit
+from casty_trio._stores.records import StateClaim, StateCommit
 from tests.durable.engine.accounts import Balance, account, deposit
 from tests.long_cases import long_after
 

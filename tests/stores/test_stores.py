@@ -19,15 +19,14 @@ from trio.testing import MockClock
 from casty_trio import MemoryStore, PostgresStore, SqliteStore
 from casty_trio._stores import sql_store
 from casty_trio._stores.postgres.store import DELETE
-from casty_trio._stores.records import StoredEvent, StoredMessage
+from casty_trio._stores.records import FailedMessage, StateClaim, StateCommit, StoredEvent, StoredMessage, StoredState
 from casty_trio._stores.sql_store import SqlStore
 from casty_trio._stores.sqlite import store as sqlite_store
 from casty_trio._stores.sqlite.store import Database
-from casty_trio._stores.state_index import entries
+from casty_trio._stores.state_index import StatePage, StateQuery, UnindexedState, entries
 from casty_trio.errors import SettingsError, StoreLayoutError
-from casty_trio.stores import FailedMessage, StateClaim, StateCommit, StatePage, StateQuery, StoredState, UnindexedState
-from casty_trio.testing import check_state_store
 from tests.event_loops import run
+from tests.stores.conformance import check_state_store
 from tests.stores.postgres import new_database
 
 pytestmark = pytest.mark.anyio

@@ -5,7 +5,9 @@ from __future__ import annotations
 from math import inf
 
 from casty_trio import ClusteredActorSystem
-from casty_trio.testing import Bench, NodeProgram, SimulatedEnv
+from casty_trio.testing import SimulatedEnv
+from casty_trio.testing._simulation import NodeProgram
+from tests.fault_plans.runner import Bench
 from tests.sim.memberships import Suspicions
 from tests.sim.traffic import MESSAGES, Traffic
 

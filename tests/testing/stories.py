@@ -9,7 +9,10 @@ import pytest
 import trio
 
 from casty_trio import ActorSystem
-from casty_trio.testing import Bench, InvariantError, Plan, SimulatedEnv, Simulation, simulate
+from casty_trio.testing import SimulatedEnv, Simulation, simulate
+from tests.fault_plans.observer import InvariantError
+from tests.fault_plans.plan import Plan
+from tests.fault_plans.runner import Bench
 from tests.sim.memberships import MembershipInvariant, ObservedView
 
 A, B, C = "node-1", "node-2", "node-3"

@@ -16,15 +16,14 @@ from casty_trio.errors import SettingsError, UsageError
 from casty_trio.testing import (
     DeadlockError,
     LivelockError,
-    NestedSimulationError,
     Result,
     Simulation,
     SimulationTimeoutError,
-    UnsupportedTrioError,
     _simulation as digest,
     _virtual_clock as virtual_clock,
     simulate,
 )
+from casty_trio.testing._failures import NestedSimulationError, UnsupportedTrioError
 from tests.testing.real_and_simulated import accept_one
 
 seeds = st.integers(0, 2**32 - 1)

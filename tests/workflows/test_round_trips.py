@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 from casty_trio import ClusteredActorSystem, MemoryStore
-from casty_trio.stores import StateClaim, StateCommit, StoredMessage, StoredState
+from casty_trio._stores.records import StateClaim, StateCommit, StoredMessage, StoredState
 from tests.workflows.jobs import Job, Plan
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]

@@ -20,7 +20,7 @@ import trio
 from casty_trio import ClusteredActorSystem, Entity, PostgresStore, SqliteStore
 from casty_trio._stores.bulk_access import Row, open_bulk_access
 from casty_trio._stores.state_index import entries, field_list
-from casty_trio.stores import StateStore
+from casty_trio._stores.state_store import StateStore
 from casty_trio.testing import TestSystem
 from tests.bench.programs.measuring import Result, check, print_result
 from tests.stores.postgres import postgres_server

@@ -26,9 +26,9 @@ from casty_trio.events import (
     UnreachableMember,
 )
 from casty_trio.testing import Conditions, Simulation
-from casty_trio.testing._nodes_and_invariants import EventRef
 from tests.cluster.membership.simulated_clusters import cluster, run
 from tests.cluster.remote.nodes import sink
+from tests.fault_plans.observer import EventRef
 from tests.sim.shop import cart
 
 pytestmark = pytest.mark.extended

@@ -11,8 +11,8 @@ from casty_trio import ActorRef
 from casty_trio.errors import LinkClosedError
 from casty_trio.events import LinkLost
 from casty_trio.testing import Conditions, SimulatedEnv, Simulation, simulate
-from casty_trio.testing._nodes_and_invariants import EventRef
 from tests.cluster.remote.nodes import Note, collect_events, create_node, peer_of, running_nodes, sink, until, uri, watcher
+from tests.fault_plans.observer import EventRef
 from tests.internals import node_of
 from tests.long_cases import long_after
 from tests.sim.shop import GetAll, Put, cart, request, running_tasks

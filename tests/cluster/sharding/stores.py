@@ -8,7 +8,7 @@ import trio
 
 from casty_trio import MemoryStore
 from casty_trio._base.refs.entity import hash_of
-from casty_trio.stores import StateClaim, StateCommit, StoredState
+from casty_trio._stores.records import StateClaim, StateCommit, StoredState
 
 
 class FaultyStore(MemoryStore):

@@ -24,9 +24,9 @@ from casty_trio import (
     ShardingSettings,
 )
 from casty_trio._base.refs.entity import shard_of
+from casty_trio._stores.records import StateClaim, StateCommit, StoredState
 from casty_trio.errors import SettingsError, UsageError
 from casty_trio.settings import EntitySettings
-from casty_trio.stores import StateClaim, StateCommit, StoredState
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import cluster, run as run_cluster
 from tests.cluster.sharding.recorded_entities import Diary, GetActorNumber, Msg, Record

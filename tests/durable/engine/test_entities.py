@@ -29,7 +29,7 @@ from casty_trio import (
     daemon_id,
 )
 from casty_trio._actors.refs import instance_of
-from casty_trio.stores import StateClaim
+from casty_trio._stores.records import StateClaim
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import cluster
 from tests.durable.engine.accounts import Balance, Command, Deposit, FaultyStore, account, account_entity, deposit

@@ -21,9 +21,9 @@ from casty_trio import (
     SnapshotEvery,
     message,
 )
+from casty_trio._stores.records import StoredEvent
 from casty_trio._wire.serialization.types import type_names
 from casty_trio.events import StateRecovered
-from casty_trio.stores import StoredEvent
 
 pytestmark = pytest.mark.anyio
 

@@ -20,7 +20,7 @@ from casty_trio import (
     OutcomeUnknownError,
     PersistedEvent,
 )
-from casty_trio.stores import StateCommit
+from casty_trio._stores.records import StateCommit
 from casty_trio.testing import SimulatedEnv, Simulation, simulate
 
 pytestmark = pytest.mark.extended

@@ -30,10 +30,10 @@ from casty_trio._actors.local_refs import LocalRef
 from casty_trio._actors.refs import ReplySlot
 from casty_trio._cluster.sharding import routing
 from casty_trio._durable.engine import expiry as reply_and_row_cleanup
+from casty_trio._stores.records import StateCommit
 from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio.errors import ReplyNotSentError
 from casty_trio.settings import ClientSettings
-from casty_trio.stores import StateCommit
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.membership.simulated_clusters import cluster
 from tests.durable.engine.accounts import Balance, Command, account, account_entity, deposit

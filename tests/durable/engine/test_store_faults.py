@@ -40,10 +40,10 @@ from casty_trio._stores.age import FIRST_STEP
 from casty_trio._stores.database_thread import DatabaseConnection
 from casty_trio._stores.records import StateClaim, StateCommit, StoredState
 from casty_trio._stores.sqlite import store as sqlite_store
+from casty_trio._stores.state_store import StateStore
 from casty_trio.errors import StoreLoginError, StoreUnavailableError
 from casty_trio.events import StoreUnavailable
 from casty_trio.settings import ShutdownSettings
-from casty_trio.stores import StateStore
 from casty_trio.testing import Simulation, simulate, wait_all_tasks_blocked
 from tests.actors.helpers import Panic
 from tests.cancelled_nursery import fail_when_cancelled

@@ -21,7 +21,7 @@ from casty_trio import (
     OneForOneStrategy,
 )
 from casty_trio._durable.engine.deduplicating_handler import MAX_CHANGES
-from casty_trio.stores import StateClaim, StateCommit, StoredState
+from casty_trio._stores.records import StateClaim, StateCommit, StoredState
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.durable.engine.accounts import Balance, Command, Fail, FaultyStore, account, deposit
 

@@ -11,7 +11,7 @@ import anyio
 
 from casty_trio import ApplicationError, ClusteredActorSystem, Entity, MemoryStore
 from casty_trio._node.monitoring.stored_values import plain_value
-from casty_trio.stores import StateStore
+from casty_trio._stores.state_store import StateStore
 from casty_trio.testing import TestSystem
 
 N = TypeVar("N", bound=ClusteredActorSystem)

@@ -9,7 +9,7 @@ from typing import TypeVar
 import anyio
 
 from casty_trio import Entity, MemoryStore, Passivation
-from casty_trio.stores import StoredHistory
+from casty_trio._stores.records import StoredHistory
 
 T = TypeVar("T")
 

@@ -28,7 +28,10 @@ from casty_trio import (
     message,
 )
 from casty_trio._durable.entities.find import FindQuery
+from casty_trio._stores.records import StateClaim, StateCommit
 from casty_trio._stores.sqlite.store import Database
+from casty_trio._stores.state_index import StatePage, StateQuery
+from casty_trio._stores.state_store import StateStore
 from casty_trio.errors import (
     AskTimeoutError,
     DecodeError,
@@ -37,7 +40,6 @@ from casty_trio.errors import (
     SettingsError,
     UsageError,
 )
-from casty_trio.stores import StateClaim, StateCommit, StatePage, StateQuery, StateStore
 from casty_trio.testing import TestSystem
 from tests.stores.postgres import new_database
 

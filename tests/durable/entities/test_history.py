@@ -11,9 +11,9 @@ import msgspec
 import pytest
 
 from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, Entity, PersistedEvent, Settings
+from casty_trio._stores.records import StateClaim, StateCommit, StoredHistory
 from casty_trio.errors import EventsDeletedError, SettingsError, StateVersionError, UnknownActorError
 from casty_trio.settings import EntitySettings
-from casty_trio.stores import StateClaim, StateCommit, StoredHistory
 from casty_trio.testing import TestSystem
 from tests.durable.entities.statements import CountingStore, Entry, Line, Note, Statement, Total, collect
 from tests.stores.postgres import new_database

@@ -12,8 +12,8 @@ import anyio
 import pytest
 
 from casty_trio import ApplicationError, Entity
+from casty_trio._stores.records import StateClaim, StateCommit
 from casty_trio.errors import CastyError
-from casty_trio.stores import StateClaim, StateCommit
 from casty_trio.testing import TestSystem, wait_all_tasks_blocked
 from tests.durable.engine.accounts import FaultyStore
 

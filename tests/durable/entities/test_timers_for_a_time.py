@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 from casty_trio import ClusteredActorSystem, Entity, MemoryStore, Workflow
-from casty_trio.stores import StateCommit
+from casty_trio._stores.records import StateCommit
 from casty_trio.testing import Simulation, simulate
 
 pytestmark = pytest.mark.extended
