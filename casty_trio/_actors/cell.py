@@ -1,4 +1,4 @@
-"""The cell: the task of one actor, and the parts that it works with. See also ``docs/develop/design.md``.
+"""The cell: the task of one actor, and the parts that it works with. See also ``docs/develop/layers/actors.md``.
 
 | Part | Module | Job |
 | --- | --- | --- |

@@ -1,0 +1,4 @@
+"""Connects nodes, agrees on the members, and decides where actors run.
+
+Start with `membership.service`, then `sharding.service`.
+"""

@@ -5,6 +5,8 @@ transaction, too. Before that, it marks the target as incomplete, so that no nod
 
 The tables and columns come from the layout of SQLite; PostgreSQL has the same ones. So a new table or column is copied,
 unless this module names it.
+
+The copy uses `BulkAccess`, because the methods of `StateStore` can neither read one snapshot nor write positions.
 """
 
 from __future__ import annotations

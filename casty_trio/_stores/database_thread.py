@@ -1,4 +1,8 @@
-"""Calls the blocking library of a database in a thread, for `SqliteStore` and `PostgresStore`."""
+"""Calls the blocking library of a database in a thread, for `SqliteStore` and `PostgresStore`.
+
+psycopg and asyncpg do not support Trio. One call carries a whole batch, so the thread costs little. In the event loop, a
+slow disk or a locked file would stop all actors.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 `Config` is public, and has the certificate of a node or client: ``tls=tls.Config.from_paths(...)``. `TlsStream` encrypts a
 connection on Trio or asyncio.
+
+A URI in a certificate names its holder. Host names are not checked: nodes move, and a host name shows neither cluster nor
+role.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A row in another database would never be delivered, and nobody would notice. So each insert first checks that the session
 is connected to the database of the store. The checks read no table, because the role may only have the right to insert.
+
+The outbox has a table of its own. If callers wrote into `casty_message`, they would need rights on it, and its layout could
+never change. A row of a long transaction would also appear behind the place that the search has reached, and wait for the
+next full search.
 """
 
 from __future__ import annotations

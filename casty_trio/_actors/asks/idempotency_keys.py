@@ -2,6 +2,11 @@
 
 The asker sends a `KeyedMessage`. `Dispatcher` opens it, and leaves the key in `ReplySlot.key`. A durable actor stores the
 reply under the key, and sends the stored reply to later asks with this key.
+
+The caller computes the fingerprint of the arguments from their values, because the encoded bytes of sets differ between
+processes. A key of the program has a second fingerprint, without the fields that a model has filled in, and one of the two
+has to match. Nested calls and steps have only the first: their caller continues with its own values, which must not differ
+from those that were stored.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ duration.
 
 If one handler of a durable actor, or a task that it has started, takes the whole time, the thread also records its message.
 See `_durable.engine.poison_messages`. It interrupts the ``run`` of a workflow; see `_workflows.loop.blocking_detection`.
+
+A system without a cluster starts the thread only on request: ``os.fork`` warns in a program with a second thread, and a
+program in a debugger is blocked all the time.
 """
 
 from __future__ import annotations

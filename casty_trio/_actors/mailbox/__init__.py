@@ -1,0 +1,4 @@
+"""The queue of an actor, with its stash, its timers and the dead letters.
+
+Start with `channel`.
+"""

@@ -4,6 +4,9 @@ A *supervisor task* holds the nursery of the children. It runs next to the actor
 siblings, and starts with the first spawn. So actors without children have no such task, and the tree of nurseries is the
 tree of actors. Spawning is synchronous: tasks that are started before the nursery is open wait for it. Children always end
 before their parent.
+
+The children of an actor that stops share its grace period. Otherwise, a chain of ten actors that hang would take ten
+periods.
 """
 
 from __future__ import annotations

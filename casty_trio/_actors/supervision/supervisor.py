@@ -15,6 +15,10 @@ In each case, the ask of the current message fails, and the message is not handl
 
 A signal waits for the current handler, but not forever. If the signal will end the instance, the handler is cancelled when
 its grace period is over.
+
+The members of a group restart in any order, as they start. With an order, a ``setup`` that asks a later member would wait
+in vain. One cancel scope contains the whole loop of an actor with async handlers. Entering a scope only when a handler
+suspends would corrupt the stack of scopes if the handler has opened one itself.
 """
 
 from __future__ import annotations

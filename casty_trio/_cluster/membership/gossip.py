@@ -19,6 +19,10 @@ The members of a cluster that yields end their memberships, and join the other o
 
 With a store, its `MemberTable` determines which cluster exists, and who may join it. Then a node founds a cluster only by a
 change of the table, and ignores all other clusters.
+
+Views without a common member never merge, because the result would remove all members. Instead, the smaller side yields.
+When its nodes join, `merges` in the view grows. Then all nodes check the claims of their durable actors, which would
+otherwise reply from states that the other side has changed.
 """
 
 from __future__ import annotations

@@ -14,6 +14,10 @@ No lease expires, and no clocks are compared.
 A majority is more than half of the rows of members, or the half with the oldest row. A counter *stands still* if it was the
 same during `STILL_AFTER` increments of this node in a row. So an outage of the store, or a pause of this node, does not
 count against others.
+
+Marking deletes the row, so the table needs no cleanup, and a restored backup cannot bring a node back unnoticed: its
+counter would be lower. The majority is not needed for safety, because the first mark wins. It decides which side should
+win.
 """
 
 from __future__ import annotations

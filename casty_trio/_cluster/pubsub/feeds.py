@@ -13,6 +13,10 @@ then on, it passes on each message, or reports that messages may be missing:
 
 So a gap is reported when it starts and when it ends. A follower that reloads its state after each report misses nothing. A
 source that has stopped in order (`PublisherStopped`) causes no report.
+
+Subscriptions belong to connections, and are not in the replicated registry. The registry cannot tell when a publishing node
+has learnt of an entry, and it limits the entries of a node. On one connection, nothing is lost unless the sender drops it
+or the connection ends. So messages need no sequence numbers, and a lost last message needs no heartbeat.
 """
 
 from __future__ import annotations

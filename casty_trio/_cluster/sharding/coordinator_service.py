@@ -1,4 +1,8 @@
-"""Runs the coordinators of sharded types on the oldest member. `coordinator` has their state machine."""
+"""Runs the coordinators of sharded types on the oldest member. `coordinator` has their state machine.
+
+A store may have a term whose nodes have all ended. So a new term is at least 10¹⁰ times the number of joins and removals so
+far (`MembershipView.generation`), plus the time in seconds.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,11 @@
 If the store fails, the committer tries again with growing delays, and changes and their replies wait. A failed commit is
 *in doubt*: it may have taken effect. The committer then renews the claims of its actors, and finds out from their rows.
 If the store keeps refusing the data of one actor, this actor stops; see `_durable.engine.store_calls`.
+
+A node that loses the store cannot wait for its commits before its shards move (D5). So the actors stop immediately
+(`Committer.abandon`), and the next claim refuses a commit that arrives late. Senders repeat their asks. Each change keeps
+its told messages until it is stored, and they move with the shard. Those of a commit in doubt move as `InDoubtMessage`: the
+new owner looks for the number of this commit in the row.
 """
 
 from __future__ import annotations

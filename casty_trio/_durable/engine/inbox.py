@@ -1,4 +1,9 @@
-"""The stored messages and timers of one durable actor, and the back-off of those whose handlers fail."""
+"""The stored messages and timers of one durable actor, and the back-off of those whose handlers fail.
+
+For two failures of a stored message, all later messages wait (D8). The third failure *postpones* the message. The column
+`channel` is a hash of sender and recipient, and the store leaves out the rows that follow a postponed one in their channel.
+Otherwise, these rows would fill each read.
+"""
 
 from __future__ import annotations
 

@@ -17,6 +17,9 @@ The method of an entity may await, so its record stays until it has ended. Only 
 start when it has waited for one ask for `FOLLOW_UP` seconds, because the asked entity may be waiting for its turn.
 
 A message with `MAX_ATTEMPTS` recorded attempts is set aside instead of being handled.
+
+For stored messages, the claim shows a crash: a node releases the claims of actors that stop. Most crashes have other
+causes, so a fast recovery is worth the one further crash that a poison message costs.
 """
 
 from __future__ import annotations

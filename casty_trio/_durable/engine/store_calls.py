@@ -6,6 +6,11 @@ that one whose row is locked or damaged does not stop the others.
 
 A call fails in one of two ways. If the store is *unavailable*, the caller waits without a limit. If the store *refuses* the
 data (`StateStore.is_refusal`), the caller gives up after `MAX_REFUSALS` attempts.
+
+The other side of a partition may have left higher tokens in the store, and may end before the sides meet. So if the store
+refuses the token of the current owner, the owner asks the coordinator for a much higher term, and claims again, as a
+proposer in Paxos does after a refused ballot. A previous owner gains nothing by this: a term needs the reports of all
+members.
 """
 
 from __future__ import annotations

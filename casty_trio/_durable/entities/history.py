@@ -4,6 +4,8 @@ An iterator has only the number of its last event. It asks for the page after th
 any node. At the end of the events, a follower asks the owner of the shard, which replies after the next commit.
 
 The numbers skip, so they do not show that events are missing. Each page has the facts for that: see `StoredHistory`.
+
+A topic would not do: all nodes would keep each subscription, and a reader would have to hold it between two steps.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 The index never contains a default that the stored state lacks, because the next release may have another default. It has
 `ABSENT` for such a field. A search for the caller's default also reads these entries. So the releases share one index,
 and each one finds the states as it decodes them.
+
+A default in the name of the field would be simpler, but then `find` would fail during each such deploy, and always for a
+factory such as `date.today`.
 """
 
 from __future__ import annotations

@@ -14,6 +14,11 @@ After a failure, that is not enough: time has passed, and the method may have cl
 | was undone by ``ctx.undo_on_rollback`` | makes a new call, with another key |
 | had an effect during the clean-up of the failure, after an earlier effect | fails: the earlier one may be undone |
 | had an effect, and is left out or replaced | fails if it has effects itself: they may double or contradict it |
+
+No program tells the library that `release` undoes `reserve`. Equal states before and after would prove it only while nobody
+else calls the entity, so a retry would work in tests and fail under load. So a retry that could build on an undone call
+always fails. The remedy, `ctx.undo_on_rollback`, is a tell that is stored in one commit with the record. So no crash can
+separate the two, and it also works after a cancellation on Trio, where an awaited call would not leave.
 """
 
 from __future__ import annotations

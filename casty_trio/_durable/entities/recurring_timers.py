@@ -3,6 +3,9 @@
 - The timer ``<name> (recurring)`` has a `Tick`. It runs no code of the program, so it cannot fail. Its commit sets both
   timers again.
 - The timer ``<name>`` calls the method. It is retried or set aside like any other, until the next tick replaces it.
+
+Setting the next time in the commit of the method would save a commit, but a failure, a refusal and a crash would each need
+a way of their own.
 """
 
 from __future__ import annotations

@@ -1,0 +1,4 @@
+"""The store in SQLite, for the processes of one machine.
+
+Start with `store`.
+"""

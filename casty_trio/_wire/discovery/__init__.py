@@ -1,0 +1,4 @@
+"""Finds the addresses of nodes in lists, DNS, Kubernetes, AWS and Azure.
+
+Start with `lookups`.
+"""

@@ -14,6 +14,9 @@ leaves all extensions undecoded. The extensions are then resolved, and `msgspec.
 Types with user hooks are decoded untyped and go through cattrs. The types inside them come back to this module. cattrs' own
 hooks for classes and containers are not used for other types, because they skip the hooks of `Any`, accept subclasses, and
 need untyped values.
+
+A value of a subclass in a field that is typed with a data class is refused. With a tag, the bytes would depend on the types
+that each node has registered. Without one, the fields of the subclass would be lost.
 """
 
 from __future__ import annotations

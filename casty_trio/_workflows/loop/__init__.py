@@ -1,0 +1,4 @@
+"""The private event loop on which ``run`` executes.
+
+Start with `workflow_loop`.
+"""

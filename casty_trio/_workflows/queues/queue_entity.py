@@ -2,6 +2,13 @@
 
 Each method changes the `DequeueOrder`, and ends with `_commit`, which admits the next workflows. The `RowCache` is ahead of
 the store. After a method that has failed, it no longer matches `QueueState.turn`, and is replaced.
+
+The tickets are items: sorted rows in `casty_item`, which the commit of the entity writes under its claim. In the state, a
+backlog would be written again by each commit. An entity for each key would let a low priority overtake while a message is
+under way.
+
+Limits travel with the messages of the workflows, because the node of the queue may not have their class. So during a
+rolling deploy, the old and the new limit take turns. The limits of an operator are stored apart from them.
 """
 
 from __future__ import annotations

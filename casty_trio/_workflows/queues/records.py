@@ -11,6 +11,9 @@
 ```
 
 A workflow replies with ``leave`` to the ``admit`` of a ticket that is not its own. So no ticket outlives its workflow.
+
+The sender of a stored start also stores its `enqueue`, so the starts of one commit keep their order. The workflow sends its
+own `enqueue` as well, and the queue ignores the second one.
 """
 
 from __future__ import annotations

@@ -10,6 +10,11 @@
 | `ENDED` | ``run`` and all its tasks have ended | `PAUSED` in a replay, `CLOSED` |
 | `PAUSED` | cannot continue; only a new execution can | `CLOSED` |
 | `CLOSED` | has left the memory | none |
+
+Timers have no identity, because `anyio.sleep` cannot pass a key. A replay fires a timer early if only that timer keeps
+`run` from a stored operation. Each entry stores the number of running timers, the earliest one, and a checksum of their
+start times, and the replay pauses if it loses one of them. An entry `deploy` records an accepted difference, so that later
+replays take the same path.
 """
 
 from __future__ import annotations

@@ -1,0 +1,4 @@
+"""Runs the steps of workflows, within their limits and rates.
+
+Start with `decorator`, then `attempts`.
+"""

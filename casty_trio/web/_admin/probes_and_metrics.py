@@ -2,6 +2,9 @@
 
 The probes do not depend on the store or on other members. All nodes would fail them at the same time, and Kubernetes would
 restart the whole cluster, or take away all its traffic. Neither repairs a database.
+
+In a web server, ``/metrics`` has all nodes that listen at the same address, each with its label (M5). With one node alone,
+most scrapes would lack a given worker. With the whole cluster, several targets would count each node twice.
 """
 
 from __future__ import annotations

@@ -12,6 +12,9 @@ A message may exceed the bound, up to a hard limit, if it does not show that the
 encoded while they exceed the bound, so they take only their size on the wire.
 
 While the actor stops, `PausedEntity` keeps new messages. They count towards the same bound.
+
+The bound is the default, because anybody who reaches the cluster can send to an entity. It counts decoded memory, because a
+small frame can decode to a large object.
 """
 
 from __future__ import annotations

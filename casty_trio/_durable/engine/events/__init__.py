@@ -1,0 +1,4 @@
+"""Reads stored events for histories and projections, and deletes old ones.
+
+Start with `service`, then `reader`.
+"""

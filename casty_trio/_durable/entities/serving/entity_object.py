@@ -2,6 +2,10 @@
 
 An attribute that outlived its call could refer to an old state, or contain something that a restart would lose. What the
 entity stores would then depend on when it was last loaded.
+
+Keeping the object until the state changes would be cheaper, but a read could then leave a value in an attribute, which a
+later call stores unless the entity was passivated between them. With a new object each time, such a mistake shows at the
+second call. Resources have an object of their own for the same reason.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A secret is encoded as the map ``{"$secret": value}``. A map, unlike an extension of MessagePack, needs no code in the parts
 that forward messages, convert old versions or keep unknown fields. The value is not encrypted.
+
+A mark that decoders do not see, such as a longer header of a string, would be lost in silence when an upcaster encodes the
+value again.
 """
 
 from __future__ import annotations
