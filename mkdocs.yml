@@ -10,6 +10,24 @@ nav:
           - Temporal or DBOS: reference/coming-from-temporal-or-dbos.md
           - Celery: reference/coming-from-celery.md
           - casty or Akka: reference/coming-from.md
+  - Actors and clusters:
+      - Tutorial: tutorials/actors.md
+      - Guides:
+          - Write a behaviour: how-to/write-a-behaviour.md
+          - Keep an actor responsive: how-to/keep-an-actor-responsive.md
+          - Supervise actors: how-to/supervise-actors.md
+          - Use asyncio and threads: how-to/asyncio.md
+          - Write a durable behaviour: how-to/write-a-durable-behaviour.md
+          - Form a cluster: how-to/run-a-cluster.md
+          - Sharding and singletons: how-to/shard-behaviours.md
+          - Services and topics: how-to/reach-other-nodes.md
+          - Share data: how-to/share-data.md
+          - Test and simulate: how-to/test-actors.md
+      - How it works:
+          - Actors: explanation/actors.md
+          - Clusters: explanation/cluster.md
+          - Sharding: explanation/sharding.md
+          - The simulator: explanation/simulation.md
   - State behind a web API:
       - Tutorial: tutorials/web-api.md
       - Guides:
@@ -38,24 +56,6 @@ nav:
           - Change and repair: how-to/change-a-workflow.md
       - How it works:
           - Workflows: explanation/workflows.md
-  - Actors and clusters:
-      - Tutorial: tutorials/actors.md
-      - Guides:
-          - Write a behaviour: how-to/write-a-behaviour.md
-          - Keep an actor responsive: how-to/keep-an-actor-responsive.md
-          - Supervise actors: how-to/supervise-actors.md
-          - Use asyncio and threads: how-to/asyncio.md
-          - Write a durable behaviour: how-to/write-a-durable-behaviour.md
-          - Form a cluster: how-to/run-a-cluster.md
-          - Sharding and singletons: how-to/shard-behaviours.md
-          - Services and topics: how-to/reach-other-nodes.md
-          - Share data: how-to/share-data.md
-          - Test and simulate: how-to/test-actors.md
-      - How it works:
-          - Actors: explanation/actors.md
-          - Clusters: explanation/cluster.md
-          - Sharding: explanation/sharding.md
-          - The simulator: explanation/simulation.md
   - Operations:
       - Guides:
           - Deploy a cluster: how-to/deploy.md
@@ -104,6 +104,17 @@ nav:
       - Contributing: develop/contributing.md
       - Design: develop/design.md
       - Wire protocol: develop/wire.md
+      - The layers:
+          - Base: develop/layers/base.md
+          - Wire: develop/layers/wire.md
+          - Actors: develop/layers/actors.md
+          - Cluster: develop/layers/cluster.md
+          - Stores: develop/layers/stores.md
+          - Durable state: develop/layers/durable.md
+          - Workflows: develop/layers/workflows.md
+          - Node: develop/layers/node.md
+          - Client: develop/layers/client.md
+          - Command line: develop/layers/cli.md
 
 validation: # a link that leads nowhere fails the build
   omitted_files: warn

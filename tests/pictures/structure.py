@@ -3,21 +3,21 @@
 import tomllib
 from pathlib import Path
 
-from tests.pictures.drawing import WIDTH, Box, Drawing, Tone
+from tests.pictures.drawing import Box, Drawing, Tone
 
 PROJECT = Path(__file__).parents[2] / "pyproject.toml"
-BANDS: dict[str, tuple[str, Tone]] = {
-    "testing": ("Tools", "grey"),
-    "events": ("Systems", "blue"),
-    "workflows": ("Durability", "green"),
-    "sharding": ("Cluster", "blue"),
-    "actors": ("Actors", "amber"),
-    "leases": ("Network", "blue"),
-    "failure_guards": ("Basics", "grey"),
+LAYERS: dict[str, tuple[str, Tone]] = {
+    "_cli": ("commands that run and operate nodes", "grey"),
+    "_client": ("clients of a cluster, async and synchronous", "blue"),
+    "_node": ("the systems, the composition of a node, monitoring", "blue"),
+    "_workflows": ("steps, replays, queues, schedules", "green"),
+    "_durable": ("durable actors, entities with methods, shared data", "green"),
+    "_stores": ("SQLite and PostgreSQL", "green"),
+    "_cluster": ("membership, sharding, singletons, services, topics", "blue"),
+    "_actors": ("the cell, mailboxes, asks, supervision", "amber"),
+    "_wire": ("serialization, connections, TLS, discovery", "grey"),
+    "_base": ("Env, event loops, refs, settings", "grey"),
 }
-"""A band starts with the layer that contains this module."""
-
-LETTER = 7.9  # the width of a letter of code
 
 
 def nurseries() -> Drawing:
@@ -47,34 +47,21 @@ def nurseries() -> Drawing:
     return drawing
 
 
-def bands() -> list[tuple[str, Tone, list[list[str]]]]:
-    """The name, tone and layers of each band. A layer is a list of modules."""
+def private_layers() -> list[str]:
+    """The private folders in the import contract, from top to bottom."""
     contracts = tomllib.loads(PROJECT.read_text(encoding="utf-8"))["tool"]["importlinter"]["contracts"]
     [contract] = [contract for contract in contracts if contract["type"] == "layers"]
-    found: list[tuple[str, Tone, list[list[str]]]] = []
-    for layer in contract["layers"]:
-        modules = layer.split(" | ")
-        found += [(*BANDS[module], []) for module in modules if module in BANDS]
-        found[-1][2].append(modules)
-    return found
+    return [layer for layer in contract["layers"] if layer.startswith("_") and not layer.startswith("__")]
 
 
 def layers() -> Drawing:
-    drawing = Drawing("The layers of the package")
-    y = 42.0
-    for name, tone, members in bands():
-        drawing.text((26, y), name, f"bold toned {tone}", "start")
-        x = 120.0
-        for modules in members:
-            label = " | ".join(modules)
-            width = len(label) * LETTER + 20
-            if x + width > WIDTH - 24:
-                x, y = 120, y + 38
-            drawing.box(Box(x + width / 2, y, width, 30), tone, f"`{label}`")
-            x += width + 8
-        drawing.path("rule", (24, y + 26), (WIDTH - 24, y + 26))
-        y += 52
-    rule = "A module imports only modules to its right and below it. Modules in one box do not import each other."
-    drawing.remark((WIDTH / 2, y), rule)
-    drawing.height = y + 28
+    names = private_layers()
+    drawing = Drawing("The layers of the package", 40 * len(names) + 40)
+    for row, name in enumerate(names):
+        content, tone = LAYERS[name]
+        y = 40 + row * 40
+        drawing.box(Box(210, y, 150, 32), tone, f"`{name}`")
+        drawing.text((304, y), content, "", "start")
+    drawing.remark((70, 44), "Imports only\ngo down", "blue")
+    drawing.arrow((70, 76), (70, drawing.height - 24), tone="blue")
     return drawing
