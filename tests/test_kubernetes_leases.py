@@ -115,7 +115,7 @@ async def test_release_of_a_deleted_lease_creates_none(namespace: Namespace, mon
 
 async def test_attempts_to_write_a_lease_are_limited(namespace: Namespace, monkeypatch: pytest.MonkeyPatch) -> None:
     assert await lease_in(namespace).acquire("holder")
-    monkeypatch.setattr(leases, "MAX_ATTEMPTS", 3)
+    monkeypatch.setattr("casty_trio._cluster.leases.MAX_ATTEMPTS", 3)
     before_writes(
         monkeypatch, lambda: namespace.call("PATCH", LEASE, {"metadata": {"labels": {"at": str(anyio.current_time())}}})
     )

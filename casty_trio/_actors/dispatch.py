@@ -134,7 +134,7 @@ class Dispatcher:
 
     # --- To the handler -----------------------------------------------------------------------------------------------
 
-    def open(self, item: Any) -> object:
+    def open(self, item: object) -> object:
         """Unwrap a mailbox item, record its message as the one being handled, and return that message.
 
         Returns a `WatchNotice` for the end of a watched actor, and a `NoMessage` if no handler has to run.
@@ -161,13 +161,14 @@ class Dispatcher:
         self._current.message = item
         return item
 
-    def open_ask(self, message: Any, slot: ReplySlot) -> object:
+    def open_ask(self, message: object, slot: ReplySlot) -> object:
         """Unwrap the message of an ask, and make it the current message. Returns it, or `SKIPPED` if the ask is refused.
 
         An actor that is not durable refuses retries and asks with an idempotency key, because it cannot detect duplicates.
         """
         current = self._current
-        current.slot, slot.held_by = slot, current
+        current.slot = slot
+        slot.held_by = current
         if slot.watched:
             self._extras.watches.add_ask(slot)
         if type(message) is KeyedMessage:

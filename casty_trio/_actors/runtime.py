@@ -177,7 +177,9 @@ class ActorRuntime(BaseRuntime):
         self.repeat_log.log_omitted()
         if self.clustered:
             self.log.info("stopped")
-        self.running, self._closed, self.stopped_at = False, True, self.clock()
+        self.running = False
+        self._closed = True
+        self.stopped_at = self.clock()
         self._watchdog.stop()
         self.deadlines.close()
         for slot in self.asks.close():

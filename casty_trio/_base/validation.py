@@ -36,7 +36,7 @@ def refuse(what: str, value: object, allowed: str) -> NoReturn:
     raise SettingsError(f"{what} must be {allowed}, not {safe_repr(value):.200}")
 
 
-def check_message(what: str, value: Any) -> Any:
+def check_message(what: str, value: object) -> Any:
     """Return ``value``, the argument named ``what``. Raise `SettingsError` if it is a class, and not a message instance."""
     if isinstance(value, type):
         refuse(what, value, f"a message, such as {value.__name__}(), and no class")
@@ -167,7 +167,7 @@ def check_port(what: str, value: object, *, minimum: int = 0) -> None:
     check_count(what, value, minimum, 65_535)
 
 
-def check_permission(what: str, value: Any) -> None:
+def check_permission(what: str, value: object) -> None:
     """Raise `SettingsError` unless the setting named ``what`` is a bool, or a tuple of names of client certificates."""
     if not isinstance(value, bool | tuple | list):
         refuse(what, value, "True, False, or a tuple with the names of client certificates, such as ('ann',)")

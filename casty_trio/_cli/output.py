@@ -22,8 +22,9 @@ MIN_COLUMN_WIDTH: Final = 16
 
 def escape_unencodable_output() -> None:
     """Let the standard output escape the characters that its encoding lacks. On Windows, a pipe has one such as cp1252."""
-    if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="backslashreplace")
+    output = sys.stdout
+    if isinstance(output, io.TextIOWrapper):
+        output.reconfigure(errors="backslashreplace")
 
 
 def write_rows(

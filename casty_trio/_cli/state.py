@@ -385,7 +385,7 @@ def _plain_shared(entries: Entries) -> object:
     return _plain_items(view.value)
 
 
-def _plain_items(value: Any) -> object:
+def _plain_items(value: object) -> object:
     """Decode the items in a shared value."""
     if isinstance(value, MapSnapshot):
         return {name: _plain_items(each) for name, each in value.items()}

@@ -692,7 +692,8 @@ class StreamRouter:
         pin.sent_at = now
         pin.last_ask = 0
         if ask is not None:
-            pin.last_ask, ask.on_reply = ask.number, pin.on_reply
+            pin.last_ask = ask.number
+            ask.on_reply = pin.on_reply
         return pin.stream
 
     def _to_member(self, member: Member | None) -> Stream:
@@ -736,7 +737,9 @@ class StreamRouter:
         """
         for (shard_type, _), pin in self._pins.items():
             if pin.stream is stream and (shard_type or stream.link is None):
-                pin.stream, pin.sent_at, pin.last_ask = self.contact, anyio.current_time(), 0
+                pin.stream = self.contact
+                pin.sent_at = anyio.current_time()
+                pin.last_ask = 0
 
     async def close(self) -> None:
         """Write all queued messages, and close the direct connections."""

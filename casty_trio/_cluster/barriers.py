@@ -214,5 +214,6 @@ def _refusal(path: str, expected: str) -> SettingsError:
 
     ``path`` describes the refused call, and ``expected`` the waiting calls. Both have the form ``"<barrier>/<n>"``.
     """
-    (name, n), (_, others) = path.split("/"), expected.split("/")
+    name, n = path.split("/")
+    _, others = expected.split("/")
     return SettingsError(f"others wait at {name!r} for {others} parties, not for {n}")

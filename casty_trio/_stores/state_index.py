@@ -148,7 +148,8 @@ def _term(kind: str, field: str, value: bytes) -> bytes:
 
 async def find_states(execute: Execute, query: StateQuery) -> StatePage | None:
     """Read one page of the states that match a query; None if the index lacks a field. See `StateStore.find`."""
-    first, last = max(query.prefix, query.after + "\x01"), query.prefix + LAST_SUFFIX  # ids contain no NUL
+    first = max(query.prefix, query.after + "\x01")  # ids contain no NUL
+    last = query.prefix + LAST_SUFFIX
     horizon: str | None = None
     page: LiteralString = BY_ID
     given: list[object] = [query.kind, first, last]

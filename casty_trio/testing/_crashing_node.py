@@ -308,7 +308,8 @@ class CrashingNode(TestSystem):
         if record.has_crashed:
             self.crash()
         elif point.may_cancel and record.plan.cancel_at is not None and len(record.points) > record.plan.cancel_at:
-            record.cancelled, self._cancellation = record.cancellable(), anyio.Event()
+            record.cancelled = record.cancellable()
+            self._cancellation = anyio.Event()
             record.scenario_scope.cancel()
 
     async def cancel_workflows(self) -> None:

@@ -76,7 +76,8 @@ class Clock:
 
     def drift(self, gain: float) -> None:
         """Set how many seconds the clock gains per second from now on."""
-        self._shown, self._since = self.read(), trio.current_time()
+        self._shown = self.read()
+        self._since = trio.current_time()
         self.gain = gain
 
 

@@ -104,7 +104,8 @@ class Watchdog:
     def _ping(self) -> None:
         self._has_pong = False
         self._attempt = None
-        self._pinged_at, self._next_log = self._runtime.env.now(), self._limit
+        self._pinged_at = self._runtime.env.now()
+        self._next_log = self._limit
         self._paths.clear()
         self._runtime.loop.call_from_thread(self._pong)
 

@@ -163,7 +163,8 @@ class DeferredMessages:
             self._closed_until = math.inf
         elif self._work_started_at < math.inf:
             duration = current_time() - self._work_started_at
-            self._work_started_at, self._closed_until = math.inf, current_time() + duration
+            self._work_started_at = math.inf
+            self._closed_until = current_time() + duration
             self._has_worked_long = self._has_worked_long or duration >= LONG_WORK
 
     def defers(self, item: object) -> bool:

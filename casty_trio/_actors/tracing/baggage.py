@@ -21,7 +21,8 @@ MAX_ENTRIES: Final = 64
 
 def encode_baggage(on_dropped: Callable[[str], None]) -> str:
     """Encode the current baggage as a query string. ``on_dropped`` gets the name of each entry beyond the limits."""
-    entries, size = list[str](), -1  # the first entry has no separator
+    entries = list[str]()
+    size = -1  # the first entry has no separator
     for name, value in baggage.get_all().items():
         entry = urlencode({name: value}, errors="replace")
         if len(entries) < MAX_ENTRIES and size + 1 + len(entry) <= MAX_BAGGAGE:

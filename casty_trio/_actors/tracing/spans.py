@@ -127,7 +127,7 @@ class OpenSpan(NamedTuple):
             contexts.detach(token)
         return self._continue(result)
 
-    def _continue(self, result: Any) -> Any:
+    def _continue(self, result: object) -> Any:
         if isinstance(result, CoroutineType):
             return self._await(cast("Coroutine[Any, Any, Any]", result))
         self.end()
@@ -264,7 +264,8 @@ class Tracer:
         Timers, task results, stashes and publications use it. ``delay`` is the number of seconds until the message is due.
         With ``is_periodic``, each delivery starts a new trace that links to this one.
         """
-        context, (content, _) = self.current(delay), _content_of(message)
+        context = self.current(delay)
+        content, _ = _content_of(message)
         if context is None or (_is_internal(content) and not _is_call(content)):
             return message
         return TracedMessage(replace(context, hops=MAX_HOPS) if is_periodic else context, message)
@@ -455,7 +456,7 @@ def _is_internal(message: object) -> bool:
     return type(message).__module__.startswith("casty_trio.")
 
 
-def _content_of(message: Any) -> tuple[object, str]:
+def _content_of(message: object) -> tuple[object, str]:
     """Unwrap a message from its `ShardEnvelope` and `KeyedMessage`. Returns it, and the entity id or an empty string."""
     entity_id: object = ""
     if isinstance(message, ShardEnvelope):
@@ -464,7 +465,7 @@ def _content_of(message: Any) -> tuple[object, str]:
     return message.message if isinstance(message, KeyedMessage) else message, entity_id if isinstance(entity_id, str) else ""
 
 
-def _enclose(ref: object, message: Any, context: TraceContext) -> Any:
+def _enclose(ref: object, message: object, context: TraceContext) -> Any:
     """Return ``message`` with the trace context attached, as a `TracedMessage`.
 
     For a `KeyedMessage`, only the content is wrapped, so that the key stays readable. The same applies to a `ShardEnvelope`

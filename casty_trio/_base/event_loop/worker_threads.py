@@ -41,7 +41,7 @@ def _is_library(frame: FrameType) -> bool:
     return str(frame.f_globals.get("__name__")).startswith(LIBRARIES)
 
 
-def _contexts_in(value: Any, depth: int = 4) -> list[Context]:
+def _contexts_in(value: object, depth: int = 4) -> list[Context]:
     """Find the `Context` objects in ``value``, a local variable of a worker thread, up to ``depth`` references deep.
 
     For example, an executor has a work item with ``partial(context.run, function)``.

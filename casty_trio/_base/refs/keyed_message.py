@@ -33,6 +33,6 @@ class KeyedMessage(msgspec.Struct, frozen=True):
     message: Any
 
 
-def without_key(message: Any) -> Any:
+def without_key(message: object) -> Any:
     """The message in a `KeyedMessage`; any other message as it is."""
     return message.message if isinstance(message, KeyedMessage) else message

@@ -122,7 +122,7 @@ class ActorRef(Generic[M_contra], metaclass=_PlainChecks):
     def _destination(self) -> Destination:
         return Destination(path=self.path)
 
-    def _traced(self, message: Any) -> Any:
+    def _traced(self, message: object) -> Any:
         """Record the ``send`` span of a message. Returns the message, wrapped with the trace context if there is one."""
         tracer = self._tracer
         return message if tracer is None else tracer.tell(self, message)

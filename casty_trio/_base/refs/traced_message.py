@@ -59,11 +59,11 @@ def with_context(encoded_context: bytes | msgspec.Raw, message: object) -> Any:
         return message
 
 
-def split_context(message: Any) -> tuple[TraceContext | None, Any]:
+def split_context(message: object) -> tuple[TraceContext | None, Any]:
     """The context and the message in a `TracedMessage`; None and the message itself for any other."""
     return (message.context, message.message) if isinstance(message, TracedMessage) else (None, message)
 
 
-def bare_message(message: Any) -> Any:
+def bare_message(message: object) -> Any:
     """A message as its sender has written it: without an idempotency key, and without a context."""
     return split_context(without_key(message))[1] if isinstance(message, (KeyedMessage, TracedMessage)) else message

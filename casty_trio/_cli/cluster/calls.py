@@ -59,7 +59,7 @@ async def call_method(client: ClusterClient, type_name: str, entity_id: str, opt
     return int(isinstance(reply, Raised))
 
 
-def _unless_refused(reply: Any) -> Any:
+def _unless_refused(reply: object) -> Any:
     if isinstance(reply, Refused):
         raise InvalidCallError(reply.reason)
     return reply

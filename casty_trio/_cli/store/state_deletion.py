@@ -97,7 +97,8 @@ async def _wait_forgotten(store: StateStore, keys: Collection[tuple[str, str]]) 
 
 def move_actor(options: argparse.Namespace, env: Env) -> None:
     """Move the stored data of a durable actor that is no entity, such as a singleton, to an entity."""
-    (actor_kind, actor_id), (kind, entity_id) = parse_entity(options.actor), parse_entity(options.entity)
+    actor_kind, actor_id = parse_entity(options.actor)
+    kind, entity_id = parse_entity(options.entity)
     if actor_kind or not kind or not is_storable(entity_id):
         raise SettingsError("name the actor that is no entity first, and then the entity, such as: /tickets office/tickets")
 

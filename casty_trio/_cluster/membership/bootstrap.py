@@ -209,7 +209,8 @@ class Bootstrap:
         if not self._claiming and self._may_claim(now):
             self._claim_number += 1
             self._claim_until = now + CLAIM_TIMEOUT
-            self._claim_sent_to, self._granted_by = set(), set()
+            self._claim_sent_to = set()
+            self._granted_by = set()
             self.may_found = self._are_enough(0)
         return self._send_claim(now) if self._claiming and not self.may_found else []
 

@@ -365,7 +365,8 @@ class ClusterService:
         self.resolver.expire_check(now)
 
     def _report_join_problem(self) -> None:
-        self._join_by, reason = math.inf, self.store.explain_wait()
+        self._join_by = math.inf
+        reason = self.store.explain_wait()
         self.join_problem = f"{self.runtime.node_id} cannot join its cluster, and keeps trying: {reason}"
         self.node.cluster_log.error("this node cannot join its cluster, so its calls fail until it has joined: %s", reason)
         self._notify()

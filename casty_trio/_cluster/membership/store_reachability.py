@@ -66,7 +66,10 @@ class StoreContact:
 
     def start(self) -> None:
         """Clear the state of the previous membership, because this node starts to look for a cluster."""
-        self.read_at, self.pending, self.downed, self._members_with_store = -math.inf, None, set(), set()
+        self.read_at = -math.inf
+        self.pending = None
+        self.downed = set()
+        self._members_with_store = set()
 
     def members_changed(self, old: ClusterState, new: ClusterState) -> None:
         """Record the members. Request a read of the store's member table if this node has just joined, or one is down."""

@@ -228,7 +228,8 @@ class Feeds:
 
     def _lose(self, source: Source) -> None:
         """Stop expecting messages from a member. Followers get a `Lagged`, unless the member has shut down cleanly."""
-        source.outbox, source.is_lost = None, not source.has_stopped
+        source.outbox = None
+        source.is_lost = not source.has_stopped
         for feed in self._by_number.values():
             has_missed = feed.is_ready and (source.is_lost or source in feed.unconfirmed)
             self._stop_waiting(feed, source)

@@ -32,7 +32,8 @@ class TopicDelivery:
         return len(recipients)
 
     def deliver_to(self, recipients: list[Recipient], message: object) -> None:
-        (local, remote), message = split_by_node(recipients), self.traced(message)
+        local, remote = split_by_node(recipients)
+        message = self.traced(message)
         for addresses in remote.values():  # these first: if the message cannot be encoded, nobody gets it
             self._cluster.node.peers.tell_all(addresses, message)
         for ref in local:

@@ -29,7 +29,7 @@ class SerializationCheck:
         self._max_message = max_message
         self.enabled: bool = enabled
 
-    def copy(self, message: Any) -> Any:
+    def copy(self, message: object) -> Any:
         """Return the message as another node would receive it.
 
         Raises:

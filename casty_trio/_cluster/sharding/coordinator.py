@@ -366,7 +366,8 @@ class ShardCoordinator:
         """
         before, self._members = self._members, {member.uid: member for member in members}
         if unreachable != self._unreachable:
-            self._unreachable, self._must_rebalance = unreachable, self.active
+            self._unreachable = unreachable
+            self._must_rebalance = self.active
         for uid in before:
             if uid not in self._members:
                 self._reported.discard(uid)
@@ -491,7 +492,8 @@ class ShardCoordinator:
             region.acked = message.up_to  # it starts again from 0 when the type is spawned again
         elif message.routes:  # the type was spawned there
             self._regions[sender] = RegisteredRegion(message, now, message.up_to)
-            self._stability.is_final, self._must_rebalance = False, self.active
+            self._stability.is_final = False
+            self._must_rebalance = self.active
 
     def _mark_used(self, now: float, sender: int, shards: Iterable[int]) -> None:
         """Record that the node with the uid ``sender`` has started entities in ``shards``. A move would lose their state."""

@@ -94,7 +94,8 @@ class CoordinatorService:
         """Log how many shards each member has, if that is known and has changed."""
         owners = Counter(assignment.owner for assignment in self.machine.assignments.values())
         if owners and owners != self._logged_owners:
-            self._logged_owners, members = owners, self._node.cluster.members
+            self._logged_owners = owners
+            members = self._node.cluster.members
             shares = ", ".join(f"{owners[each.uid]} on {each.node_id}" for each in members if each.uid in owners)
             self._node.cluster_log.info("the %d shards of %r: %s", self.config[0], self._name, shares)
 
@@ -103,7 +104,8 @@ class CoordinatorService:
 
         The steps are "requested" (it has asked the members), "reported" (a member has replied) and "activated" (all have).
         """
-        coordinator, (term, missing) = self.machine, self._published
+        coordinator = self.machine
+        term, missing = self._published
         self._published = coordinator.term[0], -1 if coordinator.active else coordinator.missing_reports
         if coordinator.term[0] != term:
             self._publish_step("requested")

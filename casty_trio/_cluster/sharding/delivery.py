@@ -52,7 +52,7 @@ class EntityDelivery:
         """
         return (self._find_current() or self) if self.router.has_ended else self
 
-    def open_envelope(self, message: Any) -> tuple[Any, Any]:
+    def open_envelope(self, message: object) -> tuple[Any, Any]:
         """Split a message for the sharded type into the entity id and the message for that entity.
 
         Anything but a `ShardEnvelope` goes through the type's ``extract_entity_id`` and ``extract_message``.
@@ -63,10 +63,12 @@ class EntityDelivery:
         if isinstance(message, ShardEnvelope):
             return message.entity_id, cast("ShardEnvelope[object]", message).message
         if isinstance(message, KeyedMessage):
-            key, (recipient, content) = message.key, self.open_envelope(message.message)
+            key = message.key
+            recipient, content = self.open_envelope(message.message)
             return recipient, KeyedMessage(key, content)
         if isinstance(message, TracedMessage):
-            context, (recipient, content) = message.context, self.open_envelope(message.message)
+            context = message.context
+            recipient, content = self.open_envelope(message.message)
             return recipient, TracedMessage(context, content)
         path = self.entities.path
         behavior = self.entities.behavior

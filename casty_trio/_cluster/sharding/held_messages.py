@@ -58,12 +58,12 @@ class AcceptedMessage(msgspec.Struct, eq=False):
     has_moved: bool = False
 
 
-def unwrapped(message: Any) -> Any:
+def unwrapped(message: object) -> Any:
     """The message in an `AcceptedMessage`, or the message itself."""
     return message.message if type(message) is AcceptedMessage else message
 
 
-def content_of(item: Any) -> tuple[Any, ReplySlot | None]:
+def content_of(item: object) -> tuple[Any, ReplySlot | None]:
     """The message in a mailbox item, and the reply slot if it is an ask."""
     return (item.message, item.slot) if type(item) is AskedMessage else (item, None)
 

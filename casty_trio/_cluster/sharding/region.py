@@ -194,7 +194,8 @@ class Region:
         now = self.node.now()
         self._retry_at = math.inf
         if isinstance(router.rejection, ShardCountError):
-            router.rejection, router.assignments = None, RegionAssignments(0, *self.config)
+            router.rejection = None
+            router.assignments = RegionAssignments(0, *self.config)
         if router.assignments.me != node.runtime.uid:  # it is a new member, perhaps of another cluster than before
             hosts = self._may_host and self.entities.empty  # entities of the previous member end first
             retry = node.settings.retry

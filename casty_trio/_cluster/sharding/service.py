@@ -226,7 +226,8 @@ class ShardingService:
         if ref is not None:
             return ref
         region = self._forwarding_region(shard_type, 1)
-        region.router.has_ended, region.router.rejection = True, unknown_type_error(self._runtime.node_id, shard_type)
+        region.router.has_ended = True
+        region.router.rejection = unknown_type_error(self._runtime.node_id, shard_type)
         return EntityRef(region.delivery, entity_id)
 
     def wake_entity(self, shard_type: str, entity_id: str) -> bool:

@@ -63,7 +63,7 @@ class BehaviorRunner(Runner):
         finally:
             stop_holding()
 
-    def _change_state(self, transaction: Transaction, result: Any) -> None:
+    def _change_state(self, transaction: Transaction, result: object) -> None:
         """Add the ``result`` of a handler, a new state or a deletion, to the transaction.
 
         A state that equals the stored one is not written again.
@@ -117,7 +117,7 @@ class BehaviorRunner(Runner):
             check_key(self._path, "the tag", tag)
         return found
 
-    def _wrong_result(self, result: Any) -> UsageError:
+    def _wrong_result(self, result: object) -> UsageError:
         """The error for a handler that has returned neither a state nor an allowed value such as `Behaviors.same()`."""
         if inspect.isawaitable(result):
             if inspect.iscoroutine(result):

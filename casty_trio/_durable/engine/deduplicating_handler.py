@@ -382,7 +382,8 @@ class MessageHandler:
         if failure is None:  # the actor is cancelled
             self._read_again()
         elif item is not None:
-            outcome.cause, error = item, StoredMessageFailure(failure)
+            outcome.cause = item
+            error = StoredMessageFailure(failure)
             self._inbox.failed(item, outcome, failure)  # if it is in the stash, it is skipped there
             self._cell.read_stored_messages_next()
         if outcome.needs_commit:

@@ -386,7 +386,8 @@ class StoreCalls:
         async with self._connecting:
             try:
                 if not self._connected:
-                    previous_id, store_id = self._store_id, await self.store.open()
+                    previous_id = self._store_id
+                    store_id = await self.store.open()
                     if previous_id not in ("", store_id):
                         raise ConnectionError(
                             "this is another database than before, so actors would start anew: correct it, or restart all "
@@ -418,7 +419,8 @@ class StoreCalls:
 
     def _end_system(self, error: WrongStoreError | StoreLoginError) -> None:
         self._wrong_store = error
-        self._connected, self._is_quiet = False, True  # the system ends with the error, so the log need not repeat it
+        self._connected = False
+        self._is_quiet = True  # the system ends with the error, so the log need not repeat it
         self._is_wrong_store.set()
 
     async def wait_for_first_attempt(self) -> None:
@@ -446,7 +448,8 @@ class StoreCalls:
             now = current_time()
             self._works_since = min(self._works_since, now)
             if now >= self._works_since + QUIET_TIME:
-                self._problem, duration = "", self._works_since - self._failed_at
+                self._problem = ""
+                duration = self._works_since - self._failed_at
                 self._failures.clear()
                 self._runtime.log.info("%r is available again after %.1f s", self.store, duration)
                 self._runtime.publish(StoreAvailable, duration)
@@ -465,7 +468,8 @@ class StoreCalls:
             self._failed_at = start
         now = current_time()
         if not self._is_quiet and (is_first or (now >= self._report_at and self._problem != self._reported)):
-            self._reported, self._report_at = self._problem, now + max(QUIET_TIME, now - self._failed_at)
+            self._reported = self._problem
+            self._report_at = now + max(QUIET_TIME, now - self._failed_at)
             self._runtime.log.error("%r is unavailable, so durable actors wait: %s", self.store, self._problem)
             self._runtime.log.debug("the failure of %r", self.store, exc_info=error)
             self._runtime.publish(StoreUnavailable, self._problem)

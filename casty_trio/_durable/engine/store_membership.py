@@ -166,7 +166,9 @@ class StoreMembership:
         now = self._runtime.env.now
         if self._uid != self._runtime.uid:
             self._previous_uids |= {self._uid} - {0}
-            self._uid, self._watcher, self._first_read_at = self._runtime.uid, self._new_watcher(), now()
+            self._uid = self._runtime.uid
+            self._watcher = self._new_watcher()
+            self._first_read_at = now()
         started_at = now()
         known = set(cluster.by_uid)
         increases = increases and self._watcher.own_row is not None

@@ -133,7 +133,8 @@ class FoundEntities(AsyncIterator[tuple[str, S]]):
         self._query = None if end is None else replace(query, after=end)
 
     async def _read(self, query: FindQuery) -> FoundStates:
-        name, any_id = self._type.name, str(zlib.crc32(encode(query)))  # different queries go to different nodes
+        name = self._type.name
+        any_id = str(zlib.crc32(encode(query)))  # different queries go to different nodes
         with anyio.move_on_after(PAGE_TIMEOUT):
             found: FoundStates = await self._gateway.query(name, any_id, query)
             if found.is_ready:

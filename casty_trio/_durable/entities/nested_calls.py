@@ -221,7 +221,8 @@ class NestedCalls:
         finally:
             self.waiting -= 1
         self._steps += 1
-        call.ended, call.has_returned = self._steps, isinstance(reply, Returned)
+        call.ended = self._steps
+        call.has_returned = isinstance(reply, Returned)
         call.has_effect = isinstance(reply, Returned | Raised) and reply.has_effect
         return reply
 

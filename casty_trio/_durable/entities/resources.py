@@ -210,7 +210,8 @@ class OpenResources:
                     opening.entering = blocks.enter_context(anyio.CancelScope())
                     blocks.callback(attributes.pop, name, None)
                     attributes[name] = await blocks.enter_async_context(each.open(instance))
-                opening.entering, opening.is_open = None, not opening.leave.is_set()
+                opening.entering = None
+                opening.is_open = not opening.leave.is_set()
                 opening.decided.set()
                 try:
                     await opening.leave.wait()

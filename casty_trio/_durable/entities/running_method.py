@@ -63,7 +63,7 @@ class RunningMethod:
         "wait_stored",
     )
 
-    def __init__(self, owner: object, state: Any, held: list[HeldCall], new_nested: Callable[[], NestedCalls]) -> None:
+    def __init__(self, owner: object, state: object, held: list[HeldCall], new_nested: Callable[[], NestedCalls]) -> None:
         self.owner: object = owner
         self.state: Any = state
         self.held: list[HeldCall] = held

@@ -424,7 +424,8 @@ class Replica:
             yield from edits_in_parts(reversed(missing), part, confirm=True)
             return
         parts = list(split(self._all.items(), part, lambda item: size_of(item[1]))) or [()]
-        versions, removed = dict(self.versions), self.removed  # they may change before the last part is sent
+        versions = dict(self.versions)  # they may change before the last part is sent
+        removed = self.removed
         self._last_state = number = self._last_state + 1
         for index, some in enumerate(parts[:-1]):
             yield StatePart(number, index, some)

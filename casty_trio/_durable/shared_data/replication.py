@@ -324,7 +324,8 @@ class Replicator:
         The transfer is paced, so that the connection keeps room for the messages of actors.
         """
         link = connection.link
-        max_queued, end = link.session.limits.queue // 4, 0  # the end of the last part, in bytes since the handshake
+        max_queued = link.session.limits.queue // 4
+        end = 0  # the end of the last part, in bytes since the handshake
         part = min(self.part_size, link.session.max_message // 2)  # the other node may take only smaller messages
         try:
             for message in self._replica.missing_at(versions, part):

@@ -186,7 +186,8 @@ class DataStorage:
                 return
             changed = sorted(self._changed)
             self._changed = set()
-            requests, versions = list(self._requests), dict(self._replica.versions)  # later requests need a later commit
+            requests = list(self._requests)  # later requests need a later commit
+            versions = dict(self._replica.versions)
             last = StatePart(0, ROWS, (), versions, self._replica.removed)
             entries = {row: self._entries(row) for row in changed}  # all at the same time, and encoded little by little
             contents: dict[int, bytes | None] = {ROWS: _encode(last)}
@@ -206,11 +207,13 @@ class DataStorage:
         try:
             stored = await self._rows.claim()
             entries: dict[EntryId, Entry] = {}
-            versions, removed = dict[int, int](), tuple[EntryId, ...]()
+            versions = dict[int, int]()
+            removed = tuple[EntryId, ...]()
             for row, content in enumerate(stored):
                 part = decode_values(row, content) if content is not None else StatePart(0, row, ())
                 entries.update(part.entries)
-                versions, removed = part.versions or {}, part.removed  # of the last row
+                versions = part.versions or {}  # of the last row
+                removed = part.removed
                 await checkpoint()
         except SystemClosedError:
             raise

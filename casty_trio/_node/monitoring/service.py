@@ -70,7 +70,8 @@ class InspectionService:
         async def read_queues(store: StoreView) -> None:
             found = await store.queues(self._workflows.queues)
             if found.store_error is None:
-                self.queues, self._may_have_queues = found.queues, bool(found.queues)
+                self.queues = found.queues
+                self._may_have_queues = bool(found.queues)
 
         # If the owner of a queue reported its numbers, they would vanish while its entity is passivated, moves or hangs,
         # which is when the alert is needed.

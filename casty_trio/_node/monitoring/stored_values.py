@@ -143,7 +143,7 @@ def _show_extension(code: int, payload: memoryview) -> str:
 _decode: Final = msgspec.msgpack.Decoder(ext_hook=_show_extension).decode
 
 
-def _as_json(value: Any) -> object:
+def _as_json(value: object) -> object:
     """Convert decoded MessagePack to values that JSON has, and mask the secrets."""
     if type(value) is bytes and ENCODED_KEY in value:  # an encoded value in another one, as in the journal of a workflow
         return MASK

@@ -81,7 +81,7 @@ class PreparedStatements:
         """Encode the arguments of a statement. Returns three tuples: the OIDs of their types, their formats, their bytes."""
         return tuple(zip(*map(self._dump, arguments), strict=True)) or ((), (), ())
 
-    def _dump(self, value: Any) -> tuple[int, Format, Buffer | None]:
+    def _dump(self, value: object) -> tuple[int, Format, Buffer | None]:
         """The OID of the type of an argument, its format, and its bytes."""
         if value is None:
             return INFERRED, Format.BINARY, None

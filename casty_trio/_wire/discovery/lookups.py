@@ -334,5 +334,6 @@ class DnsService(NodeDirectory):
         if self.nameserver is None:
             return self._resolvers.Resolver()
         resolver = self._resolvers.Resolver(configure=False)
-        resolver.nameservers, resolver.port = [self.nameserver[0]], self.nameserver[1]
+        resolver.nameservers = [self.nameserver[0]]
+        resolver.port = self.nameserver[1]
         return resolver

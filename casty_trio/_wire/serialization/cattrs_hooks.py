@@ -84,7 +84,7 @@ of such values could block the event loop for seconds.
 class TypeDirectory(Protocol):
     """The registered types, as `CattrsHooks` uses them. `Codec` implements it."""
 
-    def write_tagged(self, value: Any) -> tuple[str, Any]:
+    def write_tagged(self, value: object) -> tuple[str, Any]:
         """Return the name under which a value's class is sent, and the value in a form that msgspec can encode."""
         ...
 
@@ -100,7 +100,7 @@ class TypeDirectory(Protocol):
         """Decode a MessagePack extension. Its type ``code`` says whether it is a time with a zone, or a kind of ref."""
         ...
 
-    def recode(self, value: Any, decode: Callable[[bytes], Any]) -> Any:
+    def recode(self, value: object, decode: Callable[[bytes], Any]) -> Any:
         """Convert untyped dicts and lists to a typed value: encode them, and return what ``decode`` makes of the bytes.
 
         Refs in the value stay the same objects.
@@ -242,14 +242,14 @@ class CattrsHooks:
         if not self._inspector.holds_extensions(annotation):
             return identity, identity
 
-        def read(value: Any) -> Any:
+        def read(value: object) -> Any:
             return convert_bare(value, annotation, self._directory.read_extension) if self._is_bare else value
 
         if not self._inspector.holds_times(annotation):
             return identity, read
         has_zones = self._zone_tests.test_for(annotation)
 
-        def write(value: Any) -> Any:
+        def write(value: object) -> Any:
             try:
                 if not has_zones((value,)):
                     return value
@@ -267,7 +267,7 @@ class CattrsHooks:
         unstructure = self._converter.get_unstructure_hook(annotation)
         structure = self._converter.get_structure_hook(annotation)
 
-        def write(value: Any) -> Any:
+        def write(value: object) -> Any:
             is_inner, self._is_in_hook = self._is_in_hook, True
             try:
                 plain = unstructure(value)
@@ -406,7 +406,8 @@ class CattrsHooks:
                 return self._record_writer(info), self._record_reader(info)
             case TypeKind.WRAPPED:
                 assert info.wrapper is not None
-                (_, unwrap, wrap), (write, read) = info.wrapper, self._functions(info.parts[0])
+                _, unwrap, wrap = info.wrapper
+                write, read = self._functions(info.parts[0])
                 return lambda value: write(unwrap(value)), lambda plain: wrap(read(plain))
             case _:
                 return self._container_functions(info)
@@ -417,7 +418,7 @@ class CattrsHooks:
         readers = {wire_name(cls): self.body_reader(member) for cls, member in by_class.items()}
         members = [self._inspector.info(member) for member in info.parts]
 
-        def write(value: Any) -> Any:
+        def write(value: object) -> Any:
             cls = class_of(value)
             found = writers.get(ActorRef if ActorRef in cls.__mro__ else cls) or writers.get(_similar_member(value, members))
             if found is not None:
@@ -450,7 +451,7 @@ class CattrsHooks:
         keys = {field.name for field in info.fields}
         required = {field.name for field in info.fields if field.required}
 
-        def write_dict(value: Any) -> Any:
+        def write_dict(value: object) -> Any:
             if not isinstance(value, dict):
                 raise EncodeError(f"expected {name_of(info.annotation)}, not {name_of(type(value))}")
             given: dict[str, Any] = value  # pyright: ignore[reportUnknownVariableType] # the keys are checked next
@@ -465,7 +466,7 @@ class CattrsHooks:
                     record[key] = write(given[name])
             return record
 
-        def write_object(value: Any) -> Any:
+        def write_object(value: object) -> Any:
             if type(value) is not cls:
                 raise _other_class(cls, value)
             return {key: write(getattr(value, name)) for key, name, write in steps}
@@ -520,9 +521,10 @@ class CattrsHooks:
 
     def _container_functions(self, info: TypeInfo) -> tuple[Write, Read]:
         parts = [self._functions(part) for part in info.parts]
-        (write, read), (write_item, read_item) = parts[0], parts[-1]  # of the keys and values of a dict
+        write, read = parts[0]
+        write_item, read_item = parts[-1]  # of the keys and values of a dict
 
-        def expect(value: Any) -> Any:
+        def expect(value: object) -> Any:
             return _expect(as_builtin(value), info, EncodeError)
 
         match info.kind:
@@ -560,7 +562,7 @@ class CattrsHooks:
                 )
 
 
-def identity(value: Any) -> Any:
+def identity(value: object) -> Any:
     """Return the value unchanged. This is the conversion for types that msgspec handles by itself."""
     return value
 
@@ -568,7 +570,7 @@ def identity(value: Any) -> Any:
 def _member_reader(cls: type, find: Read) -> Read:
     """Wrap ``find``, which looks up a member of the enum ``cls``, so that its error does not show the value in logs."""
 
-    def read(value: Any) -> Any:
+    def read(value: object) -> Any:
         try:
             return find(value)
         except (KeyError, ValueError):
@@ -588,7 +590,7 @@ def _check_hashes(keys: list[Any]) -> list[Any]:
     return keys
 
 
-def _expect(value: Any, info: TypeInfo, error: type[Exception]) -> Any:
+def _expect(value: object, info: TypeInfo, error: type[Exception]) -> Any:
     """Return ``value`` if it is an instance of ``info.cls``, and raise ``error`` otherwise."""
     if not _is_instance(value, info.cls):
         problem = f"expected {name_of(info.annotation)}, not {name_of(type(value))}"
@@ -601,7 +603,7 @@ def _other_class(cls: type, value: object) -> EncodeError:
     return EncodeError(f"expected {name_of(cls)}, not {name_of(type(value))}: name it in the annotation")
 
 
-def _is_instance(value: Any, cls: type) -> bool:
+def _is_instance(value: object, cls: type) -> bool:
     try:
         return isinstance(value, cls)
     except TypeError:  # a protocol without @runtime_checkable

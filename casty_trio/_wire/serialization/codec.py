@@ -310,7 +310,7 @@ class Codec:
 
     # The interface for `CattrsHooks`
 
-    def write_tagged(self, value: Any) -> tuple[str, Any]:
+    def write_tagged(self, value: object) -> tuple[str, Any]:
         """Return the name under which a value's class is sent, and the value in a form that msgspec can encode.
 
         This pair is sent where the annotation allows several classes, as in a union.
@@ -355,7 +355,7 @@ class Codec:
         """
         return unpack_time(payload) if code == ZONED_TIME else self._read_ref(code, payload)
 
-    def recode(self, value: Any, decode: Callable[[bytes], Any]) -> Any:
+    def recode(self, value: object, decode: Callable[[bytes], Any]) -> Any:
         """Convert untyped dicts and lists to a typed value: encode them, and return what ``decode`` makes of the bytes.
 
         Refs in the value stay the same objects.
@@ -367,7 +367,8 @@ class Codec:
             return 1, (len(refs) - 1).to_bytes(4, "big")
 
         before = self._write_ref, self._read_ref
-        self._write_ref, self._read_ref = keep, lambda code, payload: refs[int.from_bytes(payload, "big")]
+        self._write_ref = keep
+        self._read_ref = lambda code, payload: refs[int.from_bytes(payload, "big")]
         try:
             return decode(self._encoder.encode(value))
         finally:

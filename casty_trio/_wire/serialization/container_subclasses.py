@@ -61,7 +61,7 @@ class ContainerSearch:
                     if place.is_nested:
                         todo.append((place, list(chain.from_iterable(group))))
                     if place.is_nested and cls is dict:
-                        todo.append((place, list(chain.from_iterable(map(cls.values, group)))))
+                        todo.append((place, list(chain.from_iterable(map(dict[object, object].values, group)))))
                     continue
                 if issubclass(cls, CONTAINERS) and cls not in place.declared and group[0] is not value:
                     return True

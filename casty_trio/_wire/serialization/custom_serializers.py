@@ -27,7 +27,7 @@ class Serializer(Protocol):
         """The classes that the serializer encodes, without their subclasses."""
         ...
 
-    def encode(self, value: Any) -> bytes:
+    def encode(self, value: object) -> bytes:
         """Encode a value of one of the classes."""
         ...
 
@@ -55,7 +55,7 @@ def as_converter(serializer: Serializer, base: cattrs.Converter | None = None) -
         raise SettingsError(f"serializer must have types, encode(value) and decode(data, kind), not {serializer!r:.200}")
     converter = base.copy() if base is not None else cattrs.Converter()
 
-    def write(value: Any) -> bytes:
+    def write(value: object) -> bytes:
         data: object = serializer.encode(value)
         if type(data) is not bytes:
             raise TypeError(f"{serializer!r:.100} gave {type(data).__name__} for a {type(value).__name__}, not bytes")

@@ -87,7 +87,7 @@ class EncodedMessage:
         return self._decode_body(self.name, body, lambda _, payload: self.refs[int.from_bytes(payload, "big")])
 
 
-def decode_for_logs(message: Any) -> Any:
+def decode_for_logs(message: object) -> Any:
     """Return a message for logs and events: decoded, if its type is registered here."""
     if isinstance(message, EncodedMessage):
         with suppress(DecodeError):

@@ -30,7 +30,7 @@ def to_json(value: object) -> str:
     return msgspec.json.encode(value, enc_hook=_simplify_other).decode()
 
 
-def _convert_other(annotation: Any, value: Any) -> Any:
+def _convert_other(annotation: Any, value: object) -> Any:
     """Convert a part of the JSON to a type that msgspec does not support."""
     if is_model(annotation):
         return parse_model(annotation, value)

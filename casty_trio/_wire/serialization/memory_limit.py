@@ -93,7 +93,8 @@ class MemoryLimit:
         """
         if len(body) <= self.unchecked:
             return False
-        body, allowed = memoryview(body), self.max_bytes / MIN_CONTAINER  # the body of a frame cannot be sliced itself
+        body = memoryview(body)  # the body of a frame cannot be sliced itself
+        allowed = self.max_bytes / MIN_CONTAINER
         containers, position = _count_containers(body, FIRST_ITEMS, allowed)
         # This also counts bytes inside strings and numbers, but it is a hundred times faster than parsing.
         containers += len(bytes(body[position:]).translate(None, _OTHER_BYTES))

@@ -225,7 +225,7 @@ def _fingerprint(key: object) -> int:
     return hash(tuple(leaves))
 
 
-def _pairs_of_objects(part: Any, copied: Any) -> Iterable[Pair] | None:
+def _pairs_of_objects(part: object, copied: object) -> Iterable[Pair] | None:
     """Return the pairs of values that remain to be compared for the object ``part`` and its decoded copy ``copied``.
 
     The result is None if the two objects are already known to differ. This is for classes that only a user's hook encodes.
@@ -242,7 +242,7 @@ def _pairs_of_objects(part: Any, copied: Any) -> Iterable[Pair] | None:
     return [(state, copied_state)]
 
 
-def _state_of(value: Any) -> list[Any] | None:
+def _state_of(value: object) -> list[Any] | None:
     """Return the data that `pickle` would save for an object: arguments, state, items and entries. None if that fails."""
     cls = class_of(value)
     try:

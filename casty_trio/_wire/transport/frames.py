@@ -240,4 +240,5 @@ class FrameReader:
 
     def _fail(self, why: str) -> None:
         self.fault = ProtocolError(why)
-        self.rest, self._partial = bytearray(), bytearray()
+        self.rest = bytearray()
+        self._partial = bytearray()

@@ -440,7 +440,8 @@ class Session:
         part = data
         try:
             while self.state in HANDSHAKING and (frames := reader.feed(part)):
-                [(kind, body)], part = frames, b""
+                [(kind, body)] = frames
+                part = b""
                 self._on_handshake_frame(kind, bytes(body))
             if reader.fault is not None:
                 raise reader.fault
@@ -529,7 +530,8 @@ class Session:
     # --- small steps -----------------------------------------------------------------------------------------------
 
     def _offer(self) -> bytes:
-        me, limits = self.identity, self.limits  # the secret follows in CONFIRM, when the peer has proved that it is a node
+        me = self.identity  # the secret follows in CONFIRM, when the peer has proved that it is a node
+        limits = self.limits
         names = (me.system, me.role, me.node_id, me.uid, me.host, me.port)
         offer = Offer(PROTOCOL_VERSION, *names, self._nonce, limits.max_frame, limits.max_message, *astuple(self.dial))
         return encode(replace(offer, cluster=me.cluster))
@@ -543,4 +545,5 @@ class Session:
         self.state = SessionState.ERROR
         self.quiet = False
         self._reader = None
-        self.error, self.reason = error, str(error)
+        self.error = error
+        self.reason = str(error)

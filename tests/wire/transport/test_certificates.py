@@ -15,10 +15,10 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from casty_trio import tls
 from casty_trio._base.env import Env, RealEnv
 from casty_trio._base.refs.address import certificate_uri, is_valid_for_peer
 from casty_trio._cli.certificates import CLOCK_TOLERANCE, CertifiedKey, _issue, _read, _subject, make_authority
+from casty_trio._wire import tls
 from casty_trio.errors import HandshakeError, SettingsError
 from casty_trio.tls import Config
 from tests.wire.transport.authority import LONG_AGO, NOW, Authority

@@ -180,7 +180,7 @@ class EntityMailbox(MailboxChannel[Any]):
             return True
         return False
 
-    def _overflow(self, item: Any, put: Callable[[Any], None]) -> None:
+    def _overflow(self, item: object, put: Callable[[Any], None]) -> None:
         self._entity.cell.runtime.slow_actors.log_full_queue(self._entity.cell)
         super()._overflow(item, put)
 

@@ -38,7 +38,9 @@ def combine(changes: list[Outcome]) -> Outcome:
         total.handled += change.handled
         total.failed += change.failed
         total.replies += change.replies
-    total.events, total.tags, total.items = tuple(events), tuple(tags), tuple(items.items())
+    total.events = tuple(events)
+    total.tags = tuple(tags)
+    total.items = tuple(items.items())
     return total
 
 
@@ -113,7 +115,9 @@ class PendingCommits(list[Outcome]):
             if self._singles or change.erases_until or size > MAX_SHARED_BYTES:
                 break
             changes.append(change)
-        self._number, self._sent, self.is_in_doubt = number, len(changes), True
+        self._number = number
+        self._sent = len(changes)
+        self.is_in_doubt = True
         change = combine(changes)
         return StateCommit(
             self.claim,

@@ -96,7 +96,8 @@ class Transaction:
         Raises:
             EncodeError: the change could lose a stored field that this release does not know. The caller has to roll back.
         """
-        self._new_state, outcome = new_state, self.outcome
+        self._new_state = new_state
+        outcome = self.outcome
         outcome.revision = outcome.state_revision = self._revision + revisions
         outcome.state = new_state.encoded
         if new_state.encoded is not None and not outcome.erases_until:  # unknown fields are deleted with the old state

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from casty_trio._base.failure_guards import replace_exit
+from casty_trio._wire.serialization.types.type_inspection import class_of
 from casty_trio.errors import UsageError
 
 LIFETIME_OF_ATTRIBUTES: Final = (
@@ -71,7 +72,7 @@ def _refuse_cached_methods(cls: type) -> None:
     """Refuse `functools.cache` and its relatives. They would keep the object of each call, and never help a later call."""
     for name in dir(cls):
         member = inspect.getattr_static(cls, name)
-        if hasattr(type(member.fget if isinstance(member, property) else member), "cache_clear"):
+        if hasattr(class_of(member.fget if isinstance(member, property) else member), "cache_clear"):
             raise UsageError(
                 f"{cls.__name__}.{name} has a cache for each object. {LIFETIME_OF_ATTRIBUTES}. For a value that one call "
                 "needs several times, use @cached_property"

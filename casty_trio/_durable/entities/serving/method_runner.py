@@ -217,7 +217,7 @@ class MethodRunner(Runner):
                 if not self._resources.is_open:
                     await self._resources.open()
                 lent = self._resources.attributes()
-                vars(self._instance).update(lent)
+                self._instance.__dict__.update(lent)
             running = getattr(self._instance, invocation.method.name)(**invocation.arguments)
             run.result = await (WatchedMethod(running, run) if invocation.has_key else running)
             if lent:
@@ -339,7 +339,8 @@ class MethodRunner(Runner):
         """
         transaction.store_state(new_state, max(1, len(events)))
         outcome = transaction.outcome
-        outcome.events, outcome.tags = tuple(events), ((),) * len(events)
+        outcome.events = tuple(events)
+        outcome.tags = ((),) * len(events)
         outcome.has_private_events = self._has_private_events
         outcome.index = self._type.index.values_of(new_state.value) if self._type.options.index else ()
 
@@ -371,7 +372,9 @@ class MethodRunner(Runner):
         outcome = transaction.roll_back(unsafe or failure, run.held_for_rollback)
         self._record_failure(invocation)
         if unsafe is not None and transaction.item is not None:  # a later attempt would fail in the same way
-            outcome.failure, outcome.refusal, outcome.verdict = None, str(unsafe), "failed"
+            outcome.failure = None
+            outcome.refusal = str(unsafe)
+            outcome.verdict = "failed"
         run.error = None  # its traceback refers to ``run``: leave no cycle
         return outcome
 

@@ -61,7 +61,7 @@ def reason_against(cls: Any) -> str:
         )
     if not isinstance(cls, type):
         return "it is not a type"
-    if issubclass(cls, str):
+    if str in cls.__mro__:
         return "it would arrive as a plain str; annotate it as str, or pass converter= with both cattrs hooks for it"
     return container_advice(cls) or (
         "it has no fields and no data class derives from it; make it a frozen dataclass, a pydantic 2 model, an attrs class "

@@ -144,7 +144,7 @@ def channel_message_types(run: Callable[..., object]) -> tuple[Any, ...]:
     return tuple(each for channel in channels for argument in get_args(channel) for each in _registrable(argument))
 
 
-def parameter_types(target: Any, position: int) -> tuple[Any, ...]:
+def parameter_types(target: object, position: int) -> tuple[Any, ...]:
     """The members of the annotation of a function's parameter at ``position``; () if it is missing or unresolvable."""
     try:
         names = tuple(signature_of(target).parameters)

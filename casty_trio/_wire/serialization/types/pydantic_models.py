@@ -311,7 +311,7 @@ def _without_parsers(node: Any, definitions: dict[str, Schema]) -> Any:
     return copy
 
 
-def _check_result(validator: Callable[..., Any], value: Any, check_input: Callable[[Any], Any], *info: Any) -> Any:
+def _check_result(validator: Callable[..., Any], value: object, check_input: Callable[[Any], Any], *info: Any) -> Any:
     """Validate ``value``, a received field that the "after" ``validator`` has already processed at the sender.
 
     ``check_input`` checks the constraints of the field. Then the result of ``validator(value, *info)`` is returned.

@@ -58,7 +58,7 @@ def _pydantic_wrapper(cls: Any, annotation: Any) -> ValueConversion | None:
     )
 
 
-def _wrapper(cls: type, part: Any, unwrap: Callable[[Any], Any], wrap: Callable[[Any], Any]) -> ValueConversion:
+def _wrapper(cls: type, part: object, unwrap: Callable[[Any], Any], wrap: Callable[[Any], Any]) -> ValueConversion:
     def unwrap_checked(value: object) -> Any:
         if not isinstance(value, cls):
             raise EncodeError(f"expected {name_of(cls)}, not {name_of(type(value))}")
@@ -83,7 +83,7 @@ def _secret_type(annotation: Any, cls: type) -> Any:
 def _without_value_in_errors(cls: type, convert: Callable[[Any], Any]) -> Callable[[Any], Any]:
     """Wrap a conversion, so that its `ValueError` does not contain the value, which may be a secret."""
 
-    def convert_safely(value: Any) -> Any:
+    def convert_safely(value: object) -> Any:
         try:
             return convert(value)
         except ValueError:
