@@ -62,6 +62,7 @@ from casty_trio._base.interfaces.shared_data import (
     SharedSet,
 )
 from casty_trio._base.interfaces.workflow_handle import WorkflowHandle, WorkflowInfo
+from casty_trio._base.public_modules import publish_classes as _publish_classes
 from casty_trio._base.recurrence import Cron, Every
 from casty_trio._base.refs.address import ActorAddress
 from casty_trio._base.refs.entity import EntityInfo, Passivation, ShardEnvelope, daemon_id
@@ -246,3 +247,5 @@ __all__ = [
     "shutdown_on_signals",
     "step",
 ]
+
+_publish_classes(__name__)

@@ -106,7 +106,7 @@ def backoff(**settings: Any) -> Backoff:
 
 def distributed_behaviors() -> Iterator[Row]:
     """Parameters of sharded behaviours, daemons and singletons."""
-    passivation = of_class("casty_trio._base.refs.entity.Passivation")
+    passivation = of_class("casty_trio.Passivation")
     yield "passivation", lambda value: Behaviors.sharded(behavior, passivation=value), *passivation
     for name in ("extract_entity_id", "extract_message"):
         yield name, keyword(partial(sharded, extract_entity_id=str), name), "a function", [1, "x"]
@@ -128,14 +128,14 @@ def distributed_behaviors() -> Iterator[Row]:
     for name in ("lease_interval", "lease_timeout", "lease_lost_after"):
         allowed, bad = f"{POSITIVE[0]} and finite", [*POSITIVE[1], math.inf]
         yield f"SingletonSettings.{name}", keyword(SingletonSettings, name), allowed, bad
-    lease = of_class("casty_trio._base.interfaces.lease.Lease")
+    lease = of_class("casty_trio.Lease")
     yield "lease", lambda value: Behaviors.singleton(Behaviors.ignore(), lease=value), *lease
     role = "None or a name of at most 64 characters"
     yield "role", lambda value: Behaviors.singleton(Behaviors.ignore(), role=value), role, ["", 5, b"x", "x" * 65]
     yield "role", lambda value: Behaviors.sharded(behavior, role=value), role, ["", 5, ["x"]]
     yield "factory", lambda value: Behaviors.sharded(value), "a function", [None, 5, "cart", Behaviors.ignore()]
     yield "factory", lambda value: Behaviors.daemons(value, 1), "a function", [None, 5]
-    kind = "of class casty_trio._base.interfaces.context.Behavior"
+    kind = "of class casty_trio.Behavior"
     yield "behavior", lambda value: Behaviors.singleton(value), kind, [None, 5, behavior]
     remember = lambda value: Behaviors.sharded(behavior, remember_entities=value)  # noqa: E731 - short like the other rows
     yield "remember_entities", remember, "True or False", [None, 1, 0, "x", 5]
@@ -205,7 +205,7 @@ def settings_classes() -> Iterator[Row]:
     yield "Backoff.jitter", keyword(backoff, "jitter"), "a number from 0 to less than 1", [*NO_NUMBERS, None, -0.1, 1]
     yield "max_restarts", keyword(OneForOneStrategy, "max_restarts"), *whole_number(0)
     yield "within", keyword(OneForOneStrategy, "within"), *POSITIVE
-    yield "backoff", keyword(OneForOneStrategy, "backoff"), *of_class("casty_trio._base.restart_strategies.Backoff")
+    yield "backoff", keyword(OneForOneStrategy, "backoff"), *of_class("casty_trio.Backoff")
     yield "decider", keyword(OneForOneStrategy, "decider"), "a function of an exception", [1, "stop"]
     yield (
         "Conditions.delay",
@@ -223,20 +223,20 @@ def wrap_behavior(wrapper: Callable[..., object], **arguments: Any) -> object:
 
 def wrappers_and_subscriptions() -> Iterator[Row]:
     """Parameters of wrappers of behaviours, and of subscriptions to events."""
-    strategies = "of class casty_trio._base.restart_strategies.SupervisionStrategy"
+    strategies = "of class casty_trio.SupervisionStrategy"
     yield (
         "strategy",
         lambda value: wrap_behavior(Behaviors.supervise, strategy=value),
         strategies,
         [None, 5, OneForOneStrategy],
     )
-    kind, none = "of class casty_trio._base.interfaces.context.Behavior", [None, 5, behavior]
+    kind, none = "of class casty_trio.Behavior", [None, 5, behavior]
     yield "behavior", lambda value: Behaviors.supervise(value, OneForOneStrategy()), kind, none
     yield "behavior", lambda value: Behaviors.with_lifecycle(value), kind, none
     yield "behavior", lambda value: Behaviors.spy(value, ActorSystem().dead_letters), kind, none
     for name in ("pre_start", "post_stop", "pre_restart", "post_restart"):
         yield name, keyword(partial(wrap_behavior, Behaviors.with_lifecycle), name), "a function", [1, "x"]
-    refs, bad = "of class casty_trio._base.refs.ref.ActorRef", [None, 5, print]
+    refs, bad = "of class casty_trio.ActorRef", [None, 5, print]
     yield "observer", lambda value: wrap_behavior(Behaviors.spy, observer=value), refs, bad
     dead_letters: Any = ActorSystem().dead_letters
     yield "spy_children", lambda value: wrap_behavior(Behaviors.spy, observer=dead_letters, spy_children=value), *FLAG
@@ -257,7 +257,7 @@ def systems() -> Iterator[Row]:
     """Parameters of systems and nodes."""
     for make in (ActorSystem, node, client):
         yield "settings", keyword(make, "settings"), "Settings or one of its sections", [*of_class("")[1], Mailbox()]
-        yield "env", keyword(make, "env"), *of_class("casty_trio._base.env.Env")
+        yield "env", keyword(make, "env"), *of_class("casty_trio.Env")
     for make in (node, client):
         yield "link", keyword(make, "link"), *of_class("casty_trio.settings.LinkSettings")
         yield "tls", keyword(make, "tls"), *of_class("casty_trio.tls.Config")
@@ -381,7 +381,7 @@ METHODS: list[MethodRow] = [
     ("grace", lambda system, value: system.stop(system.carts, grace=value), *SECONDS),
     ("capacity", read_events_with_capacity, *whole_number(1)),
     ("event_type", read_events_of_type, *NO_EVENTS),
-    ("mailbox", spawn_with_mailbox, *of_class("casty_trio._base.interfaces.context.Mailbox")),
+    ("mailbox", spawn_with_mailbox, *of_class("casty_trio.Mailbox")),
     (
         "the delay of timer 'tick'",
         in_an_actor(lambda ctx, value: ctx.timers.once("tick", value, "now")),

@@ -1,5 +1,7 @@
 """The public names of `casty_trio` and of its public modules."""
 
+import inspect
+import re
 import subprocess
 import sys
 from types import ModuleType
@@ -14,7 +16,8 @@ from casty_trio._base.interfaces import events as event_definitions, lease
 
 def subclasses_in(module: ModuleType, base: type) -> set[str]:
     classes = {name: value for name, value in vars(module).items() if isinstance(value, type)}
-    return {name for name, cls in classes.items() if issubclass(cls, base) and cls.__module__ == module.__name__}
+    defined = re.findall(r"^class (\w+)", inspect.getsource(module), re.MULTILINE)  # `__module__` is the public module
+    return {name for name, cls in classes.items() if issubclass(cls, base) and name in defined}
 
 
 def test_package_exports_at_most_122_names() -> None:

@@ -25,8 +25,8 @@ from casty_trio.errors import SettingsError
 @pytest.mark.parametrize(
     ("check", "error"),
     [
-        (lambda: check_given("ref", None, ActorRef), "ref must be of class casty_trio._base.refs.ref.ActorRef, not None"),
-        (lambda: check_given("ref", 1, ActorRef), "ref must be of class casty_trio._base.refs.ref.ActorRef, not 1"),
+        (lambda: check_given("ref", None, ActorRef), "ref must be of class casty_trio.ActorRef, not None"),
+        (lambda: check_given("ref", 1, ActorRef), "ref must be of class casty_trio.ActorRef, not 1"),
         (lambda: check_hook("decider", 3), "decider must be a function, not 3"),
         (lambda: check_text("topic", ""), "topic must be a string of 1 to 255 characters"),
         (lambda: check_text("topic", "x" * 256), "topic must be a string of 1 to 255 characters"),

@@ -34,6 +34,7 @@ from casty_trio._actors.supervision.signals import UndecidedFailure
 from casty_trio._actors.tracing.baggage import MAX_ENTRIES, encode_baggage, with_baggage
 from casty_trio._base.failures import describe_error, escaped
 from casty_trio._base.logs import Log, library_logger
+from casty_trio._base.public_modules import is_library_module
 from casty_trio._base.refs.entity import ShardEnvelope
 from casty_trio._base.refs.keyed_message import KeyedMessage
 from casty_trio._base.refs.ref import Destination
@@ -453,7 +454,7 @@ def _is_call(message: object) -> bool:
 
 def _is_internal(message: object) -> bool:
     """Whether a message is one of the library: an event, a query, an envelope, or one that is only forwarded."""
-    return type(message).__module__.startswith("casty_trio.")
+    return is_library_module(type(message).__module__)
 
 
 def _content_of(message: object) -> tuple[object, str]:

@@ -443,7 +443,7 @@ class Codec:
         decode = self._hooks.body_reader(annotation)
         is_bounded = self._inspector.is_bounded(annotation)
         # The library fills the typed fields of its own messages itself, and each call sends some of these messages.
-        # The classes that hold the program's values, such as the result of a step, belong to no submodule.
+        # The classes that hold the program's values, such as a `Topic` or the result of a step, belong to no submodule.
         is_own = cls.__module__.startswith("casty_trio.") and TypeKind.OPEN not in kinds
         has_containers = not is_own and self._containers.is_needed(annotation)
         return RegisteredType(

@@ -129,6 +129,6 @@ def test_all_refs_of_the_package_have_the_same_tell() -> None:
     for module in pkgutil.walk_packages(casty_trio.__path__, "casty_trio."):
         if module.name != "casty_trio.__main__":
             importlib.import_module(module.name)
-    classes = [cls for cls in subclasses(ActorRef) if cls.__module__.startswith("casty_trio.")]
+    classes = [cls for cls in subclasses(ActorRef) if cls.__module__.startswith("casty_trio")]
     assert {"LocalRef", "RemoteRef", "ClientEntityRef"} <= {cls.__name__ for cls in classes}
     assert {cls.tell for cls in classes} == {ActorRef.tell}

@@ -3,6 +3,8 @@
 The name of a class is ``module:qualname``, or the name that `message` gave it. ``__main__`` is replaced by the real name of
 the module, so a class has the same name in every process. Builtins have short names. Names from `message` apply to the whole
 process, and every `Codec` in it can decode these classes.
+
+A private class of the library has the name of its public package, so that moving a file changes no stored name.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from pathlib import PurePath
 from typing import Any, TypeVar
 from uuid import UUID  # noqa: TID251 - the type, not a source of ids
 
+from casty_trio._base.public_modules import without_private_path
 from casty_trio._base.recurrence import Cron, Every
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._wire.serialization.types.pydantic_models import generic_origin
@@ -104,7 +107,7 @@ def set_wire_name(cls: type, name: str) -> None:
     setattr(cls, _ATTRIBUTE, name)
 
 
-# Stored timers and schedules contain these names, so they must not depend on a module. `model` cannot import this folder.
+# Stored timers and schedules contain these names, so they must not depend on a module. `_base` cannot import this folder.
 set_wire_name(Cron, "casty_trio.Cron")
 set_wire_name(Every, "casty_trio.Every")
 
@@ -148,7 +151,7 @@ def wire_name(cls: type) -> str:
     if origin is not cls:
         return wire_name(origin) + cls.__name__.removeprefix(origin.__name__)
     given: str | None = cls.__dict__.get(_ATTRIBUTE)
-    return f"{real_module(cls.__module__)}:{cls.__qualname__}" if given is None else given
+    return f"{without_private_path(real_module(cls.__module__))}:{cls.__qualname__}" if given is None else given
 
 
 def defined_class(name: str) -> type | None:
