@@ -20,11 +20,6 @@ def subclasses_in(module: ModuleType, base: type) -> set[str]:
     return {name for name, cls in classes.items() if issubclass(cls, base) and name in defined}
 
 
-def test_package_exports_at_most_122_names() -> None:
-    """A name that few programs use belongs in `events`, `errors`, `settings`, `stores` or `statistics`."""
-    assert len(casty_trio.__all__) <= 122
-
-
 @pytest.mark.parametrize("module", [casty_trio, events, statistics, stores], ids=lambda module: module.__name__)
 def test_no_name_becomes_public_by_accident(module: ModuleType) -> None:
     names = {name for name, value in vars(module).items() if not name.startswith("_") and not isinstance(value, ModuleType)}

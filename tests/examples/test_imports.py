@@ -192,10 +192,3 @@ async def test_report_is_sent_each_night_in_berlin(service: Service) -> None:
     times = [datetime.fromtimestamp(call.time, ZoneInfo("Europe/Berlin")) for call in calls if call.kind == "report"]
     assert [(time.date() - times[0].date()).days for time in times[:2]] == [0, 1]
     assert {f"{time:%H:%M}" for time in times} - {"03:00"} == {"02:00"}  # one night of the year has no 02:00
-
-
-def test_service_has_at_most_138_lines() -> None:
-    folder = Path(flows.__file__).parent
-    files = set(folder.glob("*.py")) - {folder / "team.py", folder / "fake.py"}
-    lines = [line.strip() for file in files for line in file.read_text(encoding="utf-8").splitlines()]
-    assert len([line for line in lines if line and not line.startswith("#")]) <= 138

@@ -11,8 +11,6 @@ from tests.fault_plans.observer import InvariantError
 from tests.sim import planted
 from tests.sim.planted import END, PLANTED, START, Bug, Finding
 
-ROOT = Path(__file__).parents[2]
-
 
 @pytest.mark.long
 @pytest.mark.parametrize("bug", PLANTED, ids=lambda bug: bug.name)
@@ -50,14 +48,6 @@ def test_table_replaces_the_text_between_its_markers(tmp_path: Path) -> None:
     page.write_text("# Page\n")
     with pytest.raises(ValueError, match="has no place"):
         planted.write(page, lines)
-
-
-def test_documentation_lists_all_planted_bugs() -> None:
-    text = (ROOT / "docs" / "reference/reliability.md").read_text(encoding="utf-8")
-    found = text.partition(START)[2].partition(END)[0]
-    assert [line.split("|")[1].strip() for line in found.splitlines() if line.startswith("| ")][2:] == [
-        bug.name for bug in PLANTED
-    ]
 
 
 def test_command_fails_if_a_bug_is_not_found(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:

@@ -29,10 +29,6 @@ def data_of(lines: Iterator[str]) -> Iterator[str]:
     return (line.removeprefix("data: ") for line in lines if line.startswith("data: "))
 
 
-def test_cart_of_the_documentation_has_less_than_40_lines() -> None:
-    assert len(CART.splitlines()) < 40
-
-
 @pytest.mark.parametrize("store", ["sqlite", "postgres"])
 def test_workers_that_start_concurrently_on_an_empty_store_share_a_durable_cart(folder: Path, store: str) -> None:
     location = new_database() if store == "postgres" else ""

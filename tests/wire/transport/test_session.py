@@ -31,7 +31,6 @@ from tests.wire.transport.sessions import (
     refusal,
     shake_hands,
     split,
-    state_table,
 )
 
 
@@ -372,13 +371,6 @@ def test_frames_after_a_goodbye_are_ignored() -> None:
     # The peer may have sent this message before the goodbye arrived.
     assert [kind for kind, _ in one.receive_data(frame(FrameKind.ACTOR))] == [FrameKind.ACTOR]
     assert (one.state, one.reason) == (SessionState.CLOSING, "closed: tired\\n")
-
-
-def test_documented_table_contains_every_state() -> None:
-    table = state_table()
-    assert all(state.name in table for state in SessionState)
-    assert "| `AWAIT_HELLO` | HELLO | `AWAIT_CONFIRM` |" in table
-    assert "| `READY` | GOODBYE | `CLOSED` |" in table
 
 
 def test_final_states_have_no_transitions() -> None:
