@@ -1,12 +1,14 @@
 """Sessions for tests, checks, documentation and measurements. Developers and CI use the same ones.
 
-`nox` runs the default sessions, `nox -s tests` runs one session, and `nox -l` lists all of them. Arguments after `--` are
-passed to the tool of the session: `nox -s tests -- -k ask -x`.
+`nox` runs the default sessions, `nox -s tests` runs one session, and `nox -l` lists all of them. Some sessions take a name
+after `--`: `nox -s tests -- extended`. Further arguments are passed to the tool of the session: `nox -s tests -- -k ask -x`.
+`-P 3.12` selects a version of Python.
 """
 
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, field
 from itertools import chain
 from pathlib import Path
 
@@ -23,7 +25,7 @@ ROOT = Path(__file__).parent
 PYTHONS = ["3.11", "3.12", "3.13", "3.14", "3.15"]
 USUAL = "not long and not servers"  # they need nothing but packages from PyPI
 USUAL_TESTS = ["-m", USUAL]
-EXTENDED = "(extended or slow)"  # divides the usual tests between the sessions `tests` and `extended`
+EXTENDED = "(extended or slow)"  # divides the usual tests into the groups `quick` and `extended`
 WITHOUT_PROGRAMS = ["--ignore=tests/docs", "--ignore-glob=tests/examples/*example*.py"]  # docs and examples run them
 PINNED = ["--constraint", "constraints.txt"]
 UNPINNED_GROUPS = {"bench", "fuzz", "peers"}  # their packages must not hold back the versions of the others
@@ -46,7 +48,7 @@ def pyenv_folders() -> Iterator[str]:
 
 
 # First on PATH, because pyenv has shims for versions that are not active, and these fail. The last folders have the
-# programs for the session `servers`.
+# programs for the tests with the mark `servers`.
 SERVERS = [str(ROOT / ".nox" / folder) for folder in ("kubernetes/bin", "prometheus/usr/bin")]
 os.environ["PATH"] = os.pathsep.join([*pyenv_folders(), os.environ["PATH"], *SERVERS])
 
@@ -80,74 +82,138 @@ def pytest(session: nox.Session, *arguments: str, extra_workers: int = 1) -> Non
     session.run("pytest", "-n", str((os.cpu_count() or 1) + extra_workers), "--dist", "worksteal", *arguments)
 
 
+def choice(session: nox.Session, names: Collection[str]) -> tuple[str, list[str]]:
+    """The first argument of the session, which must be one of ``names``, and the other arguments."""
+    if not session.posargs or session.posargs[0] not in names:
+        session.error(f"write one of these names after --: {', '.join(names)}")
+    return session.posargs[0], session.posargs[1:]
+
+
+SERVER_TESTS = [  # listed, because it takes long to collect all tests
+    *(f"tests/{folder}" for folder in ("cli", "client", "deploy", "durable/engine", "examples", "sql", "stores", "web")),
+    "tests/wire/discovery",
+    "tests/test_leases.py",
+    "tests/test_kubernetes_leases.py",
+]
+TEST_GROUPS = {
+    "quick": ["-m", f"{USUAL} and not {EXTENDED}"],
+    "extended": ["-m", f"{USUAL} and {EXTENDED}"],
+    "usual": USUAL_TESTS,
+    # The timeouts are the seconds for one test on a slow machine.
+    "long": ["-m", "long or hypothesis", *WITHOUT_PROGRAMS, "-o", "timeout=900", "-o", "faulthandler_timeout=800"],
+    # With loadgroup, one process runs all tests that need Kubernetes, and one those of Prometheus.
+    "servers": ["-m", "servers", "--dist", "loadgroup", *SERVER_TESTS],
+    "examples": ["-m", "not servers", "tests/examples", "--ignore=tests/examples/test_chat_cluster.py"],
+}
+
+
 @nox.session
 def tests(session: nox.Session) -> None:
-    """Run the quick tests with the Python that runs nox.
+    """Run a group of tests: quick (the default), extended, usual (both), long, servers or examples.
 
     `nox -s tests -- tests/workflows/queues` runs all tests of a folder.
     """
     install(session, "test")
-    pytest(session, *(session.posargs or ["-m", f"{USUAL} and not {EXTENDED}"]), extra_workers=0)
+    first, *arguments = session.posargs or ["quick"]
+    if first == "long":
+        session.env["HYPOTHESIS_PROFILE"] = "thorough"
+    waits_for_processes = first in TEST_GROUPS and first != "quick"
+    pytest(session, *TEST_GROUPS.get(first, [first]), *arguments, extra_workers=1 if waits_for_processes else 0)
 
 
-@nox.session
-def extended(session: nox.Session) -> None:
-    """Run the tests with simulated faults and with real processes, and repeat the tests of the upper layers on asyncio."""
-    install(session, "test")
-    pytest(session, "-m", f"{USUAL} and {EXTENDED}", *session.posargs)
+@dataclass(frozen=True)
+class FaultRun:
+    """A long run under faults.
+
+    Parameters:
+        command: the arguments of ``python -m``.
+        defaults: further arguments, unless the command line has some.
+        first: another command, which runs before.
+        env: environment variables.
+    """
+
+    command: str
+    defaults: str = ""
+    first: str = ""
+    env: dict[str, str] = field(default_factory=dict)
 
 
-@nox.session(python=PYTHONS)
-def matrix(session: nox.Session) -> None:
-    """Run the quick and the extended tests with each installed Python version, or with one: `nox -s matrix-3.12`."""
-    install(session, "test")
-    pytest(session, *(session.posargs or USUAL_TESTS))
+def recorded(name: str) -> str:
+    """The options that continue the previous run, and write the totals into docs/reference/reliability.md."""
+    return f"--results {RESULTS}/{name}.jsonl --update-docs"
+
+
+RESULTS = ".nox/results"
+FAULT_RUNS = {
+    "simulate": FaultRun("tests.sim.swarm", defaults=recorded("swarm")),
+    "splits": FaultRun(
+        "tests.sim.swarm --program tests.sim.splits:splits --swarm tests.sim.splits:SWARM", defaults="--seeds 0..200"
+    ),
+    "planned": FaultRun(f"tests.sim.planned {recorded('planned')}"),
+    "convergence": FaultRun(
+        f"tests.cluster.membership.convergence {recorded('convergence')}",
+        first="tests.cluster.membership.detector_figures --update-docs",
+    ),
+    "planted": FaultRun("tests.sim.planted", defaults="--write docs/reference/reliability.md"),
+    "mutants": FaultRun("tests.mutants"),
+    "chaos": FaultRun(f"tests.cluster.membership.chaos {recorded('chaos')}"),
+    "entities": FaultRun(f"tests.cluster.sharding.processes {recorded('entities')}", defaults="--rounds 3"),
+    "durable": FaultRun("tests.durable.engine.processes", defaults="--store postgres"),
+    "imports": FaultRun(
+        "pytest -rP -o faulthandler_timeout=1100 tests/examples/test_imports_processes.py -k postgresql",
+        env={"CASTY_DOCUMENTS": "2000", "API_RATE": "20"},
+    ),
+    "hostile": FaultRun("pytest -rP tests/cluster/remote/test_attacks.py", env={"CASTY_MAX_ASK_SECONDS": "0.1"}),
+}
 
 
 @nox.session(default=False)
-def servers(session: nox.Session) -> None:
-    """Run the tests that need etcd, Kubernetes, Azurite, PgBouncer, Prometheus, Chromium or real web servers."""
+def faults(session: nox.Session) -> None:
+    """Start a long run under faults, such as `-- simulate`, `-- chaos` or `-- mutants`. Without a name, list all.
+
+    docs/develop/contributing.md describes the runs.
+    """
+    name, arguments = choice(session, FAULT_RUNS)
     install(session, "test")
-    paths = [
-        "tests/cli",
-        "tests/client",
-        "tests/web/dashboard",
-        "tests/deploy",
-        "tests/wire/discovery",
-        "tests/durable/engine",
-    ]
-    paths += ["tests/examples", "tests/sql", "tests/stores", "tests/web"]
-    paths += ["tests/test_leases.py", "tests/test_kubernetes_leases.py"]
-    one_api_server = ["--dist", "loadgroup"]  # one process runs all tests that need Kubernetes, and one those of Prometheus
-    pytest(session, "-m", "servers", *one_api_server, *paths, *session.posargs)
+    (ROOT / RESULTS).mkdir(parents=True, exist_ok=True)
+    run = FAULT_RUNS[name]
+    session.env.update(run.env)
+    if run.first:
+        session.run("python", "-m", *run.first.split())
+    session.run("python", "-m", *run.command.split(), *(arguments or run.defaults.split()))
 
 
-@nox.session(python=newest())
-def long(session: nox.Session) -> None:
-    """Run the long tests with one Python version, and the property tests with more examples."""
-    install(session, "test")
-    session.env["HYPOTHESIS_PROFILE"] = "thorough"
-    timeouts = ["-o", "timeout=900", "-o", "faulthandler_timeout=800"]  # seconds for one test on a slow machine
-    pytest(session, "-m", "long or hypothesis", *WITHOUT_PROGRAMS, *timeouts, *session.posargs)
+@nox.session(reuse_venv=False, default=False)  # the versions of one run must not remain for the next
+def dependencies(session: nox.Session) -> None:
+    """Run the usual tests with the `-- lowest` or the `-- newest` dependencies, or `-- pin` them in constraints.txt."""
+    name, arguments = choice(session, ["lowest", "newest", "pin"])
+    if name == "pin":
+        pin(session, *arguments)
+        return
+    if name == "lowest":
+        install_lowest(session)
+    else:
+        session.install("--upgrade", "-e", ".", *group("test"))
+    pytest(session, *(arguments or USUAL_TESTS))
 
 
-@nox.session(python=PYTHONS[0])
-def tests_lowest(session: nox.Session) -> None:
-    """Run the tests with the lowest allowed releases of the runtime dependencies, including those of the extras."""
+def install_lowest(session: nox.Session) -> None:
+    """Install the lowest allowed releases of the runtime dependencies, including those of the extras."""
     install(session, "test")
     # A second step, because the tools of the tests require newer releases than users need. These tools have to go back, too.
     tools = ["boto3==1.34.0", "fastapi==0.121.0", "joserfc<1.6", "opentelemetry-sdk"]
     tools += ["opentelemetry-instrumentation-fastapi==0.51b0", "opentelemetry-instrumentation-psycopg==0.51b0"]
     session.install(*lowest(), *tools, "pytest-asyncio")
-    pytest(session, *(session.posargs or USUAL_TESTS))
 
 
-@nox.session(python=newest())
-def tests_newest(session: nox.Session) -> None:
-    """Run the tests with the newest releases of all dependencies, instead of the pinned ones."""
-    eager = () if session.venv_backend == "uv" else ("--upgrade-strategy", "eager")  # the default of uv
-    session.install("--upgrade", *eager, "-e", ".", *group("test"))
-    pytest(session, *(session.posargs or USUAL_TESTS))
+def pin(session: nox.Session, *arguments: str) -> None:
+    """Add new dependencies to constraints.txt, and remove unused ones. The argument `--upgrade` takes the newest."""
+    session.install("uv")
+    groups = [f"--group={name}" for name in PROJECT["dependency-groups"] if name not in UNPINNED_GROUPS]
+    everywhere = ["--universal", f"--python-version={PYTHONS[0]}"]  # for all platforms and later versions of Python
+    output = ["--quiet", "--no-annotate", "--output-file=constraints.txt"]
+    output += ["--custom-compile-command=nox -s dependencies -- pin"]
+    session.run("uv", "pip", "compile", "pyproject.toml", "--all-extras", *groups, *everywhere, *output, *arguments)
 
 
 @nox.session(venv_backend="uv", default=False)
@@ -197,38 +263,18 @@ def types(session: nox.Session) -> None:
 
 @nox.session
 def docs(session: nox.Session) -> None:
-    """Build the documentation and run every program in it. `nox -s docs -- serve` shows it while you write."""
+    """Build the documentation and run every program in it. `-- serve` shows it, and `-- pictures` draws its pictures."""
     install(session, "docs", "test")
     session.env["NO_MKDOCS_2_WARNING"] = "1"  # the dependency is limited to mkdocs 1
+    if session.posargs == ["pictures"]:
+        session.run("python", "-m", "tests.pictures")
+        return
     if session.posargs:
         session.run("mkdocs", *session.posargs)
         return
     # Not with --quiet: it hides the warnings from --strict, too.
     session.run("mkdocs", "build", "--strict", "--site-dir", str(Path(session.create_tmp()) / "site"))
     pytest(session, "-o", "faulthandler_timeout=280", "tests/docs")  # a tutorial takes up to two minutes
-
-
-@nox.session(default=False)
-def pictures(session: nox.Session) -> None:
-    """Draw the diagrams and charts in docs/pictures/, from the code and the stored runs of the benchmarks."""
-    install(session, "test")
-    session.run("python", "-m", "tests.pictures")
-
-
-@nox.session
-def examples(session: nox.Session) -> None:
-    """Run every example and compare its output."""
-    install(session, "test")
-    pytest(session, "-m", "not servers", "tests/examples", "--ignore=tests/examples/test_chat_cluster.py", *session.posargs)
-
-
-@nox.session(default=False)
-def imports(session: nox.Session) -> None:
-    """Let the import example process 2 000 documents on PostgreSQL while a worker is killed. It takes some minutes."""
-    install(session, "test")
-    session.env.update(CASTY_DOCUMENTS="2000", API_RATE="20")
-    test = ["tests/examples/test_imports_processes.py", "-k", "postgresql"]
-    session.run("pytest", "-rP", "-o", "faulthandler_timeout=1100", *test, *session.posargs)
 
 
 @nox.session(python=newest())
@@ -250,107 +296,6 @@ def coverage(session: nox.Session) -> None:
     session.run("coverage", "report", f"--include={','.join(PURE)}", "--fail-under=100")
 
 
-@nox.session
-def mutants(session: nox.Session) -> None:
-    """Break one guarantee at a time, and check that its test fails. `nox -s mutants -- L6` does this for one guarantee."""
-    install(session, "test")
-    session.run("python", "-m", "tests.mutants", *session.posargs)
-
-
-@nox.session(default=False)
-def simulate(session: nox.Session) -> None:
-    """Simulate a thousand clusters with faults. A run takes at most half an hour; the next one continues.
-
-    CI runs `nox -s simulate -- --seconds 60`. Arguments after `--` are passed to `python -m tests.sim.swarm`.
-    """
-    install(session, "test")
-    results = Path(session.create_tmp()) / "swarm.jsonl"
-    session.run("python", "-m", "tests.sim.swarm", *(session.posargs or ["--results", str(results), "--update-docs"]))
-
-
-@nox.session(default=False)
-def splits(session: nox.Session) -> None:
-    """Simulate 200 clusters with long pauses and partitions, and check that each becomes one cluster again."""
-    install(session, "test")
-    setup = ["--program", "tests.sim.splits:splits", "--swarm", "tests.sim.splits:SWARM"]
-    session.run("python", "-m", "tests.sim.swarm", *setup, *(session.posargs or ["--seeds", "0..200"]))
-
-
-@nox.session(default=False)
-def planned(session: nox.Session) -> None:
-    """Let nodes of simulated clusters join, leave and restart one after the other, and check that no message is lost.
-
-    The next run continues. The totals are written into docs/reference/reliability.md.
-    """
-    install(session, "test")
-    results = Path(session.create_tmp()) / "planned.jsonl"
-    session.run("python", "-m", "tests.sim.planned", "--results", str(results), "--update-docs", *session.posargs)
-
-
-@nox.session(default=False)
-def convergence(session: nox.Session) -> None:
-    """Measure the time until members detect a fault, and until all agree on the members again.
-
-    A run takes at most half an hour; the next one continues. The figures are written into docs/reference/reliability.md.
-    """
-    install(session, "test")
-    results = Path(session.create_tmp()) / "convergence.jsonl"
-    session.run("python", "-m", "tests.cluster.membership.detector_figures", "--update-docs")
-    session.run(
-        "python", "-m", "tests.cluster.membership.convergence", "--results", str(results), "--update-docs", *session.posargs
-    )
-
-
-@nox.session(default=False)
-def chaos(session: nox.Session) -> None:
-    """Kill, pause and disconnect nodes in real processes for twenty minutes, or for three with `-- --minutes 3`.
-
-    The results are added to those of earlier runs, and the totals are written into docs/reference/reliability.md.
-    """
-    install(session, "test")
-    results = Path(session.create_tmp()) / "chaos.jsonl"
-    session.run(
-        "python", "-m", "tests.cluster.membership.chaos", "--results", str(results), "--update-docs", *session.posargs
-    )
-
-
-@nox.session(default=False)
-def entities(session: nox.Session) -> None:
-    """Restart and kill real nodes during asks to all their entities. `-- --rounds 1` is shorter; the next run continues.
-
-    The time until entities reply again is written into docs/reference/reliability.md.
-    """
-    install(session, "test")
-    results = Path(session.create_tmp()) / "entities.jsonl"
-    arguments = session.posargs or ["--rounds", "3"]
-    session.run("python", "-m", "tests.cluster.sharding.processes", "--results", str(results), "--update-docs", *arguments)
-
-
-@nox.session(default=False)
-def durable(session: nox.Session) -> None:
-    """Kill real nodes and a PostgreSQL server while clients change durable entities, and look for lost changes.
-
-    It takes ten minutes. `-- --store sqlite --minutes 3` uses another store and takes three.
-    """
-    install(session, "test")
-    session.run("python", "-m", "tests.durable.engine.processes", *(session.posargs or ["--store", "postgres"]))
-
-
-@nox.session(default=False)
-def planted(session: nox.Session) -> None:
-    """Add bugs to the membership, search for a seed that finds each, and write the seeds into the documentation."""
-    install(session, "test")
-    session.run("python", "-m", "tests.sim.planted", *(session.posargs or ["--write", "docs/reference/reliability.md"]))
-
-
-@nox.session(default=False)
-def hostile(session: nox.Session) -> None:
-    """Attack a node over real sockets. Other clients must get replies within 100 ms, so the machine must be idle."""
-    install(session, "test")
-    session.env["CASTY_MAX_ASK_SECONDS"] = "0.1"
-    session.run("pytest", "-rP", "tests/cluster/remote/test_attacks.py", *session.posargs)
-
-
 @nox.session(python=newest(), default=False)
 def fuzz(session: nox.Session) -> None:
     """Search for harmful input, five minutes for each target. `nox -s fuzz -- frames --seconds 60` runs one target."""
@@ -361,12 +306,14 @@ def fuzz(session: nox.Session) -> None:
 @nox.session
 def wheel(session: nox.Session) -> None:
     """Build the sdist and, from it, the wheel into dist/. Run the tests of the sdist against the installed wheel."""
-    dist, folder = ROOT / "dist", Path(session.create_tmp()).resolve()
+    dist = ROOT / "dist"
+    folder = Path(session.create_tmp()).resolve()
     for old in (dist, folder):
         shutil.rmtree(old, ignore_errors=True)
     session.install(*PINNED, *group("build"))
     session.run("python", "-m", "build", "--no-isolation", "--outdir", str(dist))  # so that hatchling is pinned, too
-    [sdist], [built] = dist.glob("*.tar.gz"), dist.glob("*.whl")
+    [sdist] = dist.glob("*.tar.gz")
+    [built] = dist.glob("*.whl")
     session.run("twine", "check", "--strict", str(sdist), str(built))
     session.install(*PINNED, str(built), *group("test"))
     session.install("--force-reinstall", "--no-deps", str(built))  # all builds have the same version
@@ -376,16 +323,6 @@ def wheel(session: nox.Session) -> None:
     session.chdir(unpacked)
     session.run("python", "-c", "import casty_trio; assert 'site-packages' in casty_trio.__file__, casty_trio.__file__")
     pytest(session, *(session.posargs or USUAL_TESTS))
-
-
-@nox.session(default=False)
-def pin(session: nox.Session) -> None:
-    """Add new dependencies to constraints.txt, and remove unused ones. `nox -s pin -- --upgrade` takes the newest."""
-    session.install("uv")
-    groups = [f"--group={name}" for name in PROJECT["dependency-groups"] if name not in UNPINNED_GROUPS]
-    everywhere = ["--universal", f"--python-version={PYTHONS[0]}"]  # for all platforms and later versions of Python
-    output = ["--quiet", "--no-annotate", "--custom-compile-command=nox -s pin", "--output-file=constraints.txt"]
-    session.run("uv", "pip", "compile", "pyproject.toml", "--all-extras", *groups, *everywhere, *output, *session.posargs)
 
 
 @nox.session

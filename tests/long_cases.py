@@ -1,4 +1,4 @@
-"""Keeps the usual run short: further cases of a slow test run in the session `long`."""
+"""Keeps the usual run short: further cases of a slow test run in `nox -s tests -- long`."""
 
 from collections.abc import Iterable
 

@@ -20,25 +20,25 @@ env:
 
 jobs:
   checks:
-    name: ${{ matrix.session }}
+    name: ${{ matrix.session }} ${{ matrix.arguments }} (${{ matrix.python }})
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     strategy:
       fail-fast: false
       matrix:
         include:
-          - { python: "3.11", session: matrix-3.11 }
-          - { python: "3.12", session: matrix-3.12 }
-          - { python: "3.13", session: matrix-3.13 }
-          - { python: "3.14", session: matrix-3.14 }
-          - { python: "3.15", session: matrix-3.15 }
-          - { python: "3.11", session: tests_lowest }
+          - { python: "3.11", session: tests, arguments: usual }
+          - { python: "3.12", session: tests, arguments: usual }
+          - { python: "3.13", session: tests, arguments: usual }
+          - { python: "3.14", session: tests, arguments: usual }
+          - { python: "3.15", session: tests, arguments: usual }
+          - { python: "3.11", session: dependencies, arguments: lowest }
           - { python: "3.11", session: lint }
           - { python: "3.11", session: types }
           - { python: "3.11", session: docs }
-          - { python: "3.11", session: examples }
+          - { python: "3.11", session: tests, arguments: examples }
           - { python: "3.11", session: wheel }
-          - { python: "3.11", session: simulate, arguments: --seconds 60 }
+          - { python: "3.11", session: faults, arguments: simulate --seconds 60 }
           - { python: "3.14", session: tests, arguments: -m servers tests/client tests/web/test_killed_workers.py tests/web/test_servers.py }
     steps:
       - uses: actions/checkout@v5
@@ -73,7 +73,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        session: [tests_newest, long, coverage, mutants]
+        session: [dependencies -- newest, tests -- long, coverage, faults -- mutants]
     steps:
       - uses: actions/checkout@v5
         with:

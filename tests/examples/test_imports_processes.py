@@ -1,4 +1,7 @@
-"""The import example in real processes, one of which is killed. `nox -s imports` runs the test with 2 000 documents."""
+"""The import example in real processes, one of which is killed.
+
+`nox -s faults -- imports` runs the test with 2 000 documents.
+"""
 
 import json
 import os
@@ -20,7 +23,7 @@ from examples.imports.fake import Call
 from tests.stores.postgres import new_database, query
 from tests.web.server import PATIENCE, Server, uvicorn, web_server
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]  # `nox -s examples` runs them in CI
+pytestmark = [pytest.mark.slow, pytest.mark.long]  # `nox -s tests -- examples` runs them in CI
 
 FAKE = "uvicorn examples.imports.fake:app --port {port} --no-access-log"
 APP = "examples.imports.app:app"

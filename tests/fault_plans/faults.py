@@ -6,7 +6,7 @@ A clock has only one drift at a time: a new one replaces the current one, and en
 
 To add a kind of fault, write a subclass of `Step` here. If random plans should have it, add a function that draws it to
 `MAKERS` in plan.py. Another kind in the default of `Swarm.kinds` changes the plan of every seed. Then find new seeds for the
-bugs in tests/sim/planted.py, with ``nox -s planted``.
+bugs in tests/sim/planted.py, with ``nox -s faults -- planted``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The table of mutants. `nox -s mutants` applies them."""
+"""The table of mutants. `nox -s faults -- mutants` applies them."""
 
 import re
 from pathlib import Path

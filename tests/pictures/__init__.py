@@ -1,1 +1,1 @@
-"""The pictures of the documentation. ``python -m tests.pictures`` or ``nox -s pictures`` writes them to docs/pictures/."""
+"""The pictures of the documentation. ``nox -s docs -- pictures`` writes them to docs/pictures/."""

@@ -39,7 +39,7 @@ from tests.sim.clustered import clustered_with_crashes
 MAX_SEEDS: Final = 1_000
 """Maximum number of seeds that are tried for each bug."""
 
-START: Final = "<!-- planted bugs: written by `nox -s planted` -->"
+START: Final = "<!-- planted bugs: written by `nox -s faults -- planted` -->"
 END: Final = "<!-- end of planted bugs -->"
 
 R = TypeVar("R", Member, Observation, SeenView)

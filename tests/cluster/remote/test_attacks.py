@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 ROOT = Path(__file__).parents[3]
 MAX_DURATION = float(os.environ.get("CASTY_MAX_ASK_SECONDS", "2.0"))
-"""Limit in seconds for each ask of another client. `nox -s hostile` sets 0.1, for a machine without other load."""
+"""Limit in seconds for each ask of another client. `nox -s faults -- hostile` sets 0.1, for an idle machine."""
 MAX_GROWTH = 50 * 1024
 """Limit for the memory growth of the node, in KiB."""
 
