@@ -185,7 +185,6 @@ def settings_classes() -> Iterator[Row]:
         "batch": whole_number(1),
         "high_water": whole_number(1),
         "stash_capacity": whole_number(1),
-        "logged_dead_letters": whole_number(0),
     }
     for name, (allowed, bad) in {**actors, "grace": REQUIRED, "hook_timeout": REQUIRED}.items():
         yield f"ActorSettings.{name}", keyword(ActorSettings, name), allowed, bad
@@ -325,7 +324,7 @@ def test_least_and_greatest_values_are_valid(capacity: float) -> None:
     assert Behaviors.sharded(behavior, num_shards=65_536).num_shards == 65_536
     assert LinkSettings(1024, 1024, 1024, 0.001, math.inf).close_timeout == math.inf
     assert LinkSettings(keep_alive=5, dead_after=5, gone_after=math.inf).dead_after == 5
-    assert ActorSettings(grace=0, hook_timeout=0.0, logged_dead_letters=0).grace == 0
+    assert ActorSettings(grace=0, hook_timeout=0.0).grace == 0
     assert Backoff(1, 1, 1, 0).delay(3, runtime_of(ActorSystem()).env.rng) == 1
     assert client(contact_points=[["node-1", 65_535]], connect_timeout=math.inf).contact_points == (("node-1", 65_535),)
     assert node_of(node(port=65_535, messages=iter([int]))).codec.registry.names

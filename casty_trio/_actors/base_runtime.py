@@ -99,7 +99,7 @@ class BaseRuntime(ABC):
         self.recent_problems: RecentProblems = RecentProblems(self.env.wall_time)
         self._dead_letters = DeadLetterReporter(
             self.log,
-            LossLog(self.log, self.env.now, self.settings.logged_dead_letters),
+            LossLog(self.log, self.env.now),
             self.publish,
             self.meters,
             self.recent_problems,

@@ -16,6 +16,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, TypeAlias, cast
 
+MAX_LOGGED_LOSSES: Final = 10
+"""Lost messages that are logged in a minute, late replies aside. Further ones are only counted and published."""
+
 LOG_PERIOD: Final = 60.0
 """Seconds in which each warning is logged only once."""
 
@@ -121,7 +124,7 @@ class LossLog:
         limit: how many are logged in a minute.
     """
 
-    def __init__(self, log: Log, now: Callable[[], float], limit: int) -> None:
+    def __init__(self, log: Log, now: Callable[[], float], limit: int = MAX_LOGGED_LOSSES) -> None:
         self._log = log
         self._now = now
         self._limit = limit

@@ -71,8 +71,6 @@ class ActorSettings(SettingsSection):
         slow_after: time after which a warning names an actor whose handler still waits, or whose long mailbox has not become
             shorter; ``math.inf`` disables it. The method of an entity may also use half of its time limit.
         stash_capacity: maximum number of messages in the stash of an actor.
-        logged_dead_letters: number of dead letters that are logged in a minute, late replies aside. Further ones are only
-            counted and published.
         blocked_after: time without a checkpoint after which a `LoopBlocked` event names the running actor; ``math.inf``
             disables it. The default, None, is 0.5 on a node and ``math.inf`` in a local system: the check needs a second
             thread, which makes `os.fork` unsafe, and it reports every stop in a debugger.
@@ -84,7 +82,6 @@ class ActorSettings(SettingsSection):
     hook_timeout: Seconds = 1.0
     high_water: PositiveInt = 10_000
     stash_capacity: PositiveInt = 1_000
-    logged_dead_letters: NonNegativeInt = 10
     blocked_after: float | None = None
     slow_after: PositiveSeconds = 10.0
     metrics: bool = True
@@ -211,8 +208,6 @@ class ClusterSettings(SettingsSection):
     Attributes:
         gossip_interval: time between two gossip messages of a node.
         gossip_interval_changing: the same while the membership changes, and for 5 s after that.
-        weakly_up_after: time without agreement of all members after which joining nodes become *weakly up* and may serve
-            clients; ``math.inf`` disables it.
         stable_after: time without changes after which the downing strategy decides about unreachable members. ``"auto"``
             depends on the size of the cluster: 3 s up to 10 members, 5 s up to 20, 8 s up to 50, 12 s up to 100, 20 s above.
         removal_margin: time until a member that is down is removed, so that it can stop its own actors first. ``"auto"`` is
@@ -222,7 +217,6 @@ class ClusterSettings(SettingsSection):
 
     gossip_interval: Interval = 1.0
     gossip_interval_changing: Interval = 0.2
-    weakly_up_after: Seconds = 7.0
     stable_after: float | Literal["auto"] = "auto"
     removal_margin: float | Literal["auto"] = "auto"
     contact_interval: Interval = 2.0
@@ -243,27 +237,17 @@ class DetectorSettings(SettingsSection):
 
     Attributes:
         heartbeat: time between two pings to each monitored node.
-        monitored: number of nodes that each node monitors: its successors on a ring that all nodes compute alike.
-        threshold: phi, the suspicion level. A silence counts if its probability is below 10 ** -threshold, judged by the
-            earlier intervals between replies.
         pause: additional time that a reply may take, for garbage collections and short pauses.
-        probes: number of other nodes that are asked to ping a silent node before it is suspected; 0 for none.
-        probe_timeout: time that these nodes wait for a reply. The requesting node waits twice as long for them.
-        late_after: delay of a node's own heartbeats after which it suspects no other node until it has caught up;
-            ``math.inf`` disables the check and is for tests only.
+        probe_timeout: time that other nodes wait for a reply when they are asked to ping a silent node. The requesting
+            node waits twice as long for them.
     """
 
     heartbeat: Interval = 1.0
-    monitored: PositiveInt = 5
-    threshold: float = 8.0
     pause: FiniteSeconds = 3.0
-    probes: NonNegativeInt = 3
     probe_timeout: Interval = 0.5
-    late_after: PositiveSeconds = 0.5
 
     def __post_init__(self) -> None:
         check_fields(self)
-        check_number("DetectorSettings.threshold", self.threshold, "a number from 0.1 to 1000", 0.1, 1000)
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,8 +281,6 @@ class ShardingSettings(SettingsSection):
         leave_timeout: time that a leaving node has to move its shards. Open work is cancelled five seconds before its end,
             or after four fifths of it if that is later. The default fits into the 30 s that Kubernetes gives a pod.
         rebalance_interval: time between two calls of the allocation strategy, and the delay after a change of the members.
-        max_stay: longest pause between moves of the same shard while the members stay the same. The pause starts at
-            ``rebalance_interval`` and doubles with each move. With 0, it does not grow.
         buffer: maximum number of messages of one type that a node keeps while the owner of their shard is unknown, or while
             the ids of remembered entities are being stored. Further ones become dead letters.
     """
@@ -308,7 +290,6 @@ class ShardingSettings(SettingsSection):
     drain_timeout: FiniteSeconds = 10.0
     leave_timeout: FiniteSeconds = 25.0
     rebalance_interval: Interval = 1.0
-    max_stay: FiniteSeconds = 60.0
     buffer: PositiveInt = 10_000
 
     def __post_init__(self) -> None:
@@ -401,7 +382,6 @@ class ClientSettings(SettingsSection):
     Attributes:
         establishing: time in which a connected node must send the services and the state of the cluster. If it does not,
             the client tries the next one.
-        contacts: number of contact points that the client keeps in addition to the given ones.
         buffer: maximum number of messages that wait for a contact, 0 to 10 000. For each further one, `tell` and `ask` drop
             the oldest, and `send` waits.
         reconnect_timeout: time without a contact after which the client's block ends with `ReconnectTimeoutError`;
@@ -410,18 +390,15 @@ class ClientSettings(SettingsSection):
             for no limit.
         overflow: what happens to further messages, as in `Mailbox`.
         discovery_interval: time until a function given as ``contact_points`` is called again after it has found no nodes.
-        discovery_timeout: maximum time of one call of this function.
         needs_node: whether a client with a ``store`` also needs a node to enter its block, and to start a workflow.
     """
 
     establishing: PositiveSeconds = 3.0
-    contacts: NonNegativeInt = 3
     buffer: int = 1_000
     reconnect_timeout: PositiveSeconds = math.inf
     mailbox: float = 10_000
     overflow: Overflow = "drop_new"
     discovery_interval: PositiveSeconds = 1.0
-    discovery_timeout: PositiveSeconds = 60.0
     needs_node: bool = False
 
     def __post_init__(self) -> None:

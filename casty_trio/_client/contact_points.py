@@ -43,6 +43,12 @@ Contact = tuple[str, int]
 SERVING = (MemberStatus.UP, MemberStatus.WEAKLY_UP)
 """Statuses of members that accept clients. Leaving nodes move clients away, and the cluster may refuse a joining node."""
 
+MAX_LEARNED: Final = 3
+"""The number of members that a client keeps as contact points, in addition to the given ones."""
+
+DISCOVERY_TIMEOUT: Final = 60.0
+"""Seconds after which a call of the function that was given as ``contact_points`` is cancelled."""
+
 NEXT_DIAL: Final = 1.0
 """Seconds after which the next contact point is dialled, too, if one has not replied."""
 
@@ -100,14 +106,14 @@ class ContactFinder:
         return tuple(dict.fromkeys((*working, *(contact for contact in self._failed if contact in points))))
 
     def learn(self, members: Iterable[Member]) -> None:
-        """Choose up to ``ClientSettings.contacts`` of ``members`` as contact points, in place of the members chosen before.
+        """Choose up to `MAX_LEARNED` of ``members`` as contact points, in place of the members chosen before.
 
         Only members that are up or weakly up are chosen. If ``members`` has no such member, nothing changes.
         """
         serving = [member.address for member in members if member.status in SERVING]
         if serving:
             before = self.points
-            self._members = tuple(sorted(serving, key=self._rank)[: self._settings.contacts])
+            self._members = tuple(sorted(serving, key=self._rank)[:MAX_LEARNED])
             self._publish_changes(before)
 
     def set_seeds(self, contacts: tuple[Contact, ...]) -> None:
@@ -270,11 +276,10 @@ class ContactFinder:
         A failure is put into ``errors``. During the client's first connect (``is_first``), a `WrongStoreError` or a
         `StoreLoginError` is raised.
         """
-        timeout = self._settings.discovery_timeout
         errors.setdefault("discovery", DiscoveryError("it has not replied"))
-        error = DiscoveryError(f"it did not reply in {timeout:g} s")
+        error = DiscoveryError(f"it did not reply in {DISCOVERY_TIMEOUT:g} s")
         try:
-            with anyio.move_on_after(timeout):
+            with anyio.move_on_after(DISCOVERY_TIMEOUT):
                 if found := await ask_once(discovery):
                     del errors["discovery"]
                     self.set_seeds(found)

@@ -94,7 +94,7 @@ class ClientRuntime:
         self.directory: StoreDirectory | None = directory
         self.failure: str = ""
         self.dropped: int = 0
-        self._loss_log = LossLog(log, env.now, settings.actors.logged_dead_letters)
+        self._loss_log = LossLog(log, env.now)
         self.direct: set[tuple[str, int]] = set()
         self.cluster: int = 0  # the id of the cluster of the last contact
         self.num_shards: dict[str, int] = {}

@@ -288,26 +288,6 @@ async def stash_capacity(settings: ActorSettings) -> object:
     return sizes[0]
 
 
-async def logged_dead_letters(settings: ActorSettings) -> object:
-    """How many dead letters are logged."""
-    records: list[logging.LogRecord] = []
-    handler = logging.Handler()
-    handler.emit = records.append  # type: ignore[method-assign, assignment] # simpler than a subclass
-    logger = logging.getLogger("casty_trio.actors")
-    level = logger.level
-    logger.addHandler(handler)
-    logger.setLevel("INFO")
-    try:
-        async with ActorSystem(settings=settings) as system:
-            for number in range(50):
-                system.dead_letters.tell(number)
-            assert system.report().dead_letters == 50
-    finally:
-        logger.removeHandler(handler)
-        logger.setLevel(level)
-    return sum("dead letter" in record.getMessage() for record in records)
-
-
 async def blocked_after(settings: ActorSettings) -> object:
     """The number of events about a handler that blocks for 0.3 seconds."""
 
@@ -355,7 +335,6 @@ DIFFERENCES: list[tuple[str, Callable[[ActorSettings], Awaitable[object]], Any, 
     ("blocked_after", blocked_after, 0.02, 1, math.inf, 0),
     ("slow_after", slow_after, 0.02, 1, math.inf, 0),
     ("metrics", metrics, True, 1, False, 0),
-    ("logged_dead_letters", logged_dead_letters, 0, 0, 3, 3),
 ]
 
 
@@ -491,9 +470,18 @@ async def test_late_replies_do_not_use_up_the_log_lines_for_lost_messages(caplog
         reply_to.tell("one")
         reply_to.tell("two")
 
-    async with ActorSystem(settings=ActorSettings(logged_dead_letters=1)) as system:
+    async with ActorSystem() as system:
         ref = system.spawn(Behaviors.receive(reply_twice))
-        assert [await system.ask(ref, lambda reply_to: reply_to) for _ in range(2)] == ["one", "one"]
+        assert [await system.ask(ref, lambda reply_to: reply_to) for _ in range(11)] == ["one"] * 11
         system.dead_letters.tell("lost")
     [logged] = [record.getMessage() for record in caplog.records if "dead letter" in record.getMessage()]
     assert "dead letter for /$dead-letters (sent to the dead letters): str" in logged
+
+
+async def test_ten_dead_letters_are_logged_and_all_are_counted(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "casty_trio.actors")
+    async with ActorSystem() as system:
+        for number in range(50):
+            system.dead_letters.tell(number)
+        assert system.report().dead_letters == 50
+    assert sum("dead letter" in text for text in caplog.messages) == 10

@@ -36,6 +36,7 @@ import math
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -104,7 +105,6 @@ def run_with_client(
     **settings: Any,
 ) -> None:
     """Run a program with a cluster that has a greeter for clients on each node, and with a client of it."""
-    settings = {"contacts": 4, **settings}
 
     async def scenario(sim: Simulation) -> None:
         received: Received = {}
@@ -120,7 +120,8 @@ def run_with_client(
 
             await sim.host("c1").run(run_client)
 
-    run(scenario)
+    with patch("casty_trio._client.contact_points.MAX_LEARNED", 4):
+        run(scenario)
 
 
 def open_to_clients(system: ClusteredActorSystem, received: Received, path: str = "greeter") -> None:

@@ -4,6 +4,7 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -119,7 +120,8 @@ def test_client_outlives_its_given_contact_points(how: str) -> None:
             for number in range(20):
                 assert await client.ask(carts, entity_request(f"{number}", GetAll), timeout=20) == ()
 
-    cluster(program, size=4, contacts=4)
+    with patch("casty_trio._client.contact_points.MAX_LEARNED", 4):
+        cluster(program, size=4)
 
 
 def test_only_asks_written_to_a_killed_contact_fail() -> None:
@@ -211,7 +213,8 @@ def test_client_limits_the_number_of_learnt_contact_points() -> None:
         assert len(client.contact_points) in (1, 2)
         assert ADDRESSES[0] in client.contact_points
 
-    cluster(program, contacts=1)
+    with patch("casty_trio._client.contact_points.MAX_LEARNED", 1):
+        cluster(program)
 
 
 def test_client_reports_its_connections_and_contact_points() -> None:

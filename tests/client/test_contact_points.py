@@ -8,7 +8,6 @@ from casty_trio import Settings
 from casty_trio._base.interfaces.events import TopologySnapshot
 from casty_trio._base.interfaces.member import Member, MemberStatus
 from casty_trio._client.contact_points import Contact, ContactFinder, accepting_members
-from casty_trio.settings import ClientSettings
 
 
 def member(number: int, status: MemberStatus = MemberStatus.UP) -> Member:
@@ -19,8 +18,8 @@ def accepting(*members: Member, unreachable: tuple[Member, ...] = ()) -> list[Me
     return accepting_members(TopologySnapshot(members, members[0] if members else None, unreachable), "")
 
 
-def contact_points(given: tuple[Contact, ...], uid: int, most: int) -> ContactFinder:
-    settings = Settings(client=ClientSettings(contacts=most))
+def contact_points(given: tuple[Contact, ...], uid: int) -> ContactFinder:
+    settings = Settings()
     events = SimpleNamespace(publish=lambda event_type, *fields: None)
     env = SimpleNamespace(now=lambda: 0.0)
     runtime: Any = SimpleNamespace(settings=settings, events=events, env=env, identity=SimpleNamespace(uid=uid))
@@ -29,7 +28,7 @@ def contact_points(given: tuple[Contact, ...], uid: int, most: int) -> ContactFi
 
 def test_given_contact_points_stay_last_in_the_list() -> None:
     """K3: members of the cluster come first, and no address appears twice."""
-    contacts = contact_points((("seed", 1), ("node-1", 25_520)), 7, 3)
+    contacts = contact_points((("seed", 1), ("node-1", 25_520)), 7)
     assert list(contacts.points) == [("seed", 1), ("node-1", 25_520)]
     contacts.learn(accepting(member(1), member(2)))
     assert set(contacts.points[:2]) == {("node-1", 25_520), ("node-2", 25_520)}
@@ -39,7 +38,7 @@ def test_given_contact_points_stay_last_in_the_list() -> None:
 
 
 def test_discovered_contact_points_replace_earlier_ones() -> None:
-    contacts = contact_points((), 7, 3)
+    contacts = contact_points((), 7)
     contacts.set_seeds((("found", 1), ("found", 2)))
     contacts.set_seeds((("found", 2), ("found", 3)))
     assert contacts.points == (("found", 2), ("found", 3))
@@ -47,7 +46,7 @@ def test_discovered_contact_points_replace_earlier_ones() -> None:
 
 def test_leaving_and_unreachable_members_are_no_contact_points() -> None:
     """K3: a client that a leaving node sent away must not come back."""
-    contacts = contact_points((("seed", 1),), 7, 9)
+    contacts = contact_points((("seed", 1),), 7)
     leaving, unreachable = member(2, MemberStatus.LEAVING), member(3)
     contacts.learn(accepting(member(1), leaving, unreachable, member(4, MemberStatus.WEAKLY_UP), unreachable=(unreachable,)))
     assert set(contacts.points) == {("seed", 1), ("node-1", 25_520), ("node-4", 25_520)}
@@ -59,7 +58,7 @@ def test_each_client_keeps_its_own_selection_of_contact_points() -> None:
     first_choices = dict[tuple[str, int], int]()
     changes = 0
     for uid in range(300):
-        contacts = contact_points((), uid, 3)
+        contacts = contact_points((), uid)
         contacts.learn(accepting(*members))
         selection = contacts.points
         assert len(selection) == 3
@@ -79,7 +78,7 @@ def test_clients_with_equal_contact_points_dial_different_nodes_first() -> None:
     for use_discovery in (False, True):
         first_choices = Counter[tuple[str, int]]()
         for uid in range(500):
-            contacts = contact_points(() if use_discovery else shared, uid, 3)
+            contacts = contact_points(() if use_discovery else shared, uid)
             if use_discovery:
                 contacts.set_seeds(shared)
             assert contacts.points == shared
@@ -91,14 +90,14 @@ def test_clients_with_equal_contact_points_dial_different_nodes_first() -> None:
 
 def test_contact_point_that_failed_last_is_dialled_last() -> None:
     """K3: also if others have failed more often. So a client does not return to a node that has just sent it away."""
-    contacts = contact_points((("a", 1), ("b", 1)), 7, 3)
+    contacts = contact_points((("a", 1), ("b", 1)), 7)
     for name in ("b", "b", "a"):
         contacts.mark_failed((name, 1))
     assert contacts.candidates() == (("b", 1), ("a", 1))
 
 
 def test_failed_contact_point_is_dialled_last() -> None:
-    contacts = contact_points((("a", 1), ("b", 1), ("c", 1)), 2, 3)
+    contacts = contact_points((("a", 1), ("b", 1), ("c", 1)), 2)
     contacts.mark_failed(("a", 1))
     assert contacts.candidates() == (("b", 1), ("c", 1), ("a", 1))
     contacts.mark_failed(("b", 1))

@@ -92,18 +92,17 @@ def test_client_logs_only_the_first_dropped_messages(caplog: pytest.LogCaptureFi
     caplog.set_level("INFO", "casty_trio")
 
     async def scenario(sim: Simulation) -> None:
-        settings = Settings(actors=ActorSettings(logged_dead_letters=2))
-        async with make_node(sim), make_client(sim, settings=settings) as client, client.events(MessageDropped) as drops:
+        async with make_node(sim), make_client(sim) as client, client.events(MessageDropped) as drops:
             ref = client.spawn(reader([], trio.Event()), "reader", mailbox=Mailbox(1, "drop_oldest"))
-            for number in range(6):
+            for number in range(14):
                 ref.tell(number)
-            for _ in range(5):
+            for _ in range(13):
                 await anext(drops)
 
     simulate(scenario, 1)
     dropped = "dead letter for /reader (the mailbox is full: dropped as the oldest): int"
     logged = [text.partition(": ")[2] for text in caplog.messages if "dead letter" in text]
-    assert logged == [dropped, f"{dropped}; further ones are only counted and published for a minute"]
+    assert logged == [*[dropped] * 9, f"{dropped}; further ones are only counted and published for a minute"]
 
 
 def test_overflow_by_messages_of_the_cluster_is_counted() -> None:

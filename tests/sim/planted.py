@@ -22,14 +22,12 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from casty_trio import Settings
 from casty_trio._base.interfaces.member import Member
-from casty_trio._cluster.membership import membership_view
+from casty_trio._cluster.membership import failure_detector, membership_view
 from casty_trio._cluster.membership.bootstrap import Bootstrap
 from casty_trio._cluster.membership.gossip import Gossip
 from casty_trio._cluster.membership.membership_view import MembershipView, Observation, SeenView
 from casty_trio._cluster.sharding.region_assignments import RegionAssignments
-from casty_trio.settings import DetectorSettings
 from tests.fault_plans.observer import InvariantError
 from tests.fault_plans.plan import Swarm
 from tests.fault_plans.runner import run_plan
@@ -113,7 +111,7 @@ PLANTED: Final = (
         "a node that was itself delayed still suspects others",
         seed=8,
         invariant="I9 accuracy",
-        settings={"settings": Settings(detector=DetectorSettings(late_after=math.inf))},
+        plant=partial(patch.object, failure_detector, "LATE_AFTER", math.inf),
     ),
     Bug(
         "self-declared",

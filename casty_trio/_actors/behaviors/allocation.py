@@ -42,7 +42,7 @@ class AllocationStrategy(ABC):
 
     Hosts are sorted by age, oldest first. While the hosts stay the same, a strategy should stop asking for moves after a
     while. If it moves a shard again and again, the shard has to stay longer each time: first
-    `ShardingSettings.rebalance_interval` seconds, and up to ``max_stay``.
+    `ShardingSettings.rebalance_interval` seconds, and up to a minute.
     """
 
     @abstractmethod

@@ -30,7 +30,6 @@ from __future__ import annotations
 
 import math
 import random
-import sys
 import zlib
 from collections import deque
 from collections.abc import Sequence
@@ -45,6 +44,9 @@ from casty_trio._cluster.membership.messages import DetectorMessage, Ping, Pong,
 
 # --- Phi --------------------------------------------------------------------------------------------------------------
 
+THRESHOLD: Final = 8.0
+"""The phi at which a silence counts. It moves that moment only a little, so programs set ``pause`` instead."""
+
 ASSUMED_SAMPLES: Final = 10
 """The detector starts with this many samples of the expected interval, so that a few irregular replies change little."""
 
@@ -53,6 +55,15 @@ MAX_SAMPLES: Final = 200
 
 MIN_SPREAD: Final = 0.1
 """The smallest standard deviation of the intervals, in seconds. It prevents false suspicions after very regular replies."""
+
+MONITORED: Final = 5
+"""The number of nodes that each node monitors: its successors on a ring that all nodes compute alike."""
+
+PROBES: Final = 3
+"""The number of other nodes that are asked to ping a silent node before it is suspected."""
+
+LATE_AFTER: Final = 0.5
+"""The delay of a node's own heartbeats, in seconds, after which it suspects no other node until it has caught up."""
 
 WORST_HEALTH: Final = 7
 """The limit of the score that grows while this node itself seems slow.
@@ -68,7 +79,7 @@ class PhiDetector:
     are assumed to have a normal distribution.
 
     Parameters:
-        settings: the expected interval and the greatest phi.
+        settings: the expected interval.
 
     Attributes:
         mean: the mean interval in seconds.
@@ -84,7 +95,7 @@ class PhiDetector:
     __slots__ = ("_last", "_samples", "_silent_since", "_tolerance", "mean", "spread")
 
     def __init__(self, settings: DetectorSettings) -> None:
-        self._tolerance = -NormalDist().inv_cdf(max(10.0**-settings.threshold, sys.float_info.min))
+        self._tolerance = -NormalDist().inv_cdf(10.0**-THRESHOLD)
         self._samples = deque[float]([settings.heartbeat] * ASSUMED_SAMPLES, maxlen=MAX_SAMPLES)
         self._silent_since = math.inf
         self._last: float | None = None  # the latest reply; None if the current interval is not typical
@@ -241,8 +252,10 @@ class FailureDetector:
 
     Parameters:
         uid: this node.
-        settings: intervals and thresholds.
+        settings: intervals and timeouts.
         rng: selects helpers.
+        monitored: the number of neighbours while none is silent.
+        probes: the number of helpers for a silent member.
 
     Attributes:
         refusing: members whose address refuses connections. The caller deletes a uid from this set when the member is
@@ -257,14 +270,18 @@ class FailureDetector:
         []
     """
 
-    def __init__(self, uid: int, settings: DetectorSettings, rng: random.Random) -> None:
+    def __init__(
+        self, uid: int, settings: DetectorSettings, rng: random.Random, *, monitored: int = MONITORED, probes: int = PROBES
+    ) -> None:
         self.refusing: set[int] = set()
         self._uid = uid
         self._settings = settings
         self._rng = rng
         self._members: frozenset[int] = frozenset()
         self._ring: tuple[int, ...] = ()  # the other members, starting with the next one
-        self._neighbour_count = settings.monitored
+        self._min_neighbours = monitored
+        self._neighbour_count = monitored
+        self._helper_count = probes
         self._monitors_all = False
         self._monitored: dict[int, MonitoredMember] = {}
         self._helper_probes: dict[int, HelperProbe] = {}  # by the number of the ping
@@ -455,7 +472,7 @@ class FailureDetector:
         Call this before each decision, so that a pause of this node does not look like the silence of others.
         """
         lateness = now - self._next_beat
-        if lateness <= self._settings.late_after:
+        if lateness <= LATE_AFTER:
             return []
         self._counts["late"] += 1
         self._max_lateness = max(self._max_lateness, lateness)
@@ -499,7 +516,7 @@ class FailureDetector:
         all_replied = trusted and all(member.has_replied and not member.open_pings for member in trusted)
         self._change_health_score(-1 if all_replied else 0)
         silent = sum(bool(self._monitored[uid].open_pings) for uid in self.neighbours)
-        self._neighbour_count = self._settings.monitored + 2 * silent
+        self._neighbour_count = self._min_neighbours + 2 * silent
         self._select_monitored(now)
 
     def _select_monitored(self, now: float) -> None:
@@ -520,7 +537,7 @@ class FailureDetector:
         others = [
             uid for uid in self._ring if uid not in self._monitored or (self._is_responsive(uid) and uid != member.uid)
         ]
-        helpers = self._rng.sample(others, min(self._settings.probes, len(others)))
+        helpers = self._rng.sample(others, min(self._helper_count, len(others)))
         self._last_probe += 1
         deadline = now + 2 * self._settings.probe_timeout * self._patience
         member.probe = IndirectProbe(self._last_probe, now, deadline, helpers)

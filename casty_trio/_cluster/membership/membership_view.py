@@ -42,6 +42,9 @@ MAX_MEMBERS: Final = 1_000
 MAX_REMOVED: Final = 1_000
 """How many removed members a view remembers; see `MembershipView.removed`."""
 
+WEAKLY_UP_AFTER: Final = 7.0
+"""Seconds without agreement of all members after which joining nodes become *weakly up* and may serve clients."""
+
 EXIT_AFTER: Final = 3.0
 """Seconds that the leader waits for a leaving member to confirm its exit."""
 
@@ -393,7 +396,7 @@ class LeaderActions:
             return view
         if agreed:
             return self._remove(now, self._advance(view))
-        if now - self._not_converged_since >= self._settings.weakly_up_after:
+        if now - self._not_converged_since >= WEAKLY_UP_AFTER:
             return self._set_weakly_up(view)
         return view
 

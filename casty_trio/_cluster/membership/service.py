@@ -32,7 +32,7 @@ from casty_trio._base.interfaces.events import ClusterState
 from casty_trio._base.interfaces.member import Member, MemberStatus
 from casty_trio._cluster.membership import failure_detector, messages
 from casty_trio._cluster.membership.broken_links import LinkWatcher
-from casty_trio._cluster.membership.failure_detector import FailureDetector
+from casty_trio._cluster.membership.failure_detector import LATE_AFTER, FailureDetector
 from casty_trio._cluster.membership.gossip import (
     Gossip,
     GossipEffect,
@@ -134,7 +134,6 @@ class ClusterService:
         self._required = required
         self._settings = node.runtime.all_settings.cluster
         self._detector_settings = node.runtime.all_settings.detector
-        self._late_after = self._detector_settings.late_after
         self._now: Callable[[], float] = node.runtime.env.now
         self.connections: MemberConnections = MemberConnections(node.peers, node.throttled_log)
         self.log: MemberLog = MemberLog(node.cluster_log, node.runtime.name, self.connections.dial_error)
@@ -404,7 +403,7 @@ class ClusterService:
         The call starts such a check if it finds that this process was paused.
         """
         # After a pause, actors may run before the membership's timer does.
-        if self.resolver.check is None and self._now() > self._timer.due_at + self._late_after and not self.gossip.ended:
+        if self.resolver.check is None and self._now() > self._timer.due_at + LATE_AFTER and not self.gossip.ended:
             self._perform_all(self._detector.check_lateness(self._now()))
         return self.resolver.check is not None
 

@@ -74,6 +74,7 @@ from casty_trio._cluster.sharding.messages import (
     ShardAssignments,
     Term,
 )
+from casty_trio._cluster.sharding.move_timeouts import MAX_STAY
 from casty_trio._cluster.sharding.recent_counter import RecentCounter
 
 
@@ -315,7 +316,7 @@ class ShardCoordinator:
         self._held_since: dict[int, float] = {}  # of the moves that have reached MOVING
         self._retry_at = math.inf
         self._rebalance_at = math.inf
-        self._throttle = RebalanceThrottle(self._settings.rebalance_interval, self._settings.max_stay)
+        self._throttle = RebalanceThrottle(self._settings.rebalance_interval, MAX_STAY)
         self._must_rebalance = False  # whether to ask the strategy for moves as soon as no shard is pending
         self._is_new_type = False  # whether no shard has ever been allocated
         self._last_hosts: frozenset[int] = frozenset()  # at the last rebalance; empty to allocate all unused shards anew

@@ -25,6 +25,9 @@ FIRST_DRAIN: Final = 0.25
 MAX_DRAIN: Final = 2.0
 """The limit for the doubling of `FIRST_DRAIN`, in seconds. It is below the default timeout of asks, which wait meanwhile."""
 
+MAX_STAY: Final = 60.0
+"""The longest pause between moves of the same shard while the members stay the same, in seconds."""
+
 FORGET_AFTER: Final = 60.0
 """Seconds that an attempt to move a shard is remembered, in addition to the longest pause between two attempts."""
 
@@ -38,7 +41,7 @@ class MoveSchedule:
 
     def __init__(self, settings: ShardingSettings) -> None:
         self._timeout = settings.drain_timeout
-        self._attempts: RecentCounter[int] = RecentCounter(settings.max_stay + settings.drain_timeout + FORGET_AFTER)
+        self._attempts: RecentCounter[int] = RecentCounter(MAX_STAY + settings.drain_timeout + FORGET_AFTER)
         self._limits: dict[int, float] = {}  # by moving shard: when it has waited long enough in its current stage
         self._check_at = math.inf
         self._short_from = self._work_until = self._cancel_at = math.inf

@@ -62,11 +62,11 @@ class Trace:
         self.pongs: list[tuple[float, int, int]] = []
 
     def node(self, uid: str, *settings: str) -> None:
-        values: dict[str, Any] = {}
+        values: dict[str, int] = {}
         for setting in settings:
             name, value = setting.split("=")
-            values[name] = float(value) if "." in value else int(value)
-        self.detector = FailureDetector(int(uid), DetectorSettings(**values), random.Random(1))
+            values[name] = int(value)
+        self.detector = FailureDetector(int(uid), DetectorSettings(), random.Random(1), **values)
         self.pongs = []
 
     def step(self, now: float, kind: str, *arguments: str) -> list[DetectorEffect]:

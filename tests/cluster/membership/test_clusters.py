@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from functools import partial
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -17,10 +19,10 @@ from casty_trio import (
     ClusterState,
     MemberStatus,
     NodeDownedError,
-    Settings,
 )
+from casty_trio._cluster.membership.failure_detector import FailureDetector
 from casty_trio.errors import SystemClosedError, WaitTimeoutError
-from casty_trio.settings import DetectorSettings, LinkSettings
+from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.simulated_clusters import PORT, cluster, run
 from tests.internals import member_of, runtime_of
@@ -155,12 +157,13 @@ def test_node_removed_before_it_knows_its_admission_joins_again() -> None:
     run(scenario)
 
 
+@patch("casty_trio._cluster.membership.service.FailureDetector", partial(FailureDetector, monitored=1))
 def test_member_that_is_connected_again_has_not_ended() -> None:
     """C6: also if it exchanges no heartbeats with this node. Otherwise, others could take over its entities too early."""
 
     async def scenario(sim: Simulation) -> None:
         names = ("n1", "n2", "n3", "n4", "n5")
-        async with cluster(sim, settings=Settings(detector=DetectorSettings(monitored=1))) as nodes:
+        async with cluster(sim) as nodes:
             await nodes.form(*names)
             one = member_of(nodes.systems["n1"])
             for uid in one.by_uid.keys() - {one.runtime.uid}:

@@ -4,6 +4,7 @@ import itertools
 import math
 import random
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given, strategies as st
@@ -12,6 +13,7 @@ from msgspec.msgpack import Decoder, encode
 from casty_trio._cluster.membership.failure_detector import (
     MAX_HELPER_PROBES,
     MAX_OPEN_PINGS,
+    PROBES,
     DetectorEffect,
     FailureDetector,
     NodeLate,
@@ -36,9 +38,9 @@ TRACES = sorted(FOLDER.glob("*.txt"))
 UIDS = st.lists(st.integers(0, 2**63 - 1), unique=True, max_size=30)
 
 
-def make_detector(*uids: int, **settings: float) -> FailureDetector:
+def make_detector(*uids: int, probes: int = PROBES, **settings: float) -> FailureDetector:
     """Return the detector of node 1, which knows these nodes at time 0."""
-    detector = FailureDetector(1, DetectorSettings(**settings), random.Random(1))  # type: ignore[arg-type]
+    detector = FailureDetector(1, DetectorSettings(**settings), random.Random(1), probes=probes)
     detector.set_members(0.0, uids)
     return detector
 
@@ -73,10 +75,10 @@ def test_trace_files_exist() -> None:
 @given(uids=UIDS, rng=st.randoms(use_true_random=False), monitored=st.integers(1, 9))
 def test_each_node_watches_the_next_ones_on_the_ring(uids: list[int], rng: random.Random, monitored: int) -> None:
     """All nodes compute the same ring, regardless of the order in which they learn of each other."""
-    settings, watchers = DetectorSettings(monitored=monitored), dict.fromkeys(uids, 0)
+    watchers = dict.fromkeys(uids, 0)
     ring = sorted(uids, key=ring_position)
     for at, uid in enumerate(ring):
-        detector = FailureDetector(uid, settings, random.Random(1))
+        detector = FailureDetector(uid, DetectorSettings(), random.Random(1), monitored=monitored)
         detector.set_members(0.0, rng.sample(uids, len(uids)))
         assert detector.neighbours == tuple((ring[at + 1 :] + ring[:at])[:monitored])
         for other in detector.neighbours:
@@ -197,9 +199,10 @@ def test_detector_without_other_nodes_needs_no_wakeup() -> None:
     assert detector.next_wakeup == math.inf
 
 
-def test_infinite_late_after_disables_the_check_for_delays() -> None:
+@patch("casty_trio._cluster.membership.failure_detector.LATE_AFTER", math.inf)
+def test_delayed_node_suspects_others_without_the_check_for_delays() -> None:
     """C5: the first tick after a pause then suspects others, which the check prevents."""
-    detector = make_detector(2, 3, late_after=math.inf)
+    detector = make_detector(2, 3)
     tick_and_reply(detector, 0.0, 2, 3)
     assert any(isinstance(each, SendHeartbeat) and isinstance(each.message, Probe) for each in detector.tick(10.0))
     assert any(isinstance(each, SuspectMember) for each in detector.tick(11.0))
@@ -275,7 +278,7 @@ def test_settings_are_checked(name: str, bad: object) -> None:
 
 @pytest.mark.parametrize(
     ("name", "bad"),
-    [("threshold", 1001), ("threshold", 0), ("pause", math.inf), ("monitored", 0), ("heartbeat", 0)],
+    [("pause", math.inf), ("heartbeat", 0)],
 )
 def test_settings_out_of_range_are_refused(name: str, bad: float) -> None:
     """L14: the error contains the name."""

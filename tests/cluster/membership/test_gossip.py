@@ -410,18 +410,18 @@ def test_seeds_outside_the_cluster_are_contacted_at_the_interval() -> None:
     assert len(sent) == 12
 
 
-def test_infinite_weakly_up_after_keeps_nodes_joining() -> None:
-    """L14"""
+def test_node_stays_joining_for_some_seconds_before_it_is_weakly_up() -> None:
     cluster = GossipCluster(64)
     for number in (1, 2):
-        cluster.start(number, [1] if number > 1 else [], settings=ClusterSettings(weakly_up_after=math.inf))
+        cluster.start(number, [1] if number > 1 else [])
     assert cluster.run(10, lambda: cluster.agreed(1, 2))
     crashed_uid = cluster.nodes[address(2)].uid
     cluster.crash(2)
     cluster.apply(1, lambda gossip, now: gossip.suspect(now, crashed_uid))
     cluster.start(3, [1])
-    cluster.run(60)
+    cluster.run(6)
     assert cluster.nodes[address(3)].status() == MemberStatus.JOINING
+    assert cluster.run(4, lambda: cluster.nodes[address(3)].status() == MemberStatus.WEAKLY_UP)
 
 
 def _status(cluster: GossipCluster, number: int, uid: int) -> MemberStatus | None:

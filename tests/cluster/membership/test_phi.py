@@ -11,15 +11,14 @@ from casty_trio._cluster.membership.failure_detector import ASSUMED_SAMPLES, MAX
 from casty_trio.settings import DetectorSettings
 
 INTERVALS = st.lists(st.floats(0.0, 3.0), max_size=40)
-THRESHOLDS = st.floats(0.5, 100)
 
 
 PAUSE = 3.0
 
 
-def detector_after(intervals: list[float], threshold: float = 8.0) -> tuple[PhiDetector, float]:
+def detector_after(intervals: list[float]) -> tuple[PhiDetector, float]:
     """Return a detector that received replies at these intervals, and the time of the last reply."""
-    detector, now = PhiDetector(DetectorSettings(threshold=threshold)), 100.0
+    detector, now = PhiDetector(DetectorSettings()), 100.0
     detector.on_reply(now)
     for interval in intervals:
         now += interval
@@ -27,14 +26,14 @@ def detector_after(intervals: list[float], threshold: float = 8.0) -> tuple[PhiD
     return detector, now
 
 
-@given(intervals=INTERVALS, threshold=THRESHOLDS, pause=st.floats(0, 100))
-def test_threshold_sets_the_probability_of_a_wrong_suspicion(intervals: list[float], threshold: float, pause: float) -> None:
+@given(intervals=INTERVALS, pause=st.floats(0, 100))
+def test_threshold_sets_the_probability_of_a_wrong_suspicion(intervals: list[float], pause: float) -> None:
     """With a threshold of 8, one of 10**8 replies arrives after the time of suspicion."""
-    detector, last = detector_after(intervals, threshold)
+    detector, last = detector_after(intervals)
     replies = statistics.NormalDist(last + detector.mean + pause, detector.spread)
     moment = detector.overdue_at(pause)
     assert moment > last
-    assert replies.cdf(2 * replies.mean - moment) == pytest.approx(10**-threshold, rel=1e-3)
+    assert replies.cdf(2 * replies.mean - moment) == pytest.approx(1e-8, rel=1e-3)
 
 
 def test_node_is_not_suspected_before_its_first_reply() -> None:
@@ -89,7 +88,7 @@ def test_mean_and_deviation_are_those_of_the_window() -> None:
     """The sums are exact, so they do not drift in 10 000 replies."""
     rng = random.Random(1)
     intervals = [rng.choice([0.9, 1.1, 1.2]) + rng.random() / 10 for _ in range(10_000)]
-    detector, now = PhiDetector(DetectorSettings(threshold=1000)), 0.0
+    detector, now = PhiDetector(DetectorSettings()), 0.0
     detector.on_reply(now)
     for interval in intervals:
         now += interval

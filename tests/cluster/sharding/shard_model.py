@@ -9,6 +9,7 @@ import random
 from collections import deque
 from dataclasses import dataclass, field
 from typing import Any
+from unittest.mock import patch
 
 from casty_trio import MemberStatus
 from casty_trio._actors.behaviors.allocation import AllocationStrategy, LeastShards
@@ -149,9 +150,8 @@ class Cluster:
         up = [uid for uid, status in members if status == UP]
         host = up[0] if up else 0
         if host == node.uid and node.coordinator is None:
-            node.coordinator = make_coordinator(
-                node.uid, self.shards, strategy=self.strategy, hand_off_timeout=6.0, max_stay=0.0
-            )
+            with patch("casty_trio._cluster.sharding.coordinator.MAX_STAY", 0.0):  # so that shards keep moving
+                node.coordinator = make_coordinator(node.uid, self.shards, strategy=self.strategy, hand_off_timeout=6.0)
         elif host != node.uid:
             node.coordinator = None
         if node.coordinator is not None:

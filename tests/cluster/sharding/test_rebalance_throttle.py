@@ -8,6 +8,7 @@ from hypothesis import given, strategies as st
 
 from casty_trio import ShardingSettings
 from casty_trio._cluster.sharding.coordinator import FORGET_FACTOR, LEAVING_PAUSE, RebalanceThrottle
+from casty_trio._cluster.sharding.move_timeouts import MAX_STAY
 
 
 def delay_of_next_move(throttle: RebalanceThrottle, now: float) -> float:
@@ -19,8 +20,8 @@ def delay_of_next_move(throttle: RebalanceThrottle, now: float) -> float:
 
 
 def test_delay_doubles_with_each_move() -> None:
-    settings = ShardingSettings(rebalance_interval=1.0, max_stay=60.0)
-    throttle, now, delays = RebalanceThrottle(settings.rebalance_interval, settings.max_stay), 0.0, list[float]()
+    settings = ShardingSettings(rebalance_interval=1.0)
+    throttle, now, delays = RebalanceThrottle(settings.rebalance_interval, MAX_STAY), 0.0, list[float]()
     for _ in range(9):
         delays.append(delay_of_next_move(throttle, now))
         now += delays[-1]

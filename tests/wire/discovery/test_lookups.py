@@ -204,9 +204,8 @@ def test_hanging_discovery_is_called_again_after_its_timeout() -> None:
         return [("node-1", PORT)]
 
     async def scenario(sim: Simulation) -> None:
-        settings = Settings(client=ClientSettings(discovery_timeout=2.0, discovery_interval=1.0))
-        async with make_node(sim), ClusterClient(find, NAME, settings=settings, env=sim.env("client-1")):
-            assert call_times[1] - call_times[0] == pytest.approx(3.0)
+        async with make_node(sim), ClusterClient(find, NAME, connect_timeout=100, env=sim.env("client-1")):
+            assert call_times[1] - call_times[0] == pytest.approx(61.0)
 
     simulate(scenario, 1)
 
