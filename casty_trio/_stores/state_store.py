@@ -88,7 +88,7 @@ class StateStore(MemberStore):
 
     Pass it to a system as ``store=``. `SqliteStore` needs no server and serves all nodes of one machine; `PostgresStore`
     serves a cluster. Implement this class for another database, and test it with
-    `casty_trio.testing.check_state_store`.
+    `check_state_store` in tests/stores/conformance.py.
 
     A method that fails raises an exception. The store is then *unavailable*: the system repeats the call with growing
     delays, and the actors wait for as long as it takes. After a failed `commit`, nobody knows whether it took effect: the
