@@ -211,6 +211,30 @@ def test_members_that_delay_a_singleton_are_logged(caplog: pytest.LogCaptureFixt
     assert "wait: it can start here after replies from n3, or their removal from the cluster" in caplog.text
 
 
+@pytest.mark.parametrize("how", ["stop", "leave"])
+def test_move_loses_no_message_while_a_member_without_the_role_is_unreachable(how: str) -> None:
+    """S8: unlike a shard, the singleton does not wait until that member returns or is removed."""
+
+    async def scenario(sim: Simulation) -> None:
+        log = Log()
+        refs = Refs()
+        async with cluster(sim, on_start=log.on_start(refs, role="worker"), downing=None) as nodes:
+            for number, name in enumerate(THREE, 1):
+                nodes.start(name, roles=() if name == "n3" else {"worker"})
+                await nodes.wait_formed(*THREE[:number])
+            assert await nodes.systems["n2"].ask(refs["n2"], where) == "n1"
+            sim.host("n3").crash()
+            for number in range(100):
+                refs["n2"].tell(Note("n2", number, work=1.0))
+            await trio.sleep(0.5)
+            await (nodes.systems["n1"].stop(refs["n1"]) if how == "stop" else leave(nodes, "n1"))
+            await trio.sleep(120)
+            assert log.of("n2") == [*range(100)]
+            assert log.homes == ["n1", "n2"]
+
+    run(scenario)
+
+
 class QuickLease(Lease):
     """Lease that is acquired within a few steps of the scheduler."""
 
