@@ -40,6 +40,10 @@ These control messages may be lost with a connection, but keep their order. Clai
 seconds for `SingletonFlushed`.
 
 After a crash, the next host starts when the old one is removed. The old mailbox is lost, except stored messages.
+
+A singleton is not a daemon with one shard, because its planned move could then lose messages if a member has just crashed.
+A shard moves only by order of its coordinator, and only after all members have replied. If its host cannot wait
+until the crashed member is removed, the queued messages are lost. A singleton's host needs only its successor for step 4.
 """
 
 from __future__ import annotations
