@@ -401,7 +401,7 @@ class StateStore(MemberStore):
 
         ``kind`` is that of the claim, such as ``order/running``.
 
-        The number of an entity's shard is ``zlib.crc32(entity_id.encode()) % num_shards``. The ids may come from commits of
+        The number of an entity's shard is ``hash_of(entity_id) % num_shards``. The ids may come from commits of
         a time when the type had another number of shards.
         """
 

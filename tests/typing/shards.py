@@ -81,5 +81,5 @@ def daemons(system: ClusteredActorSystem) -> None:
     workers = system.spawn(eight, "workers")
     assert_type(workers, DaemonsRef[Message])
     assert_type(workers.worker(3), ActorRef[Message])
-    workers.tell(ShardEnvelope("3~0", Add(1)))
+    workers.tell(ShardEnvelope("~3", Add(1)))
     workers.worker(3).tell("text")  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]

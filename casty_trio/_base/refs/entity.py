@@ -1,16 +1,16 @@
 """Entities of sharded types: the envelope of their messages, their identity, the shard of an id, and passivation.
 
 `shard_of` is part of the wire protocol. Every node and client, of any version, must compute the same shard for an id. So it
-is CRC-32 of the UTF-8 bytes, and never Python's `hash`.
+is CRC-32 of the UTF-8 bytes, and never Python's `hash`. Only an id such as ``~3``, that of a daemon, names its shard.
 """
 
 from __future__ import annotations
 
 import math
+import re
 import zlib
 from collections.abc import Collection
 from dataclasses import dataclass
-from functools import cache
 from typing import Final, Generic, Protocol, TypeVar
 
 import msgspec
@@ -118,8 +118,15 @@ class Passivation:
         check_count("Passivation.limit", self.limit, 1, math.inf)
 
 
+_NAMED_SHARD: Final = re.compile(r"~[0-9]{1,4}")
+"""An id that names its shard. Four digits are enough for `MAX_DAEMONS`."""
+
+
 def hash_of(entity_id: str) -> int:
     """Return the number from which `shard_of` computes the shard of an entity."""
+    # The rule holds for all types, because clients and stores have only the id. The first test spares most ids the pattern.
+    if "~" in entity_id and _NAMED_SHARD.fullmatch(entity_id):
+        return daemon_index(entity_id)
     return zlib.crc32(entity_id.encode())
 
 
@@ -181,16 +188,11 @@ class EntityStore(Protocol):
 MAX_DAEMONS: Final = 10_000
 """Maximum number of daemons of one name. In the worst case, all of them start on one node concurrently."""
 
-_SEPARATOR: Final = "~"
-_PLAIN_SUFFIX: Final = "0" * 12
-"""The suffix in which `daemon_id` flips bits to reach a chosen CRC-32. Its 12 octal digits are enough for any CRC."""
-
 
 def daemon_id(index: int, count: int) -> str:
     """Return the entity id of one worker of `Behaviors.daemons`.
 
-    The id is the index and a suffix. The suffix is chosen so that `shard_of` puts worker ``i`` into shard ``i``. So each
-    shard contains one worker, and the workers are spread as evenly as the shards.
+    The id names the shard: worker ``i`` is alone in shard ``i``. So the workers are spread as evenly as the shards.
 
     Parameters:
         index: number of the worker, from 0.
@@ -201,50 +203,20 @@ def daemon_id(index: int, count: int) -> str:
 
     Examples:
         >>> daemon_id(3, 4)
-        '3~006414423300'
+        '~3'
         >>> tuple(shard_of(daemon_id(index, 4), 4) for index in range(4))
         (0, 1, 2, 3)
     """
     check_count("the number of workers", count, 1, MAX_DAEMONS)
     check_count("the index of a worker", index, 0, count - 1)
-    head = f"{index}{_SEPARATOR}"
-    # CRC is linear: flipping a bit of the suffix flips the same bits of the CRC, whatever the head is.
-    difference = zlib.crc32(f"{head}{_PLAIN_SUFFIX}".encode()) ^ index
-    suffix = 0
-    basis = _crc_basis()
-    while difference:
-        crc_flips, suffix_flips = basis[difference.bit_length()]
-        difference ^= crc_flips
-        suffix ^= suffix_flips
-    return f"{head}{suffix:0{len(_PLAIN_SUFFIX)}o}"
+    return f"~{index}"
 
 
 def daemon_index(entity_id: str) -> int:
     """Return the index in an id that `daemon_id` made.
 
     Examples:
-        >>> daemon_index("3~17")
+        >>> daemon_index("~3")
         3
     """
-    return int(entity_id.partition(_SEPARATOR)[0])
-
-
-@cache
-def _crc_basis() -> dict[int, tuple[int, int]]:
-    """Build the table with which `daemon_id` finds an id suffix that gives a chosen CRC-32, and so a chosen shard.
-
-    Each value is a pair of masks: the bits that flip in the CRC, and the bits of the suffix that cause this. Its key is
-    the bit length of the first mask. The table comes from Gaussian elimination.
-    """
-    basis: dict[int, tuple[int, int]] = {}
-    plain = zlib.crc32(_PLAIN_SUFFIX.encode())
-    for bit in range(3 * len(_PLAIN_SUFFIX)):
-        suffix_flips = 1 << bit
-        crc_flips = zlib.crc32(f"{suffix_flips:0{len(_PLAIN_SUFFIX)}o}".encode()) ^ plain
-        while crc_flips and crc_flips.bit_length() in basis:
-            other = basis[crc_flips.bit_length()]
-            crc_flips = crc_flips ^ other[0]
-            suffix_flips = suffix_flips ^ other[1]
-        if crc_flips:
-            basis[crc_flips.bit_length()] = crc_flips, suffix_flips
-    return basis
+    return int(entity_id.removeprefix("~"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import zlib
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -365,7 +366,7 @@ def test_unknown_worker_id_raises_and_starts_nothing() -> None:
         log = WorkerLog()
         async with daemon_cluster(sim, log, *THREE) as (nodes, refs):
             system = nodes.systems["n2"]
-            for wrong in ("3", "x~1", "7~0", "-1~0", f"{daemon_id(2, COUNT)}0", f" {daemon_id(2, COUNT)}"):
+            for wrong in ("3", "x~1", f"~{COUNT}", "~-1", "~02", f"{daemon_id(2, COUNT)}0", f" {daemon_id(2, COUNT)}"):
                 with pytest.raises(UnknownActorError, match="daemon_id"):
                     await system.ask(refs["n2"], lambda r, i=wrong: ShardEnvelope(i, GetWorker(r)))
             for index in (-1, COUNT, "1", True):
@@ -474,6 +475,11 @@ def test_daemons_without_a_message_type_are_rejected() -> None:
 def test_each_daemon_has_a_shard_of_its_own(count: int) -> None:
     """S4: so the numbers of workers on two members differ by one at most."""
     assert [shard_of(daemon_id(index, count), count) for index in range(count)] == list(range(count))
+
+
+@pytest.mark.parametrize("entity_id", ["3", "~", "~-3", "a~3", "~3a", "~3\n", "~\N{SUPERSCRIPT TWO}", "~10000"])
+def test_id_that_only_resembles_that_of_a_daemon_names_no_shard(entity_id: str) -> None:
+    assert shard_of(entity_id, 1_000) == zlib.crc32(entity_id.encode()) % 1_000
 
 
 @pytest.mark.parametrize(
