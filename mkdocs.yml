@@ -73,6 +73,7 @@ nav:
   - Reference:
       - Glossary: reference/glossary.md
       - API: reference/api.md
+      - Fields of results: reference/results.md
       - Guarantees: reference/semantics.md
       - Errors: reference/errors.md
       - Programming:
@@ -163,6 +164,11 @@ markdown_extensions:
   - pymdownx.tabbed: { alternate_style: true }
   - tables
   - toc: { permalink: true }
+
+hooks: [docs/hooks.py]
+exclude_docs: |
+  /hooks.py
+  __pycache__/
 
 plugins:
   - search

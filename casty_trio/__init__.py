@@ -1,6 +1,6 @@
 """Typed actors for Trio, on one node or distributed over a cluster.
 
-This module has the names that most programs use. The modules `events`, `errors`, `settings`, `stores` and `statistics` have
+This module has the names that most programs use. The modules `events`, `errors`, `settings` and `stores` have
 all names of their kind. `discovery`, `leases`, `tls`, `web` and `testing` are public, too. Everything else is
 internal: `docs/develop/design.md` describes the folders and how they work together.
 """
@@ -11,7 +11,6 @@ from casty_trio import (
     events as events,
     leases as leases,
     settings as settings,
-    statistics as statistics,
     stores as stores,
     tls as tls,
 )
@@ -26,9 +25,8 @@ from casty_trio._actors.behaviors.behavior import Behaviors, SnapshotEvery
 from casty_trio._actors.behaviors.projection import PersistedEvent
 from casty_trio._actors.behaviors.receive_channel import MailboxReceiveChannel
 from casty_trio._actors.mailbox.sides import MailboxSendChannel, open_mailbox
-from casty_trio._actors.shutdown.phases import ShutdownHook
-from casty_trio._base.env import Env, RealEnv
-from casty_trio._base.interfaces.context import ActorContext, Behavior, Mailbox, System
+from casty_trio._base.env import Env
+from casty_trio._base.interfaces.context import ActorContext, Behavior, Mailbox, Stash, System, Timers
 from casty_trio._base.interfaces.events import (
     ActorStopped,
     ClusterState,
@@ -90,17 +88,18 @@ from casty_trio._cluster.membership.split_brain_strategies import (
 from casty_trio._durable.entities.context import EntityContext
 from casty_trio._durable.entities.entity import Entity
 from casty_trio._durable.entities.resources import resource
-from casty_trio._node.shutdown_signals import SignalScope
+from casty_trio._node.monitoring.inspector import Inspector
+from casty_trio._node.monitoring.metrics.reports import NodeReport
 from casty_trio._node.system import ActorSystem, ClusteredActorSystem, shutdown_on_signals
 from casty_trio._stores.postgres.store import PostgresStore
 from casty_trio._stores.sqlite.store import MemoryStore, SqliteStore
 from casty_trio._wire.serialization.custom_serializers import Serializer, as_converter
 from casty_trio._wire.serialization.types.type_names import message
 from casty_trio._workflows.context import WorkflowContext, current_workflow
-from casty_trio._workflows.queues.queue_options import Queue, QueueInfo
+from casty_trio._workflows.queues.access import Queues
+from casty_trio._workflows.queues.queue_options import Queue
 from casty_trio._workflows.schedules.access import Schedules
-from casty_trio._workflows.schedules.schedule_info import ScheduleInfo
-from casty_trio._workflows.steps.decorator import StepKeywords, step
+from casty_trio._workflows.steps.decorator import step
 from casty_trio._workflows.steps.rate import Rate
 from casty_trio._workflows.workflow import Workflow, WorkflowCancelled
 from casty_trio.errors import (
@@ -164,6 +163,7 @@ __all__ = [
     "Every",
     "ExplicitShards",
     "Find",
+    "Inspector",
     "KeepLease",
     "KeepMajority",
     "KeepOldest",
@@ -179,6 +179,7 @@ __all__ = [
     "MemberStatus",
     "MemoryStore",
     "NodeDownedError",
+    "NodeReport",
     "NonRetryableError",
     "OneForOneStrategy",
     "OutcomeUnknownError",
@@ -187,15 +188,13 @@ __all__ = [
     "PostgresStore",
     "PubSub",
     "Queue",
-    "QueueInfo",
+    "Queues",
     "Rate",
-    "RealEnv",
     "ReceptionistMessage",
     "Register",
     "RendezvousHash",
     "RestForOneStrategy",
     "RetryAfter",
-    "ScheduleInfo",
     "Schedules",
     "Serializer",
     "ServiceEntry",
@@ -212,15 +211,13 @@ __all__ = [
     "SharedMap",
     "SharedRegister",
     "SharedSet",
-    "ShutdownHook",
     "Signal",
-    "SignalScope",
     "Situation",
     "SnapshotEvery",
     "SqliteStore",
+    "Stash",
     "StaticQuorum",
     "StepFailedError",
-    "StepKeywords",
     "Subscribe",
     "SupervisionStrategy",
     "SyncClient",
@@ -228,6 +225,7 @@ __all__ = [
     "SyncWorkflowHandle",
     "System",
     "Terminated",
+    "Timers",
     "Topic",
     "TopologySnapshot",
     "UnknownActorError",

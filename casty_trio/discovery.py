@@ -8,7 +8,6 @@ from casty_trio._wire.discovery.aws import Ec2Discovery, EcsDiscovery
 from casty_trio._wire.discovery.azure import AzureTableDiscovery
 from casty_trio._wire.discovery.kubernetes import Kubernetes
 from casty_trio._wire.discovery.lookups import Dns, DnsService, Environment, FirstOf, NodeDirectory, Static
-from casty_trio._wire.discovery.text_form import from_text
 
 __all__ = [
     "AzureTableDiscovery",
@@ -21,5 +20,4 @@ __all__ = [
     "Kubernetes",
     "NodeDirectory",
     "Static",
-    "from_text",
 ]

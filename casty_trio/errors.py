@@ -18,25 +18,18 @@ __all__ = [
     "AskTimeoutError",
     "AwaitedWorkflowCancelledError",
     "BroadcastAskError",
-    "BroadcastAskTimeoutError",
     "CastyError",
     "CircularAskError",
     "ConnectError",
-    "DeathPactError",
     "DeclaredScheduleError",
     "DecodeError",
-    "DiscoveryError",
     "EncodeError",
     "EventsDeletedError",
-    "HandlerTimeoutError",
     "HandshakeError",
-    "HandshakeTimeoutError",
     "IndexNotReadyError",
     "InvalidCallError",
     "KeyReusedError",
-    "LinkClosedError",
     "LinkError",
-    "LinkFullError",
     "MailboxFullError",
     "MessageTooLargeError",
     "NameInUseError",
@@ -46,34 +39,25 @@ __all__ = [
     "NotConnectedError",
     "NotEnoughNodesError",
     "NotJoinedError",
-    "NotSupportedOnClientError",
-    "NotWatchableError",
     "OutcomeUnknownError",
     "OverloadedError",
     "PoisonMessageError",
-    "ProtocolError",
     "ReconnectTimeoutError",
     "ReplyDecodeError",
     "ReplyNotSentError",
     "RequestRefusedError",
     "RetryAfter",
-    "SelfAskError",
     "SettingsError",
-    "ShardCountError",
     "StaleOwnerError",
     "StashFullError",
     "StateVersionError",
     "StepFailedError",
-    "StoreLayoutError",
-    "StoreLoginError",
     "StoreUnavailableError",
     "SystemClosedError",
     "UnknownActorError",
     "UnknownQueueError",
     "UnknownScheduleError",
-    "UnknownTypeNameError",
     "UnknownWorkflowError",
-    "UnsafeRetryError",
     "UnsupportedTypeError",
     "UsageError",
     "WaitTimeoutError",
@@ -81,7 +65,6 @@ __all__ = [
     "WorkflowExistsError",
     "WorkflowInboxFullError",
     "WorkflowPausedError",
-    "WrongStoreError",
 ]
 
 
@@ -213,24 +196,12 @@ class SystemClosedError(UsageError, RuntimeError):
     """A system, client or actor was used outside its ``async with`` block, or while it was stopping."""
 
 
-class NotSupportedOnClientError(UsageError, RuntimeError):
-    """A client, or one of its actors, used a feature that needs a node. The error says what to do instead."""
-
-
 class SettingsError(UsageError, ValueError):
     """A setting or an argument has the wrong type, or its value is not allowed. The error names it and the allowed values.
 
     This includes an invalid name of an actor, node or system, and a node that would accept connections from other machines
     without authentication.
     """
-
-
-class WrongStoreError(SettingsError):
-    """The store belongs to a system with another name. The error has the command that renames it."""
-
-
-class StoreLoginError(SettingsError):
-    """The database refuses the password, or needs one. A system that has been connected before waits instead."""
 
 
 class EncodeError(UsageError, ValueError):
@@ -252,34 +223,8 @@ class InvalidCallError(UsageError, TypeError):
     """The entity does not have the called method, or the arguments do not fit. The method has not run."""
 
 
-class ShardCountError(UsageError, ValueError):
-    """A sharded type was used with two different numbers of shards. They must be the same everywhere."""
-
-
-class NotWatchableError(UsageError):
-    """`ActorContext.watch` was called with a ref that cannot be watched, such as the reply ref of an ask.
-
-    An actor whose handler fails with this error keeps its state and continues, whatever its strategy is.
-    """
-
-
 class StashFullError(UsageError, RuntimeError):
     """The stash of an actor is full."""
-
-
-class HandlerTimeoutError(CastyError, TimeoutError):
-    """The handler of an entity took longer than its ``handler_timeout``, and was cancelled.
-
-    Supervision treats this as any exception of the handler. An asker gets `ActorFailedError`.
-    """
-
-
-class UnsafeRetryError(CastyError):
-    """A method runs again after a failure, and its nested calls may double or contradict those of the failed attempt.
-
-    That attempt may have undone a call, or has had an effect that this one leaves out. So the method fails: a caller gets
-    `ActorFailedError`, and a tell or a timer is set aside. `EntityContext.undo_on_rollback` makes a retry safe.
-    """
 
 
 # Asks without a reply
@@ -368,10 +313,6 @@ class CircularAskError(AskError, UsageError, RuntimeError):
     """
 
 
-class SelfAskError(CircularAskError):
-    """An actor asks itself, or waits for room in its own mailbox. The wait could only end after its handler has returned."""
-
-
 WaitedFor: TypeAlias = Literal["mailbox", "stash", "handler", "store", "move", "host", "reply", "node", "connection"]
 
 
@@ -413,13 +354,6 @@ class BroadcastAskError(AskError):
         self.missing: dict[Any, AskError] = missing if missing is not None else {}
 
 
-class BroadcastAskTimeoutError(BroadcastAskError, AskTimeoutError):
-    """Some members did not reply to an ask of all members within the timeout, and there was no other error.
-
-    `ask_or_none` returns None in this case.
-    """
-
-
 class NodeGoneError(CastyError):
     """The node of an actor is gone: it has restarted, the cluster has removed it, or it is outside the cluster and was
     disconnected for too long."""
@@ -436,10 +370,6 @@ class StaleOwnerError(CastyError):
     """
 
 
-class StoreLayoutError(CastyError):
-    """The tables of a store are missing, have another version, or may be in another schema. The error says what to do."""
-
-
 class StateVersionError(CastyError):
     """A newer version of the program has stored a state or an event. This node does not overwrite it; update the node."""
 
@@ -449,10 +379,6 @@ class EventsDeletedError(CastyError):
 
     It is also raised for an ``after`` that the entity has not reached. Start again with ``after=0``.
     """
-
-
-class DeathPactError(CastyError):
-    """A watched actor has ended, and the watcher has no ``on_signal`` to handle this. So the watcher fails."""
 
 
 # Connections and messages
@@ -468,22 +394,6 @@ class ConnectError(LinkError, ConnectionError):
 
 class ReconnectTimeoutError(ConnectError, TimeoutError):
     """A client had no contact for longer than ``ClientSettings.reconnect_timeout``. Its block ends with this error."""
-
-
-class DiscoveryError(LinkError, ConnectionError):
-    """A discovery could not find the nodes. The error contains the request and the response."""
-
-
-class LinkClosedError(LinkError, ConnectionError):
-    """The connection is closed."""
-
-
-class LinkFullError(LinkError):
-    """The write queue of a connection is full."""
-
-
-class ProtocolError(LinkError):
-    """The other end has violated the protocol, and the connection is closed."""
 
 
 class HandshakeError(LinkError):
@@ -505,16 +415,8 @@ class HandshakeError(LinkError):
         return f"{self.code}: {self.reason}"
 
 
-class HandshakeTimeoutError(HandshakeError, TimeoutError):
-    """The other end did not complete the handshake in time."""
-
-
 class DecodeError(CastyError, ValueError):
     """A message does not match its type. Only this message is lost; the connection stays open."""
-
-
-class UnknownTypeNameError(DecodeError):
-    """The type of a message is not registered here. Only this message is lost; the connection stays open."""
 
 
 class WaitTimeoutError(CastyError, TimeoutError):

@@ -1,7 +1,7 @@
-"""All events that systems and clients publish.
+"""The events of systems and clients to which programs can subscribe.
 
 ``system.events(DeadLetter)`` iterates over the events of a class and its subclasses, and ``system.event_stream`` sends them
-to actors. The base classes `ClusterEvent`, `ShardEvent`, `LeaseEvent` and `ClientEvent` select a whole group.
+to actors. The base classes `ClusterEvent`, `MemberEvent` and `ClientEvent` select a whole group.
 """
 
 from casty_trio._base.interfaces.events import (
@@ -10,7 +10,6 @@ from casty_trio._base.interfaces.events import (
     ActorStarted,
     ActorStopped,
     ClientEvent,
-    ClusterClientEvent,
     ClusterClientUnreachable,
     ClusterClientUp,
     ClusterEvent,
@@ -23,9 +22,6 @@ from casty_trio._base.interfaces.events import (
     Disconnected,
     Event,
     EventStream,
-    HandOffAdvanced,
-    HandOffFinished,
-    HandOffStarted,
     Lagged,
     LeaderChanged,
     LinkLost,
@@ -33,28 +29,20 @@ from casty_trio._base.interfaces.events import (
     MailboxHighWater,
     MemberDowned,
     MemberEvent,
-    MemberExited,
     MemberJoined,
     MemberLeft,
     MemberRemoved,
     MemberUp,
-    MemberWeaklyUp,
     MessageDropped,
-    NodeGone,
     ReachableMember,
-    ShardEvent,
     ShardHomeChanged,
-    ShutdownHookFailed,
     SpyEvent,
-    StateRecovered,
-    StateRecoveryFailed,
     StoreAvailable,
     StoreUnavailable,
-    TakeOverAdvanced,
     UnhandledMessage,
     UnreachableMember,
 )
-from casty_trio._base.interfaces.lease import LeaseAcquired, LeaseEvent, LeaseFailed, LeaseLost
+from casty_trio._base.interfaces.lease import LeaseAcquired, LeaseLost
 
 __all__ = [
     "ActorFailed",
@@ -62,7 +50,6 @@ __all__ = [
     "ActorStarted",
     "ActorStopped",
     "ClientEvent",
-    "ClusterClientEvent",
     "ClusterClientUnreachable",
     "ClusterClientUp",
     "ClusterEvent",
@@ -75,38 +62,25 @@ __all__ = [
     "Disconnected",
     "Event",
     "EventStream",
-    "HandOffAdvanced",
-    "HandOffFinished",
-    "HandOffStarted",
     "Lagged",
     "LeaderChanged",
     "LeaseAcquired",
-    "LeaseEvent",
-    "LeaseFailed",
     "LeaseLost",
     "LinkLost",
     "LoopBlocked",
     "MailboxHighWater",
     "MemberDowned",
     "MemberEvent",
-    "MemberExited",
     "MemberJoined",
     "MemberLeft",
     "MemberRemoved",
     "MemberUp",
-    "MemberWeaklyUp",
     "MessageDropped",
-    "NodeGone",
     "ReachableMember",
-    "ShardEvent",
     "ShardHomeChanged",
-    "ShutdownHookFailed",
     "SpyEvent",
-    "StateRecovered",
-    "StateRecoveryFailed",
     "StoreAvailable",
     "StoreUnavailable",
-    "TakeOverAdvanced",
     "UnhandledMessage",
     "UnreachableMember",
 ]

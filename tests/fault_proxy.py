@@ -11,7 +11,7 @@ from typing import Literal
 import anyio
 from anyio.abc import ByteStream, SocketAttribute
 
-from casty_trio import RealEnv
+from casty_trio._base.env import RealEnv
 
 __all__ = ["LINGER", "FaultProxy", "Towards", "fault_proxy"]
 

@@ -4,30 +4,39 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from casty_trio import UnknownActorError
 from casty_trio._cluster.broadcast import AllMembersRef
 from casty_trio._cluster.membership.membership_view import unreachable_pairs
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from casty_trio import ActorRef, ActorSystem, ClusteredActorSystem
+    from casty_trio import ActorRef, ActorSystem, ClusteredActorSystem, Member
     from casty_trio._actors.cell import ActorCell
+    from casty_trio._actors.metrics.statistics import AccessStatistics, MembershipStatistics, PeerStatistics
     from casty_trio._actors.runtime import ActorRuntime, MessageCounts
     from casty_trio._cluster.membership.service import ClusterService
     from casty_trio._cluster.remote.node import Node
     from casty_trio._node.runtime.runtime import ClusterRuntime
 
 __all__ = [
+    "access_statistics",
     "actors_of",
     "broadcast_ref_of",
+    "entity_home",
     "event_subscribers_of",
     "is_downed",
     "member_of",
+    "membership_statistics",
     "message_counts",
     "node_of",
     "observations_of",
+    "peer_statistics",
+    "protocol_errors",
+    "region_state",
     "runtime_of",
     "services_of",
+    "shard_homes",
 ]
 
 
@@ -86,3 +95,50 @@ def observations_of(system: ClusteredActorSystem) -> tuple[tuple[int, int], ...]
     """Pairs of uids from the view of a node: the first member cannot reach the second."""
     view = member_of(system).gossip.view
     return unreachable_pairs(view) if view is not None else ()
+
+
+def shard_homes(system: ClusteredActorSystem, shard_type: str) -> tuple[Member | None, ...]:
+    """The member that hosts each shard, in the view of a node; None if the shard is moving or has no host."""
+    for shards in system._cluster.sharding.shard_types():
+        if shards.name == shard_type:
+            return tuple(system.members[home] if home >= 0 else None for home in shards.homes)
+    raise _unknown_type(system, shard_type)
+
+
+def entity_home(system: ClusteredActorSystem, shard_type: str, entity_id: str) -> Member | None:
+    """The member that hosts the shard of an entity, in the view of a node; None if the shard is moving or has no host."""
+    uid = system._cluster.sharding.entity_home(shard_type, entity_id)
+    if uid is None:
+        raise _unknown_type(system, shard_type)
+    return member_of(system).by_uid.get(uid)
+
+
+def region_state(system: ClusteredActorSystem, shard_type: str) -> dict[int, tuple[str, ...]]:
+    """The sorted ids of the running entities, for each shard that a node hosts."""
+    region = system._cluster.sharding.spawned_region(shard_type)
+    if region is None:
+        raise _unknown_type(system, shard_type)
+    return {shard: region.shards.ids(shard) for shard in sorted(region.router.assignments.owned)}
+
+
+def _unknown_type(system: ClusteredActorSystem, shard_type: str) -> UnknownActorError:
+    return UnknownActorError(f"{system.node_id} has no sharded type {shard_type!r}")
+
+
+# The parts of `Inspector.network`, for conditions that cannot await, and for nodes that have stopped.
+
+
+def access_statistics(system: ClusteredActorSystem) -> AccessStatistics:
+    return node_of(system).admission.statistics()
+
+
+def peer_statistics(system: ClusteredActorSystem) -> tuple[PeerStatistics, ...]:
+    return node_of(system).peers.statistics()
+
+
+def membership_statistics(system: ClusteredActorSystem) -> MembershipStatistics:
+    return member_of(system).statistics()
+
+
+def protocol_errors(system: ClusteredActorSystem) -> int:
+    return node_of(system).protocol_errors

@@ -23,7 +23,7 @@ import pytest
 import trustme
 import yaml
 
-from casty_trio import RealEnv
+from casty_trio._base.env import RealEnv
 from tests.etcd import etcd_server, free_ports, running
 
 NEEDS_KUBERNETES = [pytest.mark.servers, pytest.mark.slow, pytest.mark.xdist_group("kubernetes")]

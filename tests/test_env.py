@@ -11,8 +11,8 @@ import pytest
 import trio
 import trio.testing
 
-from casty_trio import RealEnv
 from casty_trio._base import env
+from casty_trio._base.env import RealEnv
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems do not have both clocks")

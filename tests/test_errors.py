@@ -5,7 +5,8 @@ import pickle
 import pytest
 
 from casty_trio import ActorStoppedError, StepFailedError
-from casty_trio.errors import BroadcastAskTimeoutError, HandshakeError, HandshakeTimeoutError
+from casty_trio._base.errors import BroadcastAskTimeoutError, HandshakeTimeoutError
+from casty_trio.errors import HandshakeError
 from tests.fault_plans.observer import InvariantError
 
 ERRORS: list[Exception] = [

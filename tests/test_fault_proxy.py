@@ -12,7 +12,7 @@ import trio
 import trio.testing
 from anyio.abc import ByteStream, SocketAttribute
 
-from casty_trio import RealEnv
+from casty_trio._base.env import RealEnv
 from tests.fault_proxy import LINGER, FaultProxy, Towards, fault_proxy
 from tests.testing.real_and_simulated import accept_one
 

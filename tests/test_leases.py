@@ -18,6 +18,7 @@ from anyio.abc import ByteStream
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from casty_trio import Lease, leases
+from casty_trio._cluster.leases import from_text
 from casty_trio._cluster.membership.downing_lease import LEASE_TIMEOUT
 from casty_trio._wire.tls import TlsStream
 from casty_trio.errors import HandshakeError, SettingsError
@@ -170,7 +171,7 @@ def test_connection_string_that_cannot_be_read_is_refused_without_its_text() -> 
 
 
 def test_text_describes_a_lease() -> None:
-    assert repr(leases.from_text("etcd:billing?url=https://etcd:2379&ttl=60")) == "EtcdLease('billing')"
+    assert repr(from_text("etcd:billing?url=https://etcd:2379&ttl=60")) == "EtcdLease('billing')"
     for text, reason in (
         ("billing", "is no lease: write KIND:NAME.*postgres, etcd, kubernetes"),
         ("etcd:billing?port=1", "etcd:billing has no option 'port'"),
@@ -180,4 +181,4 @@ def test_text_describes_a_lease() -> None:
         ("etcd:billing?url=https://etcd&ca=/missing.pem", "/missing.pem"),
     ):
         with pytest.raises(SettingsError, match=reason):
-            leases.from_text(text)
+            from_text(text)

@@ -21,6 +21,7 @@ from hypothesis import given, settings, strategies as st
 from casty_trio import ActorSystem, ClusterClient, ClusteredActorSystem, PostgresStore, SqliteStore, leases
 from casty_trio._base.connection_strings import SECRET_KEYS, parse_dsn
 from casty_trio._cli.commands import main
+from casty_trio._cluster.leases import from_text as lease_from_text
 from casty_trio._stores.store_urls import parse_store
 from casty_trio.errors import SettingsError
 from tests.stores.postgres import new_database
@@ -89,8 +90,8 @@ USES: dict[str, Callable[[Any], object]] = {
     "SqliteStore": SqliteStore,
     "lease": lambda text: trio.run(leases.PostgresLease("billing", text).acquire, "n1"),
     "name of a lease": leases.PostgresLease,
-    "text of a lease": leases.from_text,
-    "option of a lease": lambda text: leases.from_text(f"postgres:billing?dsn={text}"),
+    "text of a lease": lease_from_text,
+    "option of a lease": lambda text: lease_from_text(f"postgres:billing?dsn={text}"),
     "host": lambda text: ClusteredActorSystem("shop", text, 0, "n1"),
     "store of a client": lambda text: ClusterClient(system_name="shop", store=text),
     "contact points": lambda text: ClusterClient(text, "shop"),

@@ -9,9 +9,7 @@ from types import ModuleType
 import pytest
 
 import casty_trio
-from casty_trio import errors, events, settings, statistics, stores
-from casty_trio._actors.metrics import statistics as statistics_definitions
-from casty_trio._base.interfaces import events as event_definitions, lease
+from casty_trio import errors, events, settings, stores
 
 
 def subclasses_in(module: ModuleType, base: type) -> set[str]:
@@ -20,7 +18,7 @@ def subclasses_in(module: ModuleType, base: type) -> set[str]:
     return {name for name, cls in classes.items() if issubclass(cls, base) and name in defined}
 
 
-@pytest.mark.parametrize("module", [casty_trio, events, statistics, stores], ids=lambda module: module.__name__)
+@pytest.mark.parametrize("module", [casty_trio, events, stores], ids=lambda module: module.__name__)
 def test_no_name_becomes_public_by_accident(module: ModuleType) -> None:
     names = {name for name, value in vars(module).items() if not name.startswith("_") and not isinstance(value, ModuleType)}
     assert names == set(module.__all__)
@@ -28,12 +26,10 @@ def test_no_name_becomes_public_by_accident(module: ModuleType) -> None:
 
 def test_public_modules_have_all_names_of_their_kind() -> None:
     assert subclasses_in(errors, Exception) == set(errors.__all__)
-    assert subclasses_in(event_definitions, events.Event) | subclasses_in(lease, events.Event) <= set(events.__all__)
-    assert subclasses_in(statistics_definitions, object) <= set(statistics.__all__)
     assert {name for name in vars(settings) if name.endswith("Settings")} == set(settings.__all__)
 
 
 @pytest.mark.slow
 def test_public_modules_are_attributes_of_the_package() -> None:
-    program = "import casty_trio as c; c.discovery, c.errors, c.events, c.leases, c.settings, c.statistics, c.stores, c.tls"
+    program = "import casty_trio as c; c.discovery, c.errors, c.events, c.leases, c.settings, c.stores, c.tls"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

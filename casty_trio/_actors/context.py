@@ -22,6 +22,7 @@ from casty_trio._actors.mailbox.items import PipedResult
 from casty_trio._actors.policy import ORDINARY, ActorPolicy
 from casty_trio._actors.refs import AskableRef, LastingRef, WatchableRef, format_ask_id, instance_of
 from casty_trio._actors.task_behavior import run_task_behavior
+from casty_trio._base.errors import NotWatchableError
 from casty_trio._base.event_loop import allow_clean_up
 from casty_trio._base.failure_guards import as_failure
 from casty_trio._base.held_calls import hold
@@ -29,7 +30,7 @@ from casty_trio._base.interfaces.context import ActorContext, Mailbox, System
 from casty_trio._base.logs import PrefixedLog, library_logger
 from casty_trio._base.settings import ASK_TIMEOUT
 from casty_trio._base.validation import check_awaitable, check_callable, check_instance
-from casty_trio.errors import NotWatchableError, UsageError
+from casty_trio.errors import UsageError
 
 if TYPE_CHECKING:
     from casty_trio._actors.base_runtime import BaseRuntime

@@ -30,8 +30,9 @@ from casty_trio._actors.behaviors.behavior import (
     restarted_blueprint,
 )
 from casty_trio._actors.refs import WatchableRef
+from casty_trio._base.errors import DeathPactError
 from casty_trio._base.interfaces.events import SpyEvent, Terminated
-from casty_trio.errors import CastyError, DeathPactError, UsageError
+from casty_trio.errors import CastyError, UsageError
 
 if TYPE_CHECKING:
     from casty_trio._actors.policy import ActorPolicy

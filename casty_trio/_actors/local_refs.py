@@ -27,13 +27,14 @@ from casty_trio._actors.refs import (
 )
 from casty_trio._actors.supervision.life_cycle import STOPPING
 from casty_trio._base.env import running_thread
+from casty_trio._base.errors import SelfAskError
 from casty_trio._base.event_loop import delay_ctrl_c
 from casty_trio._base.held_calls import HeldCall
 from casty_trio._base.interfaces.events import MailboxHighWater
 from casty_trio._base.refs.address import ActorAddress
 from casty_trio._base.refs.keyed_message import KeyedMessage
 from casty_trio._base.refs.ref import ActorRef, Destination
-from casty_trio.errors import ActorStoppedError, AskError, MailboxFullError, SelfAskError
+from casty_trio.errors import ActorStoppedError, AskError, MailboxFullError
 
 if TYPE_CHECKING:
     from casty_trio._actors.cell import ActorCell

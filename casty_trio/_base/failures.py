@@ -15,13 +15,13 @@ from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from casty_trio._base.errors import SelfAskError
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio.errors import (
     ActorStoppedError,
     AskError,
     CircularAskError,
     RequestRefusedError,
-    SelfAskError,
     SettingsError,
     SystemClosedError,
     UnknownActorError,

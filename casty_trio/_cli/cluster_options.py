@@ -10,13 +10,14 @@ from typing import Any
 import anyio
 
 from casty_trio._base.env import Env
+from casty_trio._base.errors import DiscoveryError
 from casty_trio._base.settings import ClientSettings
 from casty_trio._cli.state import STORE, create_store
 from casty_trio._client.client import ClusterClient
 from casty_trio._wire.discovery.lookups import parse_address
 from casty_trio._wire.discovery.text_form import DISCOVERIES, from_text
 from casty_trio._wire.tls import Config
-from casty_trio.errors import DiscoveryError, SettingsError
+from casty_trio.errors import SettingsError
 
 ClientCommand = Callable[..., Awaitable[int | None]]  # takes the parsed arguments and an `Env`
 

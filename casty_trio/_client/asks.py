@@ -17,14 +17,13 @@ from casty_trio._actors.asks.ask import AskSlot
 from casty_trio._actors.asks.retries import REPEAT_FOR, REPEATED_ASKS, TOO_OLD, after_repetition, may_be_repeated
 from casty_trio._actors.refs import ReplySlot
 from casty_trio._actors.runtime import ActorRuntime
+from casty_trio._base.errors import LinkClosedError, LinkFullError
 from casty_trio._wire.transport.link import Link
 from casty_trio._wire.transport.messages import DelayFrame
 from casty_trio._wire.transport.timeout_reason import Delay, silent_node
 from casty_trio.errors import (
     AskTimeoutError,
     CastyError,
-    LinkClosedError,
-    LinkFullError,
     MailboxFullError,
     NotConnectedError,
     OutcomeUnknownError,

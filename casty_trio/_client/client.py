@@ -209,8 +209,8 @@ class ClusterClient(ScheduleAccess, Asker):
             ConnectError: no contact point replied within ``connect_timeout``, and no ``store`` has a cluster of this name.
             HandshakeError: all contact points refuse this client permanently, for example because of another system name,
                 protocol version or secret. It is the error of the first one; the errors of the others are its notes.
-            WrongStoreError: ``store`` belongs to a system with another name.
-            StoreLoginError: the database of ``store`` refuses the password.
+            SettingsError: ``store`` belongs to a system with another name.
+            SettingsError: the database of ``store`` refuses the password.
             SystemClosedError: the client has connected before, or is just connecting. Create a new one.
         """
         self._parts.runtime.enter()
@@ -271,7 +271,7 @@ class ClusterClient(ScheduleAccess, Asker):
                 ``cart: ActorRef[CartMessage] = client.entity_ref("cart", "ann")``. Otherwise, any message fits.
 
         Raises:
-            ShardCountError: the cluster has another number of shards, or an earlier call gave another one for a type that
+            UsageError: the cluster has another number of shards, or an earlier call gave another one for a type that
                 the cluster does not have yet.
             SettingsError: ``num_shards`` is not between 1 and 65 536, or a sharded type cannot have this name.
             UnknownActorError: ``num_shards`` is left out, and the cluster has no such type yet.
@@ -299,7 +299,7 @@ class ClusterClient(ScheduleAccess, Asker):
             num_shards: see `entity_ref`.
 
         Raises:
-            ShardCountError: see `entity_ref`, which also lists other errors.
+            UsageError: see `entity_ref`, which also lists other errors.
 
         Examples:
             >>> carts = client.region_ref("cart", cart, num_shards=100)
@@ -350,7 +350,7 @@ class ClusterClient(ScheduleAccess, Asker):
             ActorFailedError: the actor failed on this message. The text names the exception.
             UnknownActorError: there is no such sharded type, or the actor had already stopped, or it offers no service any
                 more. Then ask another instance.
-            ShardCountError: the cluster has another number of shards for the type.
+            UsageError: the cluster has another number of shards for the type.
             RequestRefusedError: the node could not decode the message, or the actor does not handle it.
             OverloadedError: the node has too many open asks of this client, and has not handled this one.
             ReplyDecodeError: this client could not decode the reply.
@@ -515,7 +515,7 @@ class ClusterClient(ScheduleAccess, Asker):
             mailbox: the capacity and overflow policy of the mailbox; see `ClientSettings` for the default.
 
         Raises:
-            NotSupportedOnClientError: the behaviour needs a node: it is sharded, durable, discoverable or the like.
+            UsageError: the behaviour needs a node: it is sharded, durable, discoverable or the like.
             UsageError: it is no behaviour.
             NameInUseError: a living actor has the name.
             SettingsError: a path cannot carry the name.

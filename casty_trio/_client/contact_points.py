@@ -16,6 +16,7 @@ from typing import Final
 
 import anyio
 
+from casty_trio._base.errors import DiscoveryError, StoreLoginError, WrongStoreError
 from casty_trio._base.failures import unwrap_group
 from casty_trio._base.interfaces.events import ContactPointAdded, ContactPointRemoved, ContactPoints, TopologySnapshot
 from casty_trio._base.interfaces.member import Member, MemberStatus
@@ -26,14 +27,7 @@ from casty_trio._wire.discovery.lookups import Lookup, ask_once
 from casty_trio._wire.transport.connector import RETRY, describe_dial_error
 from casty_trio._wire.transport.link import ABORT_TIMEOUT, Link
 from casty_trio._wire.transport.session import PERMANENT, UNTRUSTED
-from casty_trio.errors import (
-    ConnectError,
-    DiscoveryError,
-    HandshakeError,
-    ReconnectTimeoutError,
-    StoreLoginError,
-    WrongStoreError,
-)
+from casty_trio.errors import ConnectError, HandshakeError, ReconnectTimeoutError
 
 log: Log = library_logger("client")
 

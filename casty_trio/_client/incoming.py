@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any
 
 from casty_trio._actors.refs import AskId, Callee, Carrier, ReplySlot, WatchableRef
+from casty_trio._base.errors import LinkClosedError, LinkFullError
 from casty_trio._base.failures import describe_error, escaped, no_actor_error
 from casty_trio._base.refs.address import ActorAddress
 from casty_trio._base.refs.keyed_message import AskKey
@@ -20,7 +21,7 @@ from casty_trio._wire.serialization.refs import RefReader
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import Link
-from casty_trio.errors import AskError, DecodeError, LinkClosedError, LinkFullError, MailboxFullError, RequestRefusedError
+from casty_trio.errors import AskError, DecodeError, MailboxFullError, RequestRefusedError
 
 
 class NodeAsk(ReplySlot):

@@ -6,12 +6,12 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Any, NoReturn
 
 from casty_trio._actors.subscriptions.local_receptionist import RemoteListings
+from casty_trio._base.errors import NotSupportedOnClientError, ProtocolError
 from casty_trio._base.interfaces.services import ServiceEntry
 from casty_trio._base.refs.address import ActorAddress
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.messages import MAX_SERVICES
-from casty_trio.errors import NotSupportedOnClientError, ProtocolError
 
 NO_SERVICES = "only the actors of nodes offer services: send the ref of this actor to an actor of the cluster instead"
 

@@ -7,6 +7,7 @@ from functools import partial
 
 import anyio
 
+from casty_trio._base.errors import ProtocolError
 from casty_trio._base.event_loop import in_own_task
 from casty_trio._base.failures import exit_nursery, has_cancellation
 from casty_trio._base.interfaces.events import ContactPoints, Event, EventTypes, TopologySnapshot
@@ -24,7 +25,7 @@ from casty_trio._client.topics import FollowedTopics
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import Link
-from casty_trio.errors import ConnectError, DecodeError, ProtocolError, ReplyDecodeError
+from casty_trio.errors import ConnectError, DecodeError, ReplyDecodeError
 
 log: Log = library_logger("client")
 

@@ -17,6 +17,7 @@ from casty_trio._actors.asks.ask import AskSlot, budget_of
 from casty_trio._actors.local_refs import AdapterRef
 from casty_trio._actors.refs import AskableRef, ReplySlot
 from casty_trio._base.env import running_thread
+from casty_trio._base.errors import LinkClosedError, LinkFullError, NotSupportedOnClientError, ShardCountError
 from casty_trio._base.interfaces.events import Connected
 from casty_trio._base.interfaces.shared_data import (
     DataAccess,
@@ -46,16 +47,12 @@ from casty_trio.errors import (
     AskTimeoutError,
     DecodeError,
     EncodeError,
-    LinkClosedError,
-    LinkFullError,
     MailboxFullError,
     NotConnectedError,
     NotEnoughNodesError,
-    NotSupportedOnClientError,
     OutcomeUnknownError,
     OverloadedError,
     ReplyNotSentError,
-    ShardCountError,
     UsageError,
 )
 

@@ -29,6 +29,7 @@ import msgspec
 from anyio.lowlevel import checkpoint
 
 from casty_trio._base.deadlines import ScheduledCall
+from casty_trio._base.errors import LinkClosedError, LinkFullError
 from casty_trio._base.failures import ClosedDuringAskError
 from casty_trio._base.interfaces.events import Connected, Disconnected, TopologySnapshot
 from casty_trio._base.interfaces.member import Member
@@ -45,8 +46,6 @@ from casty_trio._wire.transport.link import Link
 from casty_trio._wire.transport.message_buffer import BufferedMessage, MessageBuffer
 from casty_trio.errors import (
     HandshakeError,
-    LinkClosedError,
-    LinkFullError,
     MailboxFullError,
     MessageTooLargeError,
     OutcomeUnknownError,

@@ -175,7 +175,7 @@ class SyncClient:
 
     @property
     def schedules(self) -> SyncSchedules:
-        """Sets, lists, pauses, triggers and deletes the schedules of the cluster.
+        """Sets, lists, pauses, triggers and deletes the schedules of the cluster, with blocking methods like `Schedules`.
 
         Examples:
             >>> client.schedules.set("digest/ann", Digest, Cron("0 9 * * MON"), argument="ann")

@@ -16,6 +16,7 @@ from casty_trio._actors.behaviors.behavior import (
     collect_wrappers,
 )
 from casty_trio._actors.behaviors.projection import Projection
+from casty_trio._base.errors import NotSupportedOnClientError
 from casty_trio._base.interfaces.context import Behavior, Mailbox, System, typed_as
 from casty_trio._base.interfaces.events import EventStream
 from casty_trio._base.interfaces.pubsub import PubSub
@@ -28,7 +29,6 @@ from casty_trio._client.refs import ClientData, ClientRefs
 from casty_trio._client.stored_starts import StoredStarts, StoringHandle
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._workflows.schedules.access import ScheduleAccess
-from casty_trio.errors import NotSupportedOnClientError
 
 M = TypeVar("M")
 

@@ -25,6 +25,7 @@ import msgspec
 from anyio.lowlevel import checkpoint_if_cancelled
 
 from casty_trio._actors.subscriptions.buffered_iterators import BufferedEvents
+from casty_trio._base.errors import LinkClosedError, ProtocolError
 from casty_trio._base.logs import ThrottledLogger
 from casty_trio._base.settings import ASK_TIMEOUT
 from casty_trio._client.runtime import ClientRuntime, log
@@ -33,14 +34,7 @@ from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import Link
 from casty_trio._wire.transport.messages import Follow, Following, FollowRefused, PublishedFrame, Unfollow
-from casty_trio.errors import (
-    AskTimeoutError,
-    DecodeError,
-    LinkClosedError,
-    NotConnectedError,
-    ProtocolError,
-    SystemClosedError,
-)
+from casty_trio.errors import AskTimeoutError, DecodeError, NotConnectedError, SystemClosedError
 
 RETRY_INTERVAL: Final = 1.0
 """Seconds after which a topic is requested again from a new contact that has refused it."""

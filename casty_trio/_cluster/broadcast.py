@@ -17,6 +17,7 @@ from casty_trio._actors.behaviors.behavior import Broadcasted
 from casty_trio._actors.hosting.expected_instance import ExpectedInstance
 from casty_trio._actors.policy import ActorPolicy
 from casty_trio._actors.refs import AskableRef, LastingRef, WatchableRef
+from casty_trio._base.errors import BroadcastAskTimeoutError, SelfAskError
 from casty_trio._base.event_loop import Nursery, open_nursery
 from casty_trio._base.failures import flatten
 from casty_trio._base.interfaces.context import Mailbox
@@ -25,15 +26,7 @@ from casty_trio._base.refs.address import ActorAddress
 from casty_trio._base.refs.ref import ActorRef, BroadcastRef
 from casty_trio._base.settings import ASK_TIMEOUT
 from casty_trio._base.validation import check_seconds
-from casty_trio.errors import (
-    AskError,
-    AskTimeoutError,
-    BroadcastAskError,
-    BroadcastAskTimeoutError,
-    EncodeError,
-    SelfAskError,
-    UsageError,
-)
+from casty_trio.errors import AskError, AskTimeoutError, BroadcastAskError, EncodeError, UsageError
 
 if TYPE_CHECKING:
     from casty_trio._cluster.membership.service import ClusterService

@@ -379,7 +379,7 @@ def from_text(text: str) -> Lease:
         SettingsError: the string is malformed, or an option is unknown or wrong.
 
     Examples:
-        >>> leases.from_text("etcd:billing?url=https://etcd.internal:2379&ttl=60")
+        >>> from_text("etcd:billing?url=https://etcd.internal:2379&ttl=60")
         EtcdLease('billing')
     """
     return create_from_text(text, LEASES, "lease")

@@ -17,12 +17,6 @@ from casty_trio._actors.behaviors.behavior import Broadcasted, Daemons
 from casty_trio._actors.behaviors.projection import PersistedEvent, Projection, ProjectionStatus
 from casty_trio._actors.local_refs import LocalRef
 from casty_trio._actors.mailbox.dead_letters import DeadLetterRef
-from casty_trio._actors.metrics.statistics import (
-    AccessStatistics,
-    MembershipStatistics,
-    PeerStatistics,
-    RegionState,
-)
 from casty_trio._actors.refs import ReplySlot
 from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._actors.shutdown.phases import Phase, ShutdownHook
@@ -140,9 +134,9 @@ class ActorSystem(System):
         """Start the system. It waits for the first reply of its store, but at most 5 seconds.
 
         Raises:
-            WrongStoreError: the store belongs to a system with another name. If the store replies later, this error ends
+            SettingsError: the store belongs to a system with another name. If the store replies later, this error ends
                 the block.
-            StoreLoginError: the database refuses the password of the first connection. This may end the block, too.
+            SettingsError: the database refuses the password of the first connection. This may end the block, too.
             SystemClosedError: the system was started before. Create a new one.
         """
         life = in_own_task(self._live(), f"{self.name} (host)")
@@ -226,8 +220,8 @@ class ActorSystem(System):
             ActorFailedError: the actor failed on this message. The cause is the exception of the actor.
             RequestRefusedError: the actor does not handle the message, or there is a key and the actor is not durable.
             MailboxFullError: the bounded mailbox of the actor is full.
-            BroadcastAskError: some members have not replied. The error contains the replies of the others. It is a
-                `BroadcastAskTimeoutError` if the missing replies are only late.
+            BroadcastAskError: some members have not replied. The error contains the replies of the others. It is an
+                `AskTimeoutError` if the missing replies are only late.
             AskError: the base class of these errors, and of those that only other nodes cause.
             SettingsError: the timeout is negative or not a number.
             UsageError: ``msg_factory`` is not a function, an actor asks itself, or a reply ref is asked with ``watch``.
@@ -326,8 +320,8 @@ class ActorSystem(System):
 
         The phases are ``before-leave`` (everything still runs), ``drain`` (shards and singletons move to other nodes),
         ``leave`` (a node leaves its cluster), ``actors`` (they stop) and ``connections`` (they close). The hooks of a phase
-        run concurrently, before the system's own work in that phase, and are shielded from cancellation. A failure is logged
-        and published as `ShutdownHookFailed`. Hooks may add hooks to later phases.
+        run concurrently, before the system's own work in that phase, and are shielded from cancellation. A failure is
+        logged. Hooks may add hooks to later phases.
 
         Parameters:
             phase: the phase in which the function runs.
@@ -616,8 +610,7 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
         Raises:
             OSError: the address is in use, or does not belong to this machine. Without ``host``, also if the server of the
                 store is unknown.
-            WrongStoreError: see `ActorSystem`.
-            StoreLoginError: see `ActorSystem`.
+            SettingsError: see `ActorSystem`.
             WaitTimeoutError: fewer than ``required_quorum`` members were up in time. The node has left the cluster again.
             SystemClosedError: the system was started before. Create a new one.
         """
@@ -899,62 +892,8 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
         """
         return self._cluster.actors.entity_ref(shard_type, entity_id)
 
-    def entity_home(self, shard_type: str, entity_id: str) -> Member | None:
-        """Return the member that hosts the shard of an entity; None if the shard is moving or has no host.
-
-        Raises:
-            UnknownActorError: this node does not know the type.
-            UsageError: the id is not a string, or is empty.
-        """
-        return self._cluster.actors.entity_home(shard_type, entity_id)
-
-    def shard_homes(self, shard_type: str) -> tuple[Member | None, ...]:
-        """Return the member that hosts each shard of a type; None if the shard is moving or has no host.
-
-        Raises:
-            UnknownActorError: this node does not know the type.
-        """
-        return self._cluster.actors.shard_homes(shard_type)
-
-    def region_state(self, shard_type: str) -> RegionState:
-        """Return the running entities of a sharded type on this node. `report` is cheaper.
-
-        Raises:
-            UnknownActorError: the type was not spawned on this node.
-
-        Examples:
-            >>> system.region_state("cart").shards
-            {3: (), 7: ("user-1", "user-9")}
-        """
-        return self._cluster.actors.region_state(shard_type)
-
     def _report(self) -> NodeReport:
         return report_node(self._cluster, self._inspection.queues)
-
-    def access_statistics(self) -> AccessStatistics:
-        """Return the numbers of incoming connections and of refused ones, by reason."""
-        return self._cluster.node.admission.statistics()
-
-    def peer_statistics(self) -> tuple[PeerStatistics, ...]:
-        """Return the numbers of messages and connections for each other node, sorted by address.
-
-        A node that is neither connected nor needed is left out after some time.
-        """
-        return self._cluster.node.peers.statistics()
-
-    def membership_statistics(self) -> MembershipStatistics:
-        """Return the number of changes of the membership, and of the messages that were sent for them.
-
-        Raises:
-            SystemClosedError: the system is not running.
-        """
-        self._runtime.check_running()
-        return self._cluster.cluster.statistics()
-
-    @property
-    def protocol_errors(self) -> int:
-        """The number of connections that were closed because of what the other end has sent. The log names the reasons."""
-        return self._cluster.node.protocol_errors
 
 
 def _refuse_ref(code: int, payload: memoryview) -> ActorRef[Any]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from casty_trio.errors import StoreLayoutError
+from casty_trio._base.errors import StoreLayoutError
 
 MIGRATE: Final = "python -m casty_trio state migrate"
 

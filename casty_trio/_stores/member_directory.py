@@ -9,12 +9,13 @@ from typing import Final
 
 import anyio
 
+from casty_trio._base.errors import DiscoveryError, StoreLoginError, WrongStoreError
 from casty_trio._base.failures import describe_error
 from casty_trio._cluster.membership.member_table import MemberChange, MemberRow, MemberTable
 from casty_trio._stores.state_store import StateStore
 from casty_trio._stores.store_urls import parse_store
 from casty_trio._stores.system_name import wrong_store_error
-from casty_trio.errors import CastyError, DiscoveryError, SettingsError, StoreLoginError, WrongStoreError
+from casty_trio.errors import CastyError, SettingsError
 
 CLOSE_TIMEOUT: Final = 2.0
 

@@ -7,11 +7,12 @@ from typing import Final
 
 import anyio
 
+from casty_trio._base.errors import WrongStoreError
 from casty_trio._base.refs.address import check_name
 from casty_trio._cluster.membership.member_table import MemberChange, MemberTable
 from casty_trio._stores.sqlite.store import SqliteStore
 from casty_trio._stores.state_store import StateStore
-from casty_trio.errors import SettingsError, WrongStoreError
+from casty_trio.errors import SettingsError
 
 CRASHED_AFTER: Final = 7.0
 """Seconds after which a node counts as crashed if its heartbeat counter, which rises every second, has not moved."""

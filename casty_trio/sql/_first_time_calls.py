@@ -11,10 +11,11 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from casty_trio._base.errors import StoreLayoutError
 from casty_trio._base.postgres_schema import CREATE_SCHEMA
 from casty_trio._base.validation import refuse
 from casty_trio._stores.state_store import MAX_KEY_BYTES, is_storable
-from casty_trio.errors import StoreLayoutError, UsageError
+from casty_trio.errors import UsageError
 from casty_trio.sql._drivers import Driver, async_driver, run_to_end, sync_driver
 
 T = TypeVar("T")

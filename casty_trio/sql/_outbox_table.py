@@ -20,13 +20,14 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
+from casty_trio._base.errors import StoreLayoutError
 from casty_trio._base.logs import library_logger
 from casty_trio._stores.layout import MIGRATE
 from casty_trio._stores.postgres.store import MIGRATIONS, PostgresStore
 from casty_trio._stores.records import StoredMessage
 from casty_trio._stores.sql_store import POSTED_COLUMNS, posted_row
 from casty_trio._stores.sqlite.store import OUTBOX_TABLE, SqliteStore
-from casty_trio.errors import SettingsError, StoreLayoutError, StoreUnavailableError
+from casty_trio.errors import SettingsError, StoreUnavailableError
 from casty_trio.sql._drivers import Driver, Row
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from casty_trio.testing._failures import (
     UnexpectedFailureError,
     WorkflowCheckError,
 )
-from casty_trio.testing._network import Conditions, Network, NetworkStatistics
+from casty_trio.testing._network import Conditions, Network
 from casty_trio.testing._probe import TestProbe
 from casty_trio.testing._simulation import Result, SimulatedEnv, SimulatedHost, Simulation, simulate
 from casty_trio.testing._system import TestSystem
@@ -30,7 +30,6 @@ __all__ = [
     "DeadlockError",
     "LivelockError",
     "Network",
-    "NetworkStatistics",
     "Result",
     "ScenarioSystem",
     "SimulatedEnv",

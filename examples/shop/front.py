@@ -92,7 +92,7 @@ class Shop:
         """Wait until all of these nodes have accounts, and no others."""
         with anyio.fail_after(TIMEOUT):
             async with self.system.events(ShardHomeChanged) as moves:
-                while {self.node_of(user) for user in USERS} != set(names):
+                while {await self.node_of(user) for user in USERS} != set(names):
                     await anext(moves)
 
     async def wait_for_restart(self, lost: str) -> None:
@@ -117,10 +117,9 @@ class Shop:
             await ended.wait()
             await self.system.stop(watcher)
 
-    def node_of(self, user: str) -> str:
+    async def node_of(self, user: str) -> str:
         """The node with the account of a user."""
-        member = self.system.entity_home("account", user)
-        return member.node_id if member is not None else ""
+        return (await self.system.inspector.entity("account", user)).node or ""
 
 
 async def open_shop(shop: Shop) -> None:
@@ -171,7 +170,7 @@ async def kill_one(shop: Shop) -> None:
     for user in USERS:
         shop.carts.tell(ShardEnvelope(user, AddItem("stamp")))
         await shop.items(user)
-    lost = shop.node_of("user-1")
+    lost = await shop.node_of("user-1")
     shop.processes[lost].kill()
     await shop.wait_for_hosts([name for name in NODES if name != lost])
     await shop.wait_for_restart(lost)

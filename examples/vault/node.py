@@ -40,7 +40,8 @@ async def main(folder: Path, port: int) -> None:
             system.spawn(Behaviors.sharded(box), SHARD_TYPE)
             print(system.address.port, flush=True)
             await anext(signals)
-            access = system.access_statistics()
+            access = (await system.inspector.network()).access
+            assert access is not None
     print(f"connections accepted: {access.accepted}, refused: {access.refused}")
 
 

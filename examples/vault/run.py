@@ -5,15 +5,12 @@ After the first client, the node is killed and started again. It continues with 
 
 from __future__ import annotations
 
-import io
 import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, redirect_stdout
+from contextlib import contextmanager
 from pathlib import Path
-
-from casty_trio._cli.commands import main
 
 ROOT = Path(__file__).parents[2]
 
@@ -27,8 +24,7 @@ def python(*arguments: object) -> str:
 
 def cert(*arguments: object) -> None:
     """Run ``python -m casty_trio cert ...`` without its output."""
-    with redirect_stdout(io.StringIO()):
-        assert main(["cert", *map(str, arguments)]) == 0
+    python("casty_trio", "cert", *arguments)
 
 
 def make_certificates(ours: Path, theirs: Path) -> None:

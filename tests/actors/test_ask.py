@@ -24,7 +24,8 @@ from casty_trio import (
     UnknownActorError,
     UsageError,
 )
-from casty_trio.errors import RequestRefusedError, SelfAskError, SystemClosedError
+from casty_trio._base.errors import SelfAskError
+from casty_trio.errors import RequestRefusedError, SystemClosedError
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import (
     Ctx,

@@ -25,7 +25,8 @@ from casty_trio import (
     Terminated,
 )
 from casty_trio._actors.hosting.hosted_actor import HostedActor
-from casty_trio.errors import CircularAskError, SelfAskError
+from casty_trio._base.errors import SelfAskError
+from casty_trio.errors import CircularAskError
 from casty_trio.events import DeadLetter, LoopBlocked, SpyEvent
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import wait_all_tasks_blocked

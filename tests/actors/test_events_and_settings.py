@@ -27,6 +27,17 @@ from casty_trio import (
     RestForOneStrategy,
     SupervisionStrategy,
 )
+from casty_trio._base.interfaces import events as definitions
+from casty_trio._base.interfaces.events import (
+    LoopBlocked,
+    NodeGone,
+    ShardEvent,
+    ShutdownHookFailed,
+    StateRecovered,
+    StateRecoveryFailed,
+    TakeOverAdvanced,
+)
+from casty_trio._base.interfaces.lease import LeaseEvent
 from casty_trio.errors import SettingsError, StashFullError
 from casty_trio.events import (
     ActorFailed,
@@ -37,19 +48,11 @@ from casty_trio.events import (
     DeadLetter,
     Event,
     Lagged,
-    LeaseEvent,
     LinkLost,
-    LoopBlocked,
     MailboxHighWater,
-    NodeGone,
-    ShardEvent,
-    ShutdownHookFailed,
     SpyEvent,
-    StateRecovered,
-    StateRecoveryFailed,
     StoreAvailable,
     StoreUnavailable,
-    TakeOverAdvanced,
     UnhandledMessage,
 )
 from casty_trio.settings import ActorSettings
@@ -130,10 +133,10 @@ ELSEWHERE = {
 """The base class, and event types that are tested together with the feature that publishes them."""
 
 
-def test_every_public_event_type_has_a_test() -> None:
+def test_every_event_type_has_a_test() -> None:
     """L14: add a function to `PROVOKE` for a new event type."""
-    public = {thing for thing in vars(casty_trio.events).values() if isinstance(thing, type) and issubclass(thing, Event)}
-    local = {event for event in public if not issubclass(event, ClusterEvent | ClientEvent | LeaseEvent | ShardEvent)}
+    defined = {thing for thing in vars(definitions).values() if isinstance(thing, type) and issubclass(thing, Event)}
+    local = {event for event in defined if not issubclass(event, ClusterEvent | ClientEvent | LeaseEvent | ShardEvent)}
     assert local == PROVOKE.keys() | ELSEWHERE
 
 

@@ -21,8 +21,8 @@ from casty_trio import (
     UsageError,
 )
 from casty_trio._actors.refs import LastingRef
+from casty_trio._base.errors import DeathPactError
 from casty_trio._base.refs.address import ActorAddress
-from casty_trio.errors import DeathPactError
 from casty_trio.events import ActorFailed, UnhandledMessage
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Gated, Get, Ref, assert_no_message_lost, counter, hung, recorder

@@ -22,7 +22,8 @@ from casty_trio import (
     Subscribe,
     Terminated,
 )
-from casty_trio.errors import NotSupportedOnClientError, NotWatchableError, SelfAskError, UsageError
+from casty_trio._base.errors import NotSupportedOnClientError, NotWatchableError, SelfAskError
+from casty_trio.errors import UsageError
 from casty_trio.events import DeadLetter, SpyEvent
 from casty_trio.testing import TestProbe
 from tests.client.local_actors import (

@@ -52,16 +52,9 @@ from casty_trio import (
     OutcomeUnknownError,
     Settings,
 )
+from casty_trio._base.interfaces.events import ClusterClientEvent
 from casty_trio.errors import ReconnectTimeoutError
-from casty_trio.events import (
-    ClusterClientEvent,
-    ClusterClientUp,
-    Connected,
-    ContactPointRemoved,
-    ContactPoints,
-    Disconnected,
-    MessageDropped,
-)
+from casty_trio.events import ClusterClientUp, Connected, ContactPointRemoved, ContactPoints, Disconnected, MessageDropped
 from casty_trio.settings import ClientSettings, LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run

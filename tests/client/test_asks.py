@@ -23,12 +23,13 @@ from casty_trio import (
     UnknownActorError,
     UsageError,
 )
+from casty_trio._base.errors import ShardCountError
 from casty_trio._base.refs.address import ActorAddress
 from casty_trio._client.refs import ClientRef, ClientRegionRef
 from casty_trio._cluster.remote.connection import PeerConnection
 from casty_trio._wire.serialization.encoded_message import EncodedMessage
 from casty_trio._wire.serialization.types.type_names import wire_name
-from casty_trio.errors import RequestRefusedError, ShardCountError
+from casty_trio.errors import RequestRefusedError
 from casty_trio.events import DeadLetter, Lagged
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.actors.supervised_actors import collect_events

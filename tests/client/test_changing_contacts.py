@@ -21,9 +21,10 @@ from casty_trio import (
     Settings,
     ShardEnvelope,
 )
+from casty_trio._base.errors import LinkFullError
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.messages import pack_reply
-from casty_trio.errors import LinkFullError, ReconnectTimeoutError, SettingsError, SystemClosedError
+from casty_trio.errors import ReconnectTimeoutError, SettingsError, SystemClosedError
 from casty_trio.events import (
     ClientEvent,
     Connected,

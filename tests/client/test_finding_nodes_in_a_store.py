@@ -22,6 +22,7 @@ from casty_trio.settings import ClientSettings
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.remote.nodes import until
 from tests.durable.engine.accounts import account_entity, deposit
+from tests.internals import access_statistics
 from tests.stores.postgres import new_database
 
 Store = StateStore | str | Path
@@ -142,6 +143,6 @@ def test_client_reads_the_new_secret_for_a_direct_connection() -> None:
                 for number in range(8):
                     await client.ask(client.entity_ref("account", str(number)), deposit(1))
                 assert client.statistics().streams == 1
-                assert second.access_statistics().refused == {"authentication": 1}
+                assert access_statistics(second).refused == {"authentication": 1}
 
     simulate(scenario, seed=1)

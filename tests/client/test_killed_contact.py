@@ -10,7 +10,7 @@ from casty_trio._client.streams import SETTLED
 from casty_trio.events import Connected, Disconnected
 from casty_trio.testing import Simulation, simulate
 from tests.client.desks import contact_of
-from tests.internals import runtime_of
+from tests.internals import entity_home, runtime_of
 from tests.sim.shop import PORT, Carts, Host, Name, carts_of, entity_request, make_client
 
 ADDRESSES = tuple((f"node-{number}", PORT) for number in (1, 2, 3))
@@ -75,7 +75,7 @@ async def under_load(hosts: list[Host], client: ClusterClient, load: Load, how: 
         await client.ask(carts_of(client), entity_request(f"e{number}", Name))
     await trio.sleep(SETTLED)
     contact, stop = contact_of(hosts, client), trio.Event()
-    assignments = {f"e{number}": contact.node.entity_home("cart", f"e{number}") for number in range(ENTITIES)}
+    assignments = {f"e{number}": entity_home(contact.node, "cart", f"e{number}") for number in range(ENTITIES)}
     entities_of_contact = {
         entity for entity, host in assignments.items() if host is not None and host.uid == runtime_of(contact.node).uid
     }

@@ -25,7 +25,7 @@ from casty_trio._wire.transport.session import Identity, Session
 from casty_trio.errors import NotConnectedError, ReconnectTimeoutError, SystemClosedError
 from casty_trio.settings import ClientSettings, LinkSettings
 from casty_trio.testing import Conditions, SimulatedEnv, Simulation, simulate
-from tests.internals import node_of
+from tests.internals import entity_home, node_of
 from tests.long_cases import long_after
 from tests.sim.shop import (
     NAME,
@@ -206,7 +206,7 @@ def test_senders_that_wait_reach_a_cluster_with_another_number_of_shards() -> No
 
 
 def home_of(system: ClusteredActorSystem, entity_id: str) -> str | None:
-    home = system.entity_home("cart", entity_id)
+    home = entity_home(system, "cart", entity_id)
     return home.node_id if home is not None else None
 
 

@@ -25,7 +25,7 @@ from casty_trio._client.refs import ClientRef
 from casty_trio.errors import EncodeError, ReplyNotSentError
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
-from tests.internals import node_of, runtime_of
+from tests.internals import node_of, peer_statistics, runtime_of
 from tests.sim.shop import (
     NAME,
     PORT,
@@ -241,7 +241,7 @@ def test_contact_forgets_an_ask_whose_reply_does_not_come_from_the_asked_node() 
                 for _ in range(3):
                     assert await client.ask(client.service_ref("/relay"), request(GetAll)) == ()
                 await trio.sleep(1)
-                assert [peer.asks for peer in one.peer_statistics()] == [0]
+                assert [peer.asks for peer in peer_statistics(one)] == [0]
 
     simulate(scenario, 1)
 

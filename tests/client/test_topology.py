@@ -6,10 +6,10 @@ import pytest
 import trio
 
 from casty_trio import ClusterClient, TopologySnapshot
+from casty_trio._base.errors import ProtocolError
 from casty_trio._base.interfaces.member import Member, MemberStatus
 from casty_trio._client.parts import topology_of
 from casty_trio._wire.transport import messages
-from casty_trio.errors import ProtocolError
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import NAME, PORT, cluster
 

@@ -15,14 +15,8 @@ import pytest
 import trio
 
 from casty_trio import ClusterClient, ClusteredActorSystem, Entity, MemoryStore, Queue, SyncClient, Workflow, step
-from casty_trio.errors import (
-    AskTimeoutError,
-    ConnectError,
-    NotConnectedError,
-    StoreUnavailableError,
-    UnknownActorError,
-    WrongStoreError,
-)
+from casty_trio._base.errors import WrongStoreError
+from casty_trio.errors import AskTimeoutError, ConnectError, NotConnectedError, StoreUnavailableError, UnknownActorError
 from casty_trio.testing import Simulation, simulate
 from casty_trio.testing._simulation import SimulatedEnv
 from tests.stores.postgres import new_database

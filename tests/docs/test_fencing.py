@@ -14,6 +14,7 @@ import trio
 from casty_trio import ActorRef, AskError, Behaviors, ClusteredActorSystem, Env, ShardEnvelope
 from casty_trio.testing import Simulation, simulate
 from tests.docs.blocks import blocks
+from tests.internals import entity_home
 from tests.long_cases import long_after
 
 PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "fence-your-database.md"
@@ -64,7 +65,7 @@ def test_paused_owner_overwrites_no_confirmed_deposit(seed: int, bank: Any) -> N
                 nursery.start_soon(sim.host(name).run, node)
             await trio.sleep(15)
             await deposit("n1", 100)
-            home = systems["n1"].entity_home("account", "ann")
+            home = entity_home(systems["n1"], "account", "ann")
             assert home is not None
             other = next(name for name in NODES if name != home.node_id)
             nursery.start_soon(deposit, home.node_id, 20)

@@ -1,20 +1,22 @@
 """The API reference in docs/reference/api.md, which is built from the docstrings."""
 
+import pkgutil
 import re
+from collections.abc import Iterator
+from importlib import import_module
 from pathlib import Path
-from types import FunctionType
+from types import ModuleType
 
 import pytest
 
 import casty_trio
-from casty_trio import errors, events, settings, statistics, stores
+from casty_trio import errors, events, settings, stores
 
 PACKAGE = Path(casty_trio.__file__).parent
 PAGE = (Path(__file__).parents[2] / "docs" / "reference/api.md").read_text(encoding="utf-8")
-MODULES = (errors, events, settings, statistics, stores, casty_trio)
-PLACES = {name: module for module in MODULES for name in module.__all__}
-"""The module under which the page lists a name. `casty_trio` takes precedence."""
-PUBLIC = {name: getattr(module, name) for name, module in PLACES.items()}
+ROOT = Path(__file__).parents[2]
+MODULES = (errors, events, settings, stores, casty_trio)
+PUBLIC = {name: getattr(module, name) for module in MODULES for name in module.__all__}
 
 
 def test_docstrings_call_the_section_examples() -> None:
@@ -23,12 +25,32 @@ def test_docstrings_call_the_section_examples() -> None:
     assert [path.name for path in PACKAGE.rglob("*.py") if wrong.search(path.read_text(encoding="utf-8"))] == []
 
 
-def test_every_public_class_and_function_is_on_the_page_once() -> None:
-    for name, value in PUBLIC.items():
-        if isinstance(value, type | FunctionType):
-            assert re.findall(rf"^::: ((?!casty_trio.testing)[\w.]+)\.{name}$", PAGE, re.MULTILINE) == [
-                PLACES[name].__name__
-            ], name
+def public_modules(module: ModuleType = casty_trio) -> Iterator[ModuleType]:
+    yield module
+    for child in pkgutil.iter_modules(getattr(module, "__path__", [])):
+        if not child.name.startswith("_"):
+            yield from public_modules(import_module(f"{module.__name__}.{child.name}"))
+
+
+def test_page_lists_exactly_the_names_that_public_modules_export() -> None:
+    """A name that `casty_trio` exports, too, is listed only there."""
+    exported = {
+        f"{'casty_trio' if name in casty_trio.__all__ else module.__name__}.{name}"
+        for module in public_modules()
+        for name in module.__all__
+    }
+    assert sorted(re.findall(r"^::: (.+)$", PAGE, re.MULTILINE)) == sorted(exported)
+
+
+def test_examples_and_pages_for_users_import_nothing_private() -> None:
+    modules = {module.__name__: module for module in public_modules()}
+    public = {*modules, *(f"{path}.{name}" for path, module in modules.items() for name in module.__all__)}
+    pages = [page for page in ROOT.glob("docs/**/*.md") if not page.is_relative_to(ROOT / "docs/develop")]
+    for path in (ROOT / "README.md", *pages, *ROOT.glob("examples/**/*.py")):
+        text = path.read_text(encoding="utf-8")
+        assert re.findall(r"casty_trio(?:\.\w+)*\._[a-z]\w*", text) == [], path
+        for module, names in re.findall(r"from (casty_trio[\w.]*) import (\([^)]*\)|[\w, ]+)", text):
+            assert {f"{module}.{name}" for name in re.findall(r"(\w+)(?: as \w+)?", names)} <= public, path
 
 
 def documented_members(cls: type) -> set[str] | None:
@@ -36,7 +58,7 @@ def documented_members(cls: type) -> set[str] | None:
     names = set[str]()
     for base in cls.__mro__:
         section = re.search(
-            rf"^::: casty_trio\.(?:(?:errors|events|settings|statistics|stores)\.)?{base.__name__}\n((?:    .*\n)*)",
+            rf"^::: casty_trio\.(?:(?:errors|events|settings|stores)\.)?{base.__name__}\n((?:    .*\n)*)",
             PAGE,
             re.MULTILINE,
         )

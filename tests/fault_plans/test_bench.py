@@ -14,7 +14,8 @@ import pytest
 import trio
 
 from casty_trio import ActorSystem, Behaviors
-from casty_trio.events import DeadLetter, Event, LinkLost, NodeGone
+from casty_trio._base.interfaces.events import NodeGone
+from casty_trio.events import DeadLetter, Event, LinkLost
 from casty_trio.testing import SimulatedEnv, Simulation, TestProbe, simulate
 from tests.fault_plans import faults
 from tests.fault_plans.faults import Crash, Kill, Leave, Pause

@@ -14,6 +14,7 @@ from typing import Any, Final
 import msgspec
 from hypothesis import Phase, given, settings
 
+from casty_trio._base.errors import ProtocolError
 from casty_trio._base.interfaces.member import Member, MemberStatus
 from casty_trio._base.refs.address import ActorAddress
 from casty_trio._base.refs.ref import ActorRef
@@ -26,7 +27,7 @@ from casty_trio._wire.transport import messages as wire
 from casty_trio._wire.transport.authentication import SharedSecret
 from casty_trio._wire.transport.frames import Frame, FrameKind, FrameReader
 from casty_trio._wire.transport.session import HANDSHAKING, REFUSALS, Identity, Session, SessionState
-from casty_trio.errors import DecodeError, HandshakeError, ProtocolError
+from casty_trio.errors import DecodeError, HandshakeError
 from casty_trio.settings import ClusterSettings, DetectorSettings, LinkSettings
 from tests.wire.serialization.generated_messages import CODEC, MESSAGES, FakeRef
 from tests.wire.transport.sessions import client_identity

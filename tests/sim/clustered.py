@@ -10,13 +10,14 @@ from typing import Any
 import trio
 
 from casty_trio import ClusteredActorSystem, ClusterState, MemberStatus
+from casty_trio._base.interfaces.events import MemberExited
 from casty_trio.errors import NodeDownedError
-from casty_trio.events import Event, MemberDowned, MemberExited, MemberLeft, MemberRemoved, UnreachableMember
+from casty_trio.events import Event, MemberDowned, MemberLeft, MemberRemoved, UnreachableMember
 from casty_trio.testing import Network, SimulatedEnv
 from casty_trio.testing._simulation import NodeProgram
 from tests.fault_plans.observer import Invariant, Life
 from tests.fault_plans.runner import Bench
-from tests.internals import is_downed, member_of, observations_of, refuses_connections
+from tests.internals import is_downed, member_of, membership_statistics, observations_of, refuses_connections
 from tests.sim.entities import EntityTraffic, Item, Tally
 from tests.sim.hand_offs import HandOffs, first_fault
 from tests.sim.memberships import Convergence, MembershipInvariant, ObservedView, Suspicions, system_of
@@ -138,7 +139,7 @@ class GossipRate(Invariant):
     def poll(self) -> None:
         now, others = trio.current_time(), len(self.observer.nodes.names) - 1
         for life in self.observer.living():
-            sent = system_of(life).membership_statistics().messages
+            sent = membership_statistics(system_of(life)).messages
             then, before = self._before.get(life.uid, (life.since, 0))
             self._before[life.uid] = now, sent
             rate = (sent - before) / max(now - then, 1.0) / others

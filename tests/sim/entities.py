@@ -22,7 +22,7 @@ from casty_trio._base.refs.ref import ActorRef
 from casty_trio._node.system import ClusteredActorSystem
 from casty_trio.errors import AskError
 from tests.fault_plans.observer import Invariant, Life
-from tests.internals import member_of
+from tests.internals import member_of, shard_homes
 from tests.sim.hand_offs import first_fault
 from tests.sim.invariants import MessageOrder
 from tests.sim.memberships import system_of
@@ -448,4 +448,4 @@ def _idle(entity_id: str) -> Behavior[Item]:
 
 def _assignments_of(life: Life) -> tuple[tuple[Member | None, ...], tuple[Member | None, ...]]:
     system: Any = life.system
-    return system.shard_homes(TYPE), system.shard_homes(OTHER)
+    return shard_homes(system, TYPE), shard_homes(system, OTHER)

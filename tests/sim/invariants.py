@@ -17,7 +17,7 @@ from casty_trio._base.interfaces.events import DeadLetter, Event, LinkLost, Node
 from casty_trio._node.system import ClusteredActorSystem
 from tests.fault_plans.nodes import Change
 from tests.fault_plans.observer import Invariant, Life
-from tests.internals import message_counts, node_of, runtime_of
+from tests.internals import message_counts, node_of, peer_statistics, protocol_errors, runtime_of
 
 __all__ = [
     "AsksEnd",
@@ -341,7 +341,7 @@ class NoProtocolErrors(Invariant):
 
     def poll(self) -> None:
         for life in self.observer.living():
-            if isinstance(life.system, ClusteredActorSystem) and life.system.protocol_errors:
+            if isinstance(life.system, ClusteredActorSystem) and protocol_errors(life.system):
                 self.fail("a connection ended because of what the peer has sent", life.node)
 
     def at_rest(self) -> None:
@@ -371,7 +371,7 @@ class QueueLimits(Invariant):
             self.peaks["asks"] = max(self.peaks["asks"], len(runtime_of(life.system).asks))
             if isinstance(life.system, ClusteredActorSystem):
                 settings = node_of(life.system).link_settings
-                for peer in life.system.peer_statistics():
+                for peer in peer_statistics(life.system):
                     # Messages returned from a broken connection are queued in addition to those that were held meanwhile.
                     limit = 2 * settings.queue + settings.max_message
                     self._check(life, "link bytes", peer.held_bytes + peer.queued_bytes, limit)

@@ -18,9 +18,10 @@ import msgspec
 import trio
 
 from casty_trio import AskError
+from casty_trio._base.errors import HandlerTimeoutError
 from casty_trio._workflows.queues.records import QUEUE_TYPE
 from casty_trio._workflows.schedules.records import SCHEDULE_TYPE
-from casty_trio.errors import HandlerTimeoutError, StaleOwnerError
+from casty_trio.errors import StaleOwnerError
 from casty_trio.events import ActorFailed, Event
 from casty_trio.testing._simulation import WALL_TIME_AT_START
 from tests.fault_plans.observer import Invariant, Life

@@ -11,7 +11,8 @@ import msgspec
 import trio
 
 from casty_trio import AskError
-from casty_trio.errors import CircularAskError, HandlerTimeoutError, KeyReusedError, StaleOwnerError
+from casty_trio._base.errors import HandlerTimeoutError
+from casty_trio.errors import CircularAskError, KeyReusedError, StaleOwnerError
 from casty_trio.events import ActorFailed, Event
 from casty_trio.testing._simulation import WALL_TIME_AT_START
 from tests.fault_plans.observer import Invariant, Life

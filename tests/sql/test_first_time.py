@@ -11,7 +11,8 @@ import anyio
 import psycopg
 import pytest
 
-from casty_trio.errors import SettingsError, StoreLayoutError, UsageError
+from casty_trio._base.errors import StoreLayoutError
+from casty_trio.errors import SettingsError, UsageError
 from casty_trio.sql import first_time, first_time_sync, prune_calls, prune_calls_sync
 from tests.sql.sessions import KINDS, Transaction, new_database, query, transaction
 from tests.stores import postgres

@@ -21,7 +21,8 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from casty_trio import Entity, Queue, Workflow, message
-from casty_trio.errors import InvalidCallError, SettingsError, StoreLayoutError, UnknownWorkflowError, UsageError
+from casty_trio._base.errors import StoreLayoutError
+from casty_trio.errors import InvalidCallError, SettingsError, UnknownWorkflowError, UsageError
 from casty_trio.sql import Outbox
 from casty_trio.stores import MemoryStore, PostgresStore
 from casty_trio.testing import TestSystem

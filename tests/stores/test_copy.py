@@ -19,6 +19,7 @@ import trio
 from msgspec.structs import replace
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, ClusteredActorSystem, MemoryStore
+from casty_trio._base.errors import StoreLayoutError
 from casty_trio._cli.commands import main
 from casty_trio._cluster.membership.member_table import MemberChange, MemberRow
 from casty_trio._stores import copying
@@ -29,7 +30,7 @@ from casty_trio._stores.sql_store import MAX_ERASED, SqlStore
 from casty_trio._stores.state_index import StateQuery
 from casty_trio._stores.state_store import MAX_ATTEMPTS, StateStore
 from casty_trio._stores.store_urls import parse_store
-from casty_trio.errors import SettingsError, StoreLayoutError
+from casty_trio.errors import SettingsError
 from tests.stores.postgres import new_database
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]

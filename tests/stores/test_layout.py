@@ -18,13 +18,14 @@ import trio
 from psycopg.conninfo import make_conninfo
 
 from casty_trio import ActorSystem, PostgresStore, Settings
+from casty_trio._base.errors import StoreLayoutError
 from casty_trio._cli.commands import main
 from casty_trio._stores.postgres import store as postgres_store
 from casty_trio._stores.records import StateClaim, StateCommit
 from casty_trio._stores.sqlite import store as sqlite_store
 from casty_trio._stores.state_store import StateStore
 from casty_trio._stores.store_urls import parse_store
-from casty_trio.errors import SettingsError, StoreLayoutError, StoreUnavailableError
+from casty_trio.errors import SettingsError, StoreUnavailableError
 from casty_trio.settings import ActorSettings
 from tests.durable.engine.accounts import account, deposit
 from tests.stores.conformance import check_state_store

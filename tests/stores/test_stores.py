@@ -17,6 +17,7 @@ from psycopg.sql import SQL
 from trio.testing import MockClock
 
 from casty_trio import MemoryStore, PostgresStore, SqliteStore
+from casty_trio._base.errors import StoreLayoutError
 from casty_trio._stores import sql_store
 from casty_trio._stores.postgres.store import DELETE
 from casty_trio._stores.records import FailedMessage, StateClaim, StateCommit, StoredEvent, StoredMessage, StoredState
@@ -24,7 +25,7 @@ from casty_trio._stores.sql_store import SqlStore
 from casty_trio._stores.sqlite import store as sqlite_store
 from casty_trio._stores.sqlite.store import Database
 from casty_trio._stores.state_index import StatePage, StateQuery, UnindexedState, entries
-from casty_trio.errors import SettingsError, StoreLayoutError
+from casty_trio.errors import SettingsError
 from tests.event_loops import run
 from tests.stores.conformance import check_state_store
 from tests.stores.postgres import new_database

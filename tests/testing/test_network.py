@@ -10,7 +10,8 @@ from hypothesis import given, strategies as st
 from trio.testing import assert_checkpoints
 
 from casty_trio.errors import SettingsError
-from casty_trio.testing import Conditions, NetworkStatistics, Simulation, simulate
+from casty_trio.testing import Conditions, Simulation, simulate
+from casty_trio.testing._network import NetworkStatistics
 from tests.testing.connections import connect
 from tests.testing.real_and_simulated import accept_one, receive_all
 

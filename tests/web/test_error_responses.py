@@ -30,11 +30,13 @@ from casty_trio import (
     errors,
     web,
 )
+from casty_trio._base import errors as private_errors
 from casty_trio.testing import TestSystem
 from casty_trio.web._error_responses import status_of
 
 pytestmark = pytest.mark.anyio
 
+ERRORS: dict[str, Any] = {name: cls for name, cls in (vars(errors) | vars(private_errors)).items() if name.endswith("Error")}
 ASK_ERRORS = {
     422: ["KeyReusedError"],
     500: ["ActorFailedError", "CircularAskError", "PoisonMessageError", "SelfAskError"],
@@ -120,14 +122,14 @@ async def bank() -> AsyncIterator[TestSystem]:
 
 
 def test_table_of_this_module_has_every_error_of_an_ask() -> None:
-    public = {name for name in errors.__all__ if issubclass(getattr(errors, name), AskError)}
-    assert {name for names in ASK_ERRORS.values() for name in names} == public
+    defined = {name for name, cls in ERRORS.items() if issubclass(cls, AskError)}
+    assert {name for names in ASK_ERRORS.values() for name in names} == defined
 
 
 async def test_status_tells_whether_a_call_has_taken_effect() -> None:
     for status, names in [*ASK_ERRORS.items(), *OTHER_ERRORS.items()]:
         for name in names:
-            response = await response_to(raising(getattr(errors, name)("on node 10.0.0.1")))
+            response = await response_to(raising(ERRORS[name]("on node 10.0.0.1")))
             assert response.status_code == status, name
             assert response.headers.get("Retry-After") == ("1" if status == 503 else None), name
             assert ("10.0.0.1" in response.text) == (status < 500), name

@@ -376,7 +376,7 @@ class Behaviors:
                 this one. Plain functions are faster, and may run in the task of an asker. While a coroutine function waits,
                 the actor handles no other message.
             on_signal: ``on_signal(ctx, signal)`` receives `Terminated` for the actors that this one watches. Without it, the
-                actor fails with `DeathPactError` when a watched actor ends.
+                actor fails when a watched actor ends.
 
         Examples:
             >>> def counter(total: int = 0) -> Behavior[int]:
@@ -818,7 +818,7 @@ class Behaviors:
             mailbox: limits the messages that wait for each entity; by default 32 MiB, and 100 000 messages, or 10 000
                 for `send`. If it is full, ``await ref.send`` waits, on any node or client. ``Mailbox()`` is no limit.
             handler_timeout: seconds after which an async handler is cancelled. The entity then fails with
-                `HandlerTimeoutError`. Without `supervise`, it starts anew for its waiting messages. By
+                `TimeoutError`. Without `supervise`, it starts anew for its waiting messages. By
                 default, there is no limit.
             event_retention: seconds after which the nodes delete the events of `event_sourced` entities, also of those that
                 do not run. An event stays until its entity has a later snapshot or was deleted, and until each `projection`

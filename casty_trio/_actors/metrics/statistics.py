@@ -46,7 +46,7 @@ class DetectorStatistics(msgspec.Struct, frozen=True):
 
 
 class MembershipStatistics(msgspec.Struct, frozen=True):
-    """Counters of a node for membership and the failure detector; see `ClusteredActorSystem.membership_statistics`.
+    """Counters of a node for membership and the failure detector.
 
     Attributes:
         versions: number of changes of the membership. It stays the same while nothing happens.
@@ -61,20 +61,8 @@ class MembershipStatistics(msgspec.Struct, frozen=True):
     detector: DetectorStatistics
 
 
-class RegionState(msgspec.Struct, frozen=True):
-    """The running entities of one sharded type on one node; see `ClusteredActorSystem.region_state`.
-
-    Attributes:
-        shard_type: name of the sharded type.
-        shards: sorted ids of the running entities for each hosted shard.
-    """
-
-    shard_type: str
-    shards: dict[int, tuple[str, ...]]
-
-
 class AccessStatistics(msgspec.Struct, frozen=True):
-    """Connections that other nodes and clients have opened to a node; see `ClusteredActorSystem.access_statistics`.
+    """Connections that other nodes and clients have opened to a node.
 
     Attributes:
         connections: number of open connections after the handshake.
@@ -95,7 +83,7 @@ class AccessStatistics(msgspec.Struct, frozen=True):
 
 
 class PeerStatistics(msgspec.Struct, frozen=True):
-    """The state and counters of this node's connection to another node; see `ClusteredActorSystem.peer_statistics`.
+    """The state and counters of this node's connection to another node.
 
     Attributes:
         node_id: id of the other node; its address before the first connection.

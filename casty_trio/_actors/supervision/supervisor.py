@@ -43,13 +43,14 @@ from casty_trio._actors.supervision.signals import (
     StoredMessageFailure,
     UndecidedFailure,
 )
+from casty_trio._base.errors import NotWatchableError
 from casty_trio._base.event_loop import StopScope, current_time
 from casty_trio._base.failure_guards import as_failure, limit_hooks
 from casty_trio._base.failures import UnstorableIdError, add_note, describe_error, notify_failure_observers
 from casty_trio._base.interfaces import events
 from casty_trio._base.logs import failure_topic, family_of
 from casty_trio._base.restart_strategies import Directive, FailureDecision, RestartWindow, SupervisionStrategy, decide
-from casty_trio.errors import NotWatchableError, OutcomeUnknownError, StaleOwnerError
+from casty_trio.errors import OutcomeUnknownError, StaleOwnerError
 
 if TYPE_CHECKING:
     from casty_trio._actors.base_runtime import BaseRuntime

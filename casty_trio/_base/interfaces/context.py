@@ -481,13 +481,13 @@ class ActorContext(Asker, Generic[M]):
         """Receive one `Terminated` signal in ``on_signal`` when another actor ends, or immediately if it has already ended.
 
         The signal comes after all messages that the other actor has sent to this one. Watching an actor twice has no further
-        effect. If this actor has no ``on_signal``, it fails with `DeathPactError` when the other actor ends.
+        effect. If this actor has no ``on_signal``, it fails when the other actor ends.
 
         After a restart, the watches continue, except those of the actor's own children. So ``on_signal`` must accept refs
         that the new instance does not know.
 
         Raises:
-            NotWatchableError: the ref cannot be watched, such as the reply ref of an ask.
+            UsageError: the ref cannot be watched, such as the reply ref of an ask.
         """
 
     @abstractmethod
@@ -495,7 +495,7 @@ class ActorContext(Asker, Generic[M]):
         """Stop watching an actor. A `Terminated` signal that already waits in the mailbox is dropped.
 
         Raises:
-            NotWatchableError: the ref cannot be watched.
+            UsageError: the ref cannot be watched.
         """
 
     @property

@@ -257,7 +257,7 @@ class SharedValue(Generic[T]):
 
     @property
     def value(self) -> T:
-        """The value in the copy of this node. A client has no copy, and raises `NotSupportedOnClientError`: use `read`."""
+        """The value in the copy of this node. A client has no copy, and raises `UsageError`: use `read`."""
         value: T = self._access.value(self._name)
         return value
 

@@ -136,8 +136,7 @@ class ActorRef(Generic[M_contra], metaclass=_PlainChecks):
 
         Raises:
             EncodeError: the message cannot be encoded; see `tell`.
-            SelfAskError: an actor waits for room in its own mailbox.
-            CircularAskError: the mailbox of an entity is full, and its handler waits for the caller.
+            CircularAskError: an actor waits for room in its own mailbox, or in that of an entity whose handler waits for it.
             UsageError: the call comes from the wrong thread; see `tell`.
         """
 

@@ -11,11 +11,12 @@ from typing import Final
 
 import anyio
 
+from casty_trio._base.errors import LinkClosedError, LinkFullError
 from casty_trio._cluster.membership.service import ClusterService
 from casty_trio._cluster.remote.connection import PeerConnection
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
-from casty_trio.errors import LinkClosedError, LinkFullError, MessageTooLargeError
+from casty_trio.errors import MessageTooLargeError
 
 RESEND_INTERVAL: Final = 60.0
 """Seconds after which a node tries again to send data that exceeded a client's limit for messages."""

@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from casty_trio._actors.refs import WatchableRef
+from casty_trio._base.errors import LinkClosedError, LinkFullError
 from casty_trio._base.interfaces.events import ClusterState
 from casty_trio._base.interfaces.member import Member, MemberStatus
 from casty_trio._base.logs import ThrottledLogger
@@ -22,7 +23,7 @@ from casty_trio._cluster.remote.connection import PeerConnection
 from casty_trio._cluster.remote.peers import Peer, Peers
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import Link
-from casty_trio.errors import LinkClosedError, LinkFullError, MessageTooLargeError
+from casty_trio.errors import MessageTooLargeError
 
 
 class MemberConnections:

@@ -13,10 +13,10 @@ from typing import Annotated, Final, TypeAlias
 import msgspec
 from msgspec import Meta
 
+from casty_trio._base.errors import ProtocolError
 from casty_trio._base.interfaces.member import Member
 from casty_trio._cluster.membership.membership_view import MAX_MEMBERS, MembershipView, is_consistent
 from casty_trio._wire.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
-from casty_trio.errors import ProtocolError
 
 Address: TypeAlias = tuple[str, int]
 """The host and port of a node."""

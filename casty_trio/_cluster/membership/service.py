@@ -28,6 +28,7 @@ from msgspec.structs import astuple
 from casty_trio._actors.metrics.statistics import MembershipStatistics
 from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._actors.service_nursery import ServiceNursery
+from casty_trio._base.errors import ProtocolError
 from casty_trio._base.interfaces.events import ClusterState
 from casty_trio._base.interfaces.member import Member, MemberStatus
 from casty_trio._cluster.membership import failure_detector, messages
@@ -66,7 +67,6 @@ from casty_trio._cluster.remote.node import Node
 from casty_trio._cluster.remote.peers import Peer
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import Link
-from casty_trio.errors import ProtocolError
 
 JOIN_TIMEOUT: Final = 15.0
 """Seconds after which a node with a store reports that it cannot join. A start after a crash of all members takes 9.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, TypeVar
 
+from casty_trio._base.errors import ProtocolError
 from casty_trio._base.failures import escaped
 from casty_trio._base.interfaces.events import ClusterClientUnreachable, ClusterClientUp, Event
 from casty_trio._base.interfaces.pubsub import ClientReceptionist, Topic, topic_name
@@ -26,15 +27,7 @@ from casty_trio._cluster.remote.connection import PeerConnection, RemoteReplyRef
 from casty_trio._cluster.remote.incoming import REFUSED
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.messages import PUBLISH, SEND_LOCALLY, SEND_TO_ALL, SendFrame
-from casty_trio.errors import (
-    DecodeError,
-    EncodeError,
-    MailboxFullError,
-    ProtocolError,
-    RequestRefusedError,
-    UnknownActorError,
-    UsageError,
-)
+from casty_trio.errors import DecodeError, EncodeError, MailboxFullError, RequestRefusedError, UnknownActorError, UsageError
 
 M = TypeVar("M")
 

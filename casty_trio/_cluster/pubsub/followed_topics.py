@@ -17,6 +17,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
+from casty_trio._base.errors import LinkClosedError, LinkFullError, ProtocolError
 from casty_trio._base.held_calls import hold
 from casty_trio._cluster.membership.service import ClusterService
 from casty_trio._cluster.pubsub.feeds import Feeds
@@ -27,16 +28,7 @@ from casty_trio._wire.serialization.encoded_message import EncodedMessage
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.messages import Follow, Following, FollowRefused, PublishedFrame, PublisherStopped, Unfollow
-from casty_trio.errors import (
-    DecodeError,
-    LinkClosedError,
-    LinkFullError,
-    MessageTooLargeError,
-    OverloadedError,
-    ProtocolError,
-    SystemClosedError,
-    UnknownActorError,
-)
+from casty_trio.errors import DecodeError, MessageTooLargeError, OverloadedError, SystemClosedError, UnknownActorError
 
 MAX_REMEMBERED: Final = 1_000
 """How many names of topics to which it has published a node remembers, to warn late subscribers of missed messages.

@@ -17,13 +17,14 @@ from typing import Final, Generic, TypeVar
 import msgspec
 
 from casty_trio._base.deadlines import ScheduledCall
+from casty_trio._base.errors import LinkClosedError, LinkFullError, ProtocolError
 from casty_trio._base.interfaces.events import add_counts
 from casty_trio._cluster.remote.connection import PeerConnection
 from casty_trio._cluster.remote.node import Node
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.messages import Following, PublishedFrame, topic_path
-from casty_trio.errors import EncodeError, LinkClosedError, LinkFullError, ProtocolError
+from casty_trio.errors import EncodeError
 
 F = TypeVar("F", bound=msgspec.Struct)
 

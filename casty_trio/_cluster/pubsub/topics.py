@@ -22,6 +22,7 @@ import anyio
 from anyio.lowlevel import cancel_shielded_checkpoint, checkpoint_if_cancelled
 
 from casty_trio._actors.service_nursery import ServiceNursery
+from casty_trio._base.errors import LinkClosedError, LinkFullError
 from casty_trio._base.held_calls import leaving_methods_immediately
 from casty_trio._base.interfaces.pubsub import Delivery, PubSub, Topic, actor_path
 from casty_trio._base.refs.address import ActorAddress
@@ -52,10 +53,6 @@ from casty_trio._wire.transport.messages import (
     Deliver,
     Delivered,
     topic_path,
-)
-from casty_trio.errors import (
-    LinkClosedError,
-    LinkFullError,
 )
 
 M = TypeVar("M")

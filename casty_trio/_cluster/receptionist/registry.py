@@ -24,9 +24,10 @@ from typing import Annotated, Final, TypeAlias
 import msgspec
 from msgspec import Meta
 
+from casty_trio._base.errors import ProtocolError
 from casty_trio._wire.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
 from casty_trio._wire.transport.messages import MAX_ENTRIES, MAX_NAME_LENGTH, MAX_PATH_LENGTH
-from casty_trio.errors import ProtocolError, UsageError
+from casty_trio.errors import UsageError
 
 MAX_TEXT: Final = 2**20
 """The most bytes of text in all registry entries of one node. With this limit, they always fit into one message."""

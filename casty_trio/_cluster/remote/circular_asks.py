@@ -14,16 +14,13 @@ from casty_trio._actors.asks.ask import AskSlot
 from casty_trio._actors.asks.deadlock_detection import actor_running_in, blocking_actor, is_held
 from casty_trio._actors.refs import ReplySlot
 from casty_trio._actors.runtime import ActorRuntime
+from casty_trio._base.errors import LinkClosedError, LinkFullError
 from casty_trio._base.failures import circular_ask_error
 from casty_trio._cluster.remote.connection import PeerConnection
 from casty_trio._cluster.remote.peers import Peer
 from casty_trio._wire.transport import messages as wire
 from casty_trio._wire.transport.frames import FrameKind
-from casty_trio.errors import (
-    LinkClosedError,
-    LinkFullError,
-    MessageTooLargeError,
-)
+from casty_trio.errors import MessageTooLargeError
 
 CIRCULAR_ASK_INTERVAL: Final = 0.2
 """Seconds between two scans of the open asks. The search for a deadlock starts when an ask is seen for the second time."""

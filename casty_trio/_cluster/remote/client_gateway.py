@@ -17,6 +17,7 @@ from casty_trio._actors.asks.ask import budget_of
 from casty_trio._actors.refs import ReplySlot, WatchableRef, Watcher
 from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._base.deadlines import ScheduledCall
+from casty_trio._base.errors import LinkClosedError, LinkFullError
 from casty_trio._base.interfaces.events import LinkLost
 from casty_trio._base.refs.address import ActorAddress
 from casty_trio._base.refs.ref import ActorRef
@@ -29,12 +30,7 @@ from casty_trio._cluster.remote.watches import RemoteWatches, Target
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.session import PeerLimitError
-from casty_trio.errors import (
-    LinkClosedError,
-    LinkFullError,
-    MessageTooLargeError,
-    NodeGoneError,
-)
+from casty_trio.errors import MessageTooLargeError, NodeGoneError
 
 ABSENT_FOR: Final = 5.0
 """Seconds that a client may be disconnected before the watches of its actors end."""

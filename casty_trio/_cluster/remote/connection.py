@@ -23,6 +23,7 @@ from casty_trio._actors.metrics.meters import outcome_of
 from casty_trio._actors.refs import AskId, Callee, Carrier, ReplySlot, SentAsk
 from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._base.env import running_thread
+from casty_trio._base.errors import LinkClosedError, LinkFullError, ProtocolError
 from casty_trio._base.refs.address import ActorAddress, certificate_uri
 from casty_trio._base.refs.keyed_message import AskKey
 from casty_trio._base.refs.ref import ActorRef
@@ -38,13 +39,10 @@ from casty_trio._wire.transport.timeout_reason import Delay
 from casty_trio.errors import (
     AskError,
     DecodeError,
-    LinkClosedError,
-    LinkFullError,
     MailboxFullError,
     MessageTooLargeError,
     OutcomeUnknownError,
     OverloadedError,
-    ProtocolError,
     ReplyNotSentError,
     RequestRefusedError,
     UnknownActorError,

@@ -20,6 +20,7 @@ from anyio.abc import ByteStream, Listener, SocketAttribute
 
 from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._actors.service_nursery import ServiceNursery
+from casty_trio._base.errors import ProtocolError
 from casty_trio._base.event_loop import StopScope, current_time
 from casty_trio._base.failures import describe_error, escaped, leaf_errors
 from casty_trio._base.logs import LOG_PERIOD, PrefixedLog, ThrottledLogger, library_logger
@@ -46,10 +47,7 @@ from casty_trio._wire.transport.connector import Admit, Connector
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import Link
 from casty_trio._wire.transport.session import Dial, Identity, Offer
-from casty_trio.errors import (
-    HandshakeError,
-    ProtocolError,
-)
+from casty_trio.errors import HandshakeError
 
 ACCEPT_PAUSE: Final = 0.1
 """Seconds to wait after the operating system could not accept a connection, for example without file descriptors."""

@@ -37,6 +37,7 @@ from casty_trio._actors.refs import ReplySlot, WatchableRef, Watcher, instance_o
 from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._actors.service_nursery import ServiceNursery
 from casty_trio._base.env import running_thread
+from casty_trio._base.errors import LinkClosedError, LinkFullError
 from casty_trio._base.failures import no_actor_error
 from casty_trio._base.held_calls import hold
 from casty_trio._base.interfaces.events import LinkLost, NodeGone
@@ -59,8 +60,6 @@ from casty_trio._wire.transport.timeout_reason import Delay, silent_node
 from casty_trio.errors import (
     AskError,
     HandshakeError,
-    LinkClosedError,
-    LinkFullError,
     MessageTooLargeError,
     NodeGoneError,
     OutcomeUnknownError,

@@ -17,12 +17,13 @@ from typing import Any, TypeAlias
 import msgspec
 
 from casty_trio._actors.refs import WatchableRef, Watcher
+from casty_trio._base.errors import LinkClosedError
 from casty_trio._base.failures import describe_error
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import Link
-from casty_trio.errors import LinkClosedError, MessageTooLargeError, NodeGoneError
+from casty_trio.errors import MessageTooLargeError, NodeGoneError
 
 Key: TypeAlias = tuple[str, int]
 """Path and incarnation of an actor, as in a WATCH frame."""

@@ -24,13 +24,14 @@ from casty_trio._actors.asks.timeout_explainer import MOVE
 from casty_trio._actors.mailbox.channel import CLEAN_INTERVAL
 from casty_trio._actors.mailbox.message_size import MessageLoad
 from casty_trio._actors.refs import AskedMessage, ReplySlot
+from casty_trio._base.errors import LinkClosedError, LinkFullError
 from casty_trio._base.failures import ShardMovedError
 from casty_trio._cluster.membership.service import ClusterService
 from casty_trio._cluster.sharding.messages import Epoch, ForwardedMessage, HandOffComplete
 from casty_trio._wire.serialization.encoded_message import EncodedMessage
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.messages import RoomQuery, pack
-from casty_trio.errors import AskError, EncodeError, LinkClosedError, LinkFullError, NotJoinedError, WaitedFor
+from casty_trio.errors import AskError, EncodeError, NotJoinedError, WaitedFor
 
 if TYPE_CHECKING:
     from casty_trio._cluster.remote.connection import PeerConnection

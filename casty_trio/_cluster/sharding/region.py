@@ -29,8 +29,9 @@ from typing import Any, ClassVar, Final, cast
 from casty_trio._actors.behaviors.behavior import Daemons, Sharded
 from casty_trio._actors.cell import ActorCell
 from casty_trio._actors.hosting.deferred_messages import Mode
-from casty_trio._actors.metrics.statistics import ActorKind, RegionState
+from casty_trio._actors.metrics.statistics import ActorKind
 from casty_trio._actors.policy import ActorPolicy
+from casty_trio._base.errors import ShardCountError
 from casty_trio._base.event_loop import current_time
 from casty_trio._base.interfaces.events import HandOffAdvanced, ShardHomeChanged
 from casty_trio._base.refs.entity import EntityStore
@@ -67,7 +68,7 @@ from casty_trio._cluster.sharding.region_assignments import (
 from casty_trio._cluster.sharding.routing import ShardRouter
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.messages import pack
-from casty_trio.errors import ActorStoppedError, AskError, OutcomeUnknownError, ShardCountError
+from casty_trio.errors import ActorStoppedError, AskError, OutcomeUnknownError
 
 TYPE_END_TIMEOUT: Final = 1.0
 """Seconds for which a stopped type waits until other members have the messages of its entities."""
@@ -447,11 +448,6 @@ class Region:
             here = f"{router.shard_type!r} has {router.num_shards} shards on {self.node.runtime.node_id}"
             return ShardCountError(f"{here}, and {num_shards} at the sender")
         return router.rejection
-
-    def state(self) -> RegionState:
-        """The ids of the entities on this node, by shard."""
-        owned = sorted(self.router.assignments.owned)
-        return RegionState(self.shard_type, {shard: self.shards.ids(shard) for shard in owned})
 
     # --- The end of the type on this node -----------------------------------------------------------------------------
 

@@ -21,6 +21,7 @@ import msgspec
 from casty_trio._actors.asks.retries import REPEAT_FOR, REPEATED_ASKS, TOO_OLD, may_be_repeated
 from casty_trio._actors.asks.timeout_explainer import MOVE
 from casty_trio._base.deadlines import ScheduledCall
+from casty_trio._base.errors import LinkClosedError, LinkFullError, ShardCountError
 from casty_trio._base.event_loop import current_time
 from casty_trio._base.failures import ShardMovedError
 from casty_trio._base.refs.entity import shard_of
@@ -42,12 +43,9 @@ from casty_trio.errors import (
     AskError,
     DecodeError,
     EncodeError,
-    LinkClosedError,
-    LinkFullError,
     MailboxFullError,
     OutcomeUnknownError,
     RequestRefusedError,
-    ShardCountError,
     StaleOwnerError,
     UnknownActorError,
     WaitedFor,

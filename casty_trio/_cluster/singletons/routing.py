@@ -11,6 +11,7 @@ from casty_trio._actors.hosting.hosted_actor import HostedActor
 from casty_trio._actors.local_refs import LocalRef
 from casty_trio._actors.refs import AdaptedMessage, ReplySlot, WatchableRef
 from casty_trio._actors.service_nursery import ServiceNursery
+from casty_trio._base.errors import LinkClosedError, LinkFullError
 from casty_trio._base.event_loop import current_time
 from casty_trio._cluster.membership.service import ClusterService
 from casty_trio._cluster.sharding.held_messages import ShardMessageBuffer, fail_if_not_joined, mailbox_item
@@ -18,15 +19,7 @@ from casty_trio._cluster.singletons.placement import SingletonPhase, SingletonSt
 from casty_trio._wire.serialization.encoded_message import EncodedMessage
 from casty_trio._wire.transport import messages as wire
 from casty_trio._wire.transport.frames import FrameKind
-from casty_trio.errors import (
-    ActorStoppedError,
-    AskError,
-    DecodeError,
-    LinkClosedError,
-    LinkFullError,
-    MailboxFullError,
-    WaitedFor,
-)
+from casty_trio.errors import ActorStoppedError, AskError, DecodeError, MailboxFullError, WaitedFor
 
 REMAINING: Final = "left"
 """The last part of the path to which a singleton's old host sends its unhandled messages. It is part of the protocol."""

@@ -13,6 +13,7 @@ from typing import Final
 
 from casty_trio._actors.mailbox.items import MESSAGES_WAITING, StoredItem
 from casty_trio._actors.mailbox.message_size import MessageLoad
+from casty_trio._base.errors import UnknownTypeNameError
 from casty_trio._base.failures import describe_error, shortened
 from casty_trio._base.refs.traced_message import bare_message, split_context
 from casty_trio._durable.engine.actor_handle import ActorHandle
@@ -20,12 +21,7 @@ from casty_trio._durable.engine.store_calls import BatchedCalls
 from casty_trio._durable.engine.transactions.outcome import Outcome
 from casty_trio._stores.records import FailedMessage, StoredMessage
 from casty_trio._stores.state_store import MAX_RETRY_DELAY
-from casty_trio.errors import (
-    CastyError,
-    DecodeError,
-    StateVersionError,
-    UnknownTypeNameError,
-)
+from casty_trio.errors import CastyError, DecodeError, StateVersionError
 
 MAX_MESSAGES: Final = 100
 """The largest number of messages that an actor reads in one query."""

@@ -27,6 +27,7 @@ from anyio.lowlevel import checkpoint, checkpoint_if_cancelled
 from outcome import Error, Outcome, Value
 
 from casty_trio._actors.tracing.switch import untraced
+from casty_trio._base.errors import StoreLoginError, WrongStoreError
 from casty_trio._base.event_loop import ParkingLot, current_time
 from casty_trio._base.failure_guards import catch_failures
 from casty_trio._base.failures import describe_error
@@ -38,7 +39,7 @@ from casty_trio._stores.records import StateClaim, StateCommit, StoredState
 from casty_trio._stores.state_store import StateStore
 from casty_trio._stores.system_name import wrong_store_error
 from casty_trio._wire.serialization.types.encoding_errors import name_of
-from casty_trio.errors import StaleOwnerError, StoreLoginError, StoreUnavailableError, SystemClosedError, WrongStoreError
+from casty_trio.errors import StaleOwnerError, StoreUnavailableError, SystemClosedError
 
 if TYPE_CHECKING:
     from casty_trio._actors.runtime import ActorRuntime

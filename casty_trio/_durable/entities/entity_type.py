@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar, get_args, get_origin
 
 import msgspec
 
+from casty_trio._base.errors import UnknownTypeNameError
 from casty_trio._base.failures import describe_error, escaped
 from casty_trio._cluster.sharding.entities.mailbox import entity_bound
 from casty_trio._durable.entities.index import EntityIndex
@@ -25,14 +26,7 @@ from casty_trio._wire.serialization.types.encoding_errors import name_of
 from casty_trio._wire.serialization.types.message_types import resolved_annotation, signature_of, union_members
 from casty_trio._wire.serialization.types.pydantic_models import generic_origin
 from casty_trio._wire.serialization.types.type_inspection import runtime_class
-from casty_trio.errors import (
-    DecodeError,
-    EncodeError,
-    InvalidCallError,
-    UnknownTypeNameError,
-    UnsupportedTypeError,
-    UsageError,
-)
+from casty_trio.errors import DecodeError, EncodeError, InvalidCallError, UnsupportedTypeError, UsageError
 
 VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD, inspect.Parameter.POSITIONAL_ONLY)
 

@@ -32,6 +32,7 @@ from typing import Any, Final, NamedTuple, NoReturn, cast
 import msgspec
 
 from casty_trio._actors.asks.idempotency_keys import AskKey
+from casty_trio._base.errors import UnsafeRetryError
 from casty_trio._base.event_loop import running_loop
 from casty_trio._durable.entities.messages import Raised, Returned
 from casty_trio.errors import (
@@ -41,7 +42,6 @@ from casty_trio.errors import (
     MailboxFullError,
     OverloadedError,
     UnknownActorError,
-    UnsafeRetryError,
     UsageError,
 )
 

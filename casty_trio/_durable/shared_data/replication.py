@@ -15,6 +15,7 @@ from typing import Final
 import anyio
 
 from casty_trio._actors.service_nursery import ServiceNursery
+from casty_trio._base.errors import LinkClosedError
 from casty_trio._base.event_loop import ParkingLot
 from casty_trio._base.interfaces.member import MemberStatus
 from casty_trio._base.interfaces.shared_data import ValueChange
@@ -26,7 +27,7 @@ from casty_trio._durable.shared_data import crdt_replica as protocol
 from casty_trio._durable.shared_data.crdt_replica import Edit, Message, Replica, VersionMap, Versions
 from casty_trio._durable.shared_data.storage import DataStorage, Request
 from casty_trio._wire.transport.frames import FrameKind
-from casty_trio.errors import LinkClosedError, MessageTooLargeError
+from casty_trio.errors import MessageTooLargeError
 
 MAX_PART: Final = 128 * 1024
 """The size in bytes at which a message with changes is full. Further changes go into the next message."""

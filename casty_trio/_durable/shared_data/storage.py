@@ -22,13 +22,14 @@ import anyio
 import msgspec
 from anyio.lowlevel import checkpoint
 
+from casty_trio._base.errors import ProtocolError
 from casty_trio._base.interfaces.shared_data import Entry, EntryId
 from casty_trio._base.logs import PrefixedLog
 from casty_trio._durable.engine.store_calls import StoreCalls
 from casty_trio._durable.shared_data.crdt_replica import Replica, StatePart, VersionMap, pack, unpack
 from casty_trio._stores.records import StateClaim, StateCommit
 from casty_trio._wire.serialization.stored import state_codec
-from casty_trio.errors import CastyError, DecodeError, ProtocolError, StoreUnavailableError, SystemClosedError
+from casty_trio.errors import CastyError, DecodeError, StoreUnavailableError, SystemClosedError
 
 KIND: Final = "/shared data"
 """The `StateClaim.kind` of the rows. The rows of entities have the name of their type there."""

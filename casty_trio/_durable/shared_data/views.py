@@ -14,9 +14,10 @@ from typing import Any
 
 import msgspec
 
+from casty_trio._base.errors import UnknownTypeNameError
 from casty_trio._base.interfaces.shared_data import Entries, Entry, EntryId, Kind, ValueName
 from casty_trio._wire.serialization.types.immutable_collections import ABSENT, Fresh, MapSnapshot, SetSnapshot, Trie
-from casty_trio.errors import CastyError, UnknownTypeNameError
+from casty_trio.errors import CastyError
 
 
 class ItemReader:

@@ -24,6 +24,7 @@ from casty_trio._node.monitoring.inspector_results import (
     FailedMessages,
     History,
     MemberDetail,
+    NetworkDetail,
     QueueList,
     Resumed,
     ScheduleList,
@@ -102,6 +103,8 @@ class ClusterView:
                 return await self._entity(request)
             case requests.GetTree():
                 return await self._tree(request)
+            case requests.GetNetwork():
+                return await self._network(request)
             case requests.GetDeadLetters():
                 return await self._dead_letters(request)
             case requests.GetFailedMessages():
@@ -276,6 +279,11 @@ class ClusterView:
         node_id = request.node or self._runtime.node_id
         parts = await self._gather(request, Tree, self._named(node_id))
         return next(iter(parts.of.values()), Tree(node_id, silent=parts.silent))
+
+    async def _network(self, request: requests.GetNetwork) -> NetworkDetail:
+        node_id = request.node or self._runtime.node_id
+        parts = await self._gather(request, NetworkDetail, self._named(node_id))
+        return next(iter(parts.of.values()), NetworkDetail(node_id, silent=parts.silent))
 
     async def _dead_letters(self, request: requests.GetDeadLetters) -> DeadLetters:
         parts = await self._gather(request, list[DeadLetterDetail])

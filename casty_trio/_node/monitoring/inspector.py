@@ -17,6 +17,7 @@ from casty_trio._node.monitoring.inspector_results import (
     EntityDetail,
     FailedMessages,
     History,
+    NetworkDetail,
     QueueList,
     Resumed,
     ScheduleList,
@@ -40,7 +41,7 @@ class Inspector:
     """Shows what happens in the whole cluster. Get it from ``system.inspector`` or ``client.inspector``.
 
     Each query returns within a second. Members that do not reply in time are named in ``silent``. A query
-    starts no entity and changes nothing. The results are the records of `casty_trio._node.monitoring.inspector_results`.
+    starts no entity and changes nothing. The results are [frozen records](results.md).
 
     A client needs ``AccessSettings(client_inspect=...)`` on the nodes. For the methods that change something, such as
     `retry`, `pause_queue` and `drain`, it needs ``client_operate``. The node logs each of these calls.
@@ -100,6 +101,15 @@ class Inspector:
         if node is not None:
             check_text("node", node)
         return await self._ask(requests.GetTree(node), Tree)
+
+    async def network(self, node: str | None = None) -> NetworkDetail:
+        """Return the counters of connections, gossip and failure detection on the member whose node id is ``node``.
+
+        By default, a node returns its own counters, and a client returns those of its contact.
+        """
+        if node is not None:
+            check_text("node", node)
+        return await self._ask(requests.GetNetwork(node), NetworkDetail)
 
     async def dead_letters(self, limit: int = 100) -> DeadLetters:
         """Return the latest dead letters, at most 100."""

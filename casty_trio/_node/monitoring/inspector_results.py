@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from casty_trio._actors.metrics.statistics import AccessStatistics, MembershipStatistics, PeerStatistics
 from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
 from casty_trio._node.monitoring.metrics.reports import NodeReport, QueueReport
 
@@ -46,6 +47,28 @@ class ClusterDetail(msgspec.Struct, frozen=True):
     name: str
     seen_by: str
     members: tuple[MemberDetail, ...]
+    silent: tuple[str, ...] = ()
+
+
+class NetworkDetail(msgspec.Struct, frozen=True):
+    """The connections of one member.
+
+    Attributes:
+        node: its node id.
+        access: its incoming connections, and the refused ones; None if it did not reply.
+        peers: its connections to other nodes, sorted by address. A node that is neither connected nor needed is left out
+            after some time.
+        membership: its gossip and failure detection; None if it did not reply.
+        protocol_errors: the number of connections that it closed because of what the other end had sent. Its log has the
+            reasons.
+        silent: the member, if it did not reply.
+    """
+
+    node: str
+    access: AccessStatistics | None = None
+    peers: tuple[PeerStatistics, ...] = ()
+    membership: MembershipStatistics | None = None
+    protocol_errors: int = 0
     silent: tuple[str, ...] = ()
 
 

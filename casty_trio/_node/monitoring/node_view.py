@@ -12,7 +12,7 @@ from casty_trio._base.refs.address import quote_name
 from casty_trio._durable.engine.durable_actor import DurableActor
 from casty_trio._node.monitoring import requests
 from casty_trio._node.monitoring.actor_activity import Activities, first_messages, message_text, stack_of
-from casty_trio._node.monitoring.inspector_results import Activity, DeadLetterDetail, Value
+from casty_trio._node.monitoring.inspector_results import Activity, DeadLetterDetail, NetworkDetail, Value
 from casty_trio._node.monitoring.metric_history import STEP, Sample, Samples
 from casty_trio._node.monitoring.metrics.reports import NodeReport, is_internal_type
 from casty_trio._node.monitoring.stored_values import MAX_STATE_LENGTH, bounded_value
@@ -90,7 +90,7 @@ class NodeView:
             await self._activities.mark(report.actors, was_idle=_handled(report) == _handled(last))
             on_step()
 
-    async def part(self, request: requests.Request) -> object:
+    async def part(self, request: requests.Request) -> object:  # noqa: C901 - one case for each request
         """Return this node's data for a request. For `Drain`, start to leave the cluster instead."""
         match request:
             case requests.GetCluster() | requests.GetStore():
@@ -105,6 +105,8 @@ class NodeView:
                 return self._entity(request.type, request.id)
             case requests.GetTree():
                 return self._activities.tree()
+            case requests.GetNetwork():
+                return self._network()
             case requests.GetDeadLetters():
                 letters = list(self._runtime.recent_problems.letters)[-request.limit :]
                 return [DeadLetterDetail(each.at, self._runtime.node_id, *each.about, each.count) for each in letters[::-1]]
@@ -131,6 +133,16 @@ class NodeView:
         }
         return MemberPart(
             self._report(), shards, self._cluster.life_cycle.is_leaving, self._cluster.cluster.broken_link_names()
+        )
+
+    def _network(self) -> NetworkDetail:
+        node = self._cluster.node
+        return NetworkDetail(
+            self._runtime.node_id,
+            access=node.admission.statistics(),
+            peers=node.peers.statistics(),
+            membership=self._cluster.cluster.statistics(),
+            protocol_errors=node.protocol_errors,
         )
 
     def _entity(self, shard_type: str, entity_id: str) -> EntityPart:

@@ -69,6 +69,10 @@ class GetTree(_Request, frozen=True):
     node: str | None
 
 
+class GetNetwork(_Request, frozen=True):
+    node: str | None
+
+
 class GetDeadLetters(_Request, frozen=True):
     limit: Limit
 
@@ -167,6 +171,7 @@ Query: TypeAlias = (
     | GetTop
     | GetEntity
     | GetTree
+    | GetNetwork
     | GetDeadLetters
     | GetFailedMessages
     | GetStore

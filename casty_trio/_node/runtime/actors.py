@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from types import NoneType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from casty_trio._actors.behaviors.behavior import Broadcasted, Sharded, Singleton
 from casty_trio._actors.behaviors.projection import Projection
-from casty_trio._actors.metrics.statistics import RegionState
 from casty_trio._base.interfaces.context import Behavior, Mailbox
-from casty_trio._base.interfaces.member import Member
-from casty_trio._base.refs.entity import check_entity_message
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._cluster.broadcast import spawn_broadcasted
 from casty_trio._cluster.membership.service import ClusterService
@@ -21,8 +17,6 @@ from casty_trio._cluster.singletons.service import SingletonService
 from casty_trio.errors import (
     UnknownActorError,
 )
-
-T = TypeVar("T")
 
 
 class ClusterActors:
@@ -58,23 +52,7 @@ class ClusterActors:
 
     def entity_ref(self, shard_type: str, entity_id: str) -> ActorRef[Any]:
         self._runtime.check_running()
-        return self._look_up(shard_type, lambda name: self._sharding.resolve_entity(name, entity_id))
-
-    def shard_homes(self, shard_type: str) -> tuple[Member | None, ...]:
-        homes = {shards.name: shards.homes for shards in self._sharding.shard_types()}
-        members = self._cluster.members
-        return tuple(members[home] if home >= 0 else None for home in self._look_up(shard_type, homes.get))
-
-    def entity_home(self, shard_type: str, entity_id: str) -> Member | None:
-        check_entity_message(shard_type, entity_id)
-        return self._cluster.by_uid.get(self._look_up(shard_type, lambda name: self._sharding.entity_home(name, entity_id)))
-
-    def region_state(self, shard_type: str) -> RegionState:
-        return self._look_up(shard_type, self._sharding.spawned_region).state()
-
-    def _look_up(self, shard_type: str, find: Callable[[str], T | None]) -> T:
-        """Return ``find(shard_type)``. Raises `UnknownActorError` if this node has no such sharded type."""
-        found = find(shard_type) if isinstance(shard_type, str) else None
+        found = self._sharding.resolve_entity(shard_type, entity_id) if isinstance(shard_type, str) else None
         if found is None:
             raise UnknownActorError(
                 f"{self._runtime.node_id} has no sharded type {shard_type!r:.300}: spawn it here, too, as a proxy if "

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from casty_trio._base.errors import LinkClosedError, ProtocolError
 from casty_trio._base.interfaces.member import Member
 from casty_trio._cluster.membership.client_topology import ClientTopology
 from casty_trio._cluster.membership.service import ClusterService
@@ -12,11 +13,7 @@ from casty_trio._cluster.receptionist.receptionist import ReceptionistService
 from casty_trio._cluster.remote.connection import PeerConnection
 from casty_trio._node.runtime.polling import wait_until
 from casty_trio._wire.transport.frames import FrameKind
-from casty_trio.errors import (
-    HandshakeError,
-    LinkClosedError,
-    ProtocolError,
-)
+from casty_trio.errors import HandshakeError
 
 
 class ClientSubscriptions:

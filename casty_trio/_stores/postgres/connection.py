@@ -25,8 +25,8 @@ from psycopg.abc import Buffer
 from psycopg.adapt import Dumper, Loader
 from psycopg.conninfo import make_conninfo
 
+from casty_trio._base.errors import StoreLoginError
 from casty_trio._stores.postgres.statements import PreparedStatements, SentStatement
-from casty_trio.errors import StoreLoginError
 
 SETTINGS: Final = """
 SELECT set_config(name, value, {is_local}) FROM (VALUES

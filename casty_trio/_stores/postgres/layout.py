@@ -7,11 +7,11 @@ from typing import Final
 
 from psycopg.errors import InsufficientPrivilege
 
+from casty_trio._base.errors import StoreLayoutError
 from casty_trio._base.logs import library_logger
 from casty_trio._base.postgres_schema import CREATE_SCHEMA, DEFAULT_SCHEMA
 from casty_trio._stores.layout import MIGRATE, refuse_unknown_layout
 from casty_trio._stores.postgres.connection import PostgresConnection, qualify, quote
-from casty_trio.errors import StoreLayoutError
 
 _log = library_logger("store")
 

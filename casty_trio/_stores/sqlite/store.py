@@ -22,6 +22,7 @@ from anyio.lowlevel import checkpoint, current_token
 
 from casty_trio._base.connection_strings import may_contain_password, safe_repr
 from casty_trio._base.env import RealEnv, withheld_from_forks
+from casty_trio._base.errors import StoreLayoutError
 from casty_trio._base.refs.entity import hash_of
 from casty_trio._base.validation import refuse
 from casty_trio._cluster.membership.member_table import MemberChange
@@ -61,7 +62,7 @@ from casty_trio._stores.sql_store import (
 )
 from casty_trio._stores.sqlite.guard import FileGuard
 from casty_trio._stores.state_index import IndexValues, UnindexedState, entries, field_list
-from casty_trio.errors import SettingsError, StoreLayoutError
+from casty_trio.errors import SettingsError
 
 try:
     import fcntl

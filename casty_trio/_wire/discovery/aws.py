@@ -15,9 +15,9 @@ from typing import Any, ClassVar, Final
 import anyio
 
 from casty_trio._base.env import RealEnv
+from casty_trio._base.errors import DiscoveryError
 from casty_trio._base.validation import Interval, OptionalText, Port, Text, check_fields, check_port, import_extra, refuse
 from casty_trio._wire.discovery.lookups import DEFAULT_PORT, OptionalEnv
-from casty_trio.errors import DiscoveryError
 
 DENIED: Final = frozenset({"UnauthorizedOperation", "AccessDenied", "AccessDeniedException"})
 """Codes of errors that mean a missing right."""

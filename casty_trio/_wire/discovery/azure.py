@@ -16,9 +16,10 @@ from typing import Any, Final, TypeVar
 import anyio
 
 from casty_trio._base.env import RealEnv
+from casty_trio._base.errors import DiscoveryError
 from casty_trio._base.validation import Flag, Interval, OptionalText, Text, check_fields, import_extra
 from casty_trio._wire.discovery.lookups import NodeDirectory, OptionalEnv
-from casty_trio.errors import DiscoveryError, SettingsError
+from casty_trio.errors import SettingsError
 
 T = TypeVar("T")
 
@@ -88,7 +89,7 @@ class AzureTableDiscovery(NodeDirectory):
         """Return the nodes.
 
         Raises:
-            DiscoveryError: the table does not exist, or cannot be read.
+            LinkError: the table does not exist, or cannot be read.
         """
         rows, old = await self._call(self._read_rows)
         return tuple((row["host"], row["port"]) for row in rows if row["RowKey"] not in old)
@@ -97,7 +98,7 @@ class AzureTableDiscovery(NodeDirectory):
         """Write this node's row, or renew it after ``renew_every`` seconds. The leader (``leads``) deletes expired rows.
 
         Raises:
-            DiscoveryError: the table cannot be written.
+            LinkError: the table cannot be written.
         """
         now = self._env.now()
         row = _row_of(host, port)
@@ -112,7 +113,7 @@ class AzureTableDiscovery(NodeDirectory):
         """Delete the row of a node.
 
         Raises:
-            DiscoveryError: the table cannot be written.
+            LinkError: the table cannot be written.
         """
         self._renewed_at.pop(_row_of(host, port), None)
         if not self.read_only:

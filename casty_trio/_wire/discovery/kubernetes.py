@@ -18,6 +18,7 @@ from urllib.parse import quote
 import msgspec
 
 from casty_trio._base.env import Env, RealEnv
+from casty_trio._base.errors import DiscoveryError
 from casty_trio._base.validation import (
     Flag,
     OptionalText,
@@ -30,7 +31,6 @@ from casty_trio._base.validation import (
     import_extra,
 )
 from casty_trio._wire.discovery.lookups import DEFAULT_PORT, OptionalEnv
-from casty_trio.errors import DiscoveryError
 
 ACCOUNT: Final = "/var/run/secrets/kubernetes.io/serviceaccount"
 HOST: Final = "KUBERNETES_SERVICE_HOST"

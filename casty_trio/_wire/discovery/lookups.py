@@ -16,6 +16,7 @@ from typing import Annotated, Any, Final
 from anyio.lowlevel import checkpoint
 
 from casty_trio._base.env import Env, RealEnv
+from casty_trio._base.errors import DiscoveryError
 from casty_trio._base.failure_guards import split_failure
 from casty_trio._base.failures import describe_error
 from casty_trio._base.validation import (
@@ -28,7 +29,6 @@ from casty_trio._base.validation import (
     import_extra,
     refuse,
 )
-from casty_trio.errors import DiscoveryError
 
 Lookup = Callable[[], Awaitable[Iterable[tuple[str, int]]]]
 """An async function that returns host and port of the nodes that it finds now, maybe none."""

@@ -9,6 +9,7 @@ from urllib.parse import unquote
 import msgspec
 
 from casty_trio._base.connection_strings import HIDDEN, may_contain_password
+from casty_trio._base.errors import DiscoveryError
 from casty_trio._wire.discovery.aws import Ec2Discovery, EcsDiscovery
 from casty_trio._wire.discovery.azure import AzureTableDiscovery
 from casty_trio._wire.discovery.kubernetes import Kubernetes
@@ -21,7 +22,7 @@ from casty_trio._wire.discovery.lookups import (
     Static,
     parse_address,
 )
-from casty_trio.errors import DiscoveryError, SettingsError
+from casty_trio.errors import SettingsError
 
 T = TypeVar("T")
 
@@ -55,7 +56,7 @@ def from_text(text: str) -> Lookup:
         SettingsError: the text is malformed, or an option is unknown or wrong.
 
     Examples:
-        >>> discovery.from_text("ec2:shop?region=eu-west-1&ports=25520,25521")
+        >>> from_text("ec2:shop?region=eu-west-1&ports=25520,25521")
         Ec2Discovery('shop')
     """
     return create_from_text(text, DISCOVERIES, "discovery")

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 import msgspec
 
-from casty_trio.errors import ProtocolError
+from casty_trio._base.errors import ProtocolError
 
 T = TypeVar("T")
 

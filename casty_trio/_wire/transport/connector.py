@@ -12,6 +12,7 @@ import anyio
 from anyio.abc import ByteStream
 
 from casty_trio._base.env import Env
+from casty_trio._base.errors import HandshakeTimeoutError
 from casty_trio._base.failures import leaf_errors
 from casty_trio._base.refs.address import AddressMap, checked_address_map
 from casty_trio._base.restart_strategies import Backoff
@@ -25,11 +26,7 @@ from casty_trio._wire.transport.link import (
     open_link,
 )
 from casty_trio._wire.transport.session import NONCE_SIZE, Dial, Identity, Offer, Session
-from casty_trio.errors import (
-    HandshakeError,
-    HandshakeTimeoutError,
-    LinkError,
-)
+from casty_trio.errors import HandshakeError, LinkError
 
 Admit = Callable[[Offer], HandshakeError | None]
 """Decides about an authenticated peer: `Node._admit` if the peer has dialled, `Peer.admit_dialled` if this node has."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from struct import Struct
 
-from casty_trio.errors import ProtocolError
+from casty_trio._base.errors import ProtocolError
 
 Frame = tuple[int, memoryview]
 """A received message or control frame: its kind, and a read-only view of its whole body, which stays valid."""

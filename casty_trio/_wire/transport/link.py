@@ -26,6 +26,7 @@ import msgspec
 from anyio.abc import ByteStream
 
 from casty_trio._base.env import limit_unsent
+from casty_trio._base.errors import HandshakeTimeoutError, LinkClosedError, LinkFullError, ProtocolError
 from casty_trio._base.event_loop import running_loop
 from casty_trio._base.failures import escaped
 from casty_trio._wire.transport.frames import (
@@ -35,14 +36,7 @@ from casty_trio._wire.transport.frames import (
 )
 from casty_trio._wire.transport.session import HANDSHAKING, Offer, Session, SessionState
 from casty_trio._wire.transport.write_queue import WriteQueue
-from casty_trio.errors import (
-    HandshakeError,
-    HandshakeTimeoutError,
-    LinkClosedError,
-    LinkError,
-    LinkFullError,
-    ProtocolError,
-)
+from casty_trio.errors import HandshakeError, LinkError
 
 
 class LinkStatistics(msgspec.Struct, frozen=True):

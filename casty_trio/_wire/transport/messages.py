@@ -21,6 +21,7 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
+from casty_trio._base.errors import ShardCountError
 from casty_trio._base.failures import ShardMovedError, describe_error, escaped
 from casty_trio._base.interfaces.services import ServiceEntry
 from casty_trio._base.interfaces.shared_data import Delta, Level, Name, Position, ValueChange
@@ -43,7 +44,6 @@ from casty_trio.errors import (
     PoisonMessageError,
     ReplyNotSentError,
     RequestRefusedError,
-    ShardCountError,
     StoreUnavailableError,
     UnknownActorError,
 )

@@ -34,6 +34,7 @@ from msgspec import Meta
 from msgspec.msgpack import encode
 from msgspec.structs import astuple, replace
 
+from casty_trio._base.errors import ProtocolError
 from casty_trio._base.failures import escaped
 from casty_trio._base.refs.address import is_valid_for_peer
 from casty_trio._base.settings import LinkSettings
@@ -52,7 +53,7 @@ from casty_trio._wire.transport.frames import (
     kind_name,
 )
 from casty_trio._wire.transport.messages import unpack
-from casty_trio.errors import HandshakeError, LinkError, MessageTooLargeError, ProtocolError
+from casty_trio.errors import HandshakeError, LinkError, MessageTooLargeError
 
 PROTOCOL_VERSION: Final = 1
 """Both ends must have the same version of the protocol."""

@@ -14,6 +14,7 @@ from typing import Final
 import anyio
 import anyio.lowlevel
 
+from casty_trio._base.errors import LinkClosedError, LinkFullError
 from casty_trio._base.event_loop import Parking, postpone_cancel_if, running_loop
 from casty_trio._wire.transport.frames import (
     CONTROL_KINDS,
@@ -29,10 +30,6 @@ from casty_trio._wire.transport.frames import (
 from casty_trio._wire.transport.session import (
     Session,
     SessionState,
-)
-from casty_trio.errors import (
-    LinkClosedError,
-    LinkFullError,
 )
 
 SLICE: Final = 256 * 1024

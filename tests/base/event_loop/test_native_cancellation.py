@@ -11,7 +11,8 @@ import anyio
 import pytest
 
 from casty_trio import ActorRef, ActorSystem, Behavior, Behaviors, Directive, OneForOneStrategy
-from casty_trio.errors import ActorFailedError, SelfAskError
+from casty_trio._base.errors import SelfAskError
+from casty_trio.errors import ActorFailedError
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get, counter
 from tests.event_loops import only_on_asyncio

@@ -15,13 +15,14 @@ import anyio
 from casty_trio import Behaviors, ClusteredActorSystem
 from tests.bench.programs.counting import NUM_SHARDS, SHARD_TYPE, SYSTEM, counter
 from tests.bench.programs.measuring import run
+from tests.internals import shard_homes
 
 HOST = "127.0.0.1"
 
 
 def count_hosts(system: ClusteredActorSystem) -> int:
     """The number of nodes with shards, or 0 while a shard is not assigned."""
-    members = system.shard_homes(SHARD_TYPE)
+    members = shard_homes(system, SHARD_TYPE)
     return len({member.uid for member in members if member is not None}) if None not in members else 0
 
 

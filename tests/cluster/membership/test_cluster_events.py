@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from casty_trio import Behaviors, ClusteredActorSystem, ClusterState, MemberStatus, UsageError
+from casty_trio._base.interfaces.events import MemberExited
 from casty_trio.errors import SettingsError, SystemClosedError
 from casty_trio.events import (
     ClusterEvent,
@@ -17,7 +18,6 @@ from casty_trio.events import (
     LinkLost,
     MemberDowned,
     MemberEvent,
-    MemberExited,
     MemberJoined,
     MemberLeft,
     MemberRemoved,
@@ -309,9 +309,9 @@ def test_down_refuses_an_unknown_node() -> None:
     run(scenario)
 
 
-def test_statistics_need_a_running_node() -> None:
+async def test_statistics_need_a_running_node() -> None:
     with pytest.raises(SystemClosedError):
-        ClusteredActorSystem("shop", "127.0.0.1", 0, "n1").membership_statistics()
+        await ClusteredActorSystem("shop", "127.0.0.1", 0, "n1").inspector.network()
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,7 @@ from casty_trio.errors import SystemClosedError, WaitTimeoutError
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.simulated_clusters import PORT, cluster, run
-from tests.internals import member_of, runtime_of
+from tests.internals import member_of, membership_statistics, runtime_of
 from tests.sim.shop import Late, Msg, Put, cart, request
 
 
@@ -45,9 +45,9 @@ def test_c1_idle_cluster_keeps_its_version() -> None:
         async with cluster(sim) as nodes:
             await nodes.form("n1", "n2", "n3")
             await trio.sleep(10)
-            before = {name: system.membership_statistics().versions for name, system in nodes.systems.items()}
+            before = {name: membership_statistics(system).versions for name, system in nodes.systems.items()}
             await trio.sleep(600)
-            assert {name: s.membership_statistics().versions for name, s in nodes.systems.items()} == before
+            assert {name: membership_statistics(s).versions for name, s in nodes.systems.items()} == before
 
     run(scenario)
 

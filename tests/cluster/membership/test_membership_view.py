@@ -6,6 +6,7 @@ import msgspec
 import pytest
 from hypothesis import given, strategies as st
 
+from casty_trio._base.errors import ProtocolError
 from casty_trio._base.interfaces.member import Member, MemberStatus
 from casty_trio._cluster.membership import membership_view as module
 from casty_trio._cluster.membership.membership_view import (
@@ -24,7 +25,6 @@ from casty_trio._cluster.membership.membership_view import (
     unreachable_uids,
 )
 from casty_trio._cluster.membership.messages import GossipView, pack, unpack
-from casty_trio.errors import ProtocolError
 
 UIDS = st.integers(1, 6)
 ALIVE = st.sampled_from([status for status in MemberStatus if status != MemberStatus.REMOVED])

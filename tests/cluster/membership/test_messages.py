@@ -6,10 +6,10 @@ import msgspec
 import pytest
 from hypothesis import given, strategies as st
 
+from casty_trio._base.errors import ProtocolError
 from casty_trio._base.interfaces.member import Member, MemberStatus
 from casty_trio._cluster.membership import messages
 from casty_trio._cluster.membership.membership_view import MAX_MEMBERS, MembershipView, Observation, SeenView
-from casty_trio.errors import ProtocolError
 
 MEMBER = Member(7, "10.0.0.1", 25_520, "node-1", ("web",), MemberStatus.UP, 1, 2)
 VIEW = MembershipView(5, (MEMBER,), ((3, 1),), (Observation(7, 1, ((7, 0),)),), (SeenView(7, 1, 9),), 0)

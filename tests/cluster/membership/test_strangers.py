@@ -13,6 +13,7 @@ from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, NodeDowne
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, cluster, run
 from tests.cluster.remote.nodes import sink
+from tests.internals import access_statistics
 from tests.long_cases import long_after
 
 pytestmark = pytest.mark.extended
@@ -132,7 +133,7 @@ def test_c10_client_does_not_use_a_stranger_at_the_address_of_a_previous_member(
                 await trio.sleep(0.01)
                 await green.form("shared")
                 await trio.sleep(20)
-                assert green.systems["shared"].access_statistics().accepted == 0
+                assert access_statistics(green.systems["shared"]).accepted == 0
                 await blue.form("b1")
                 await trio.sleep(20)
                 assert [member.node_id for member in client.topology.members] == ["b1"]

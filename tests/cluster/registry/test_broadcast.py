@@ -27,14 +27,13 @@ from casty_trio import (
     UsageError,
 )
 from casty_trio._base.env import Env
+from casty_trio._base.errors import BroadcastAskTimeoutError, SelfAskError
 from casty_trio._wire.serialization import refs
 from casty_trio.errors import (
     BroadcastAskError,
-    BroadcastAskTimeoutError,
     DecodeError,
     EncodeError,
     NameInUseError,
-    SelfAskError,
     SettingsError,
     UnsupportedTypeError,
 )
@@ -55,7 +54,7 @@ from tests.cluster.registry.broadcast_actors import (
     spawn_listener,
     wait_delivered,
 )
-from tests.internals import broadcast_ref_of
+from tests.internals import broadcast_ref_of, peer_statistics
 
 THREE = ("n1", "n2", "n3")
 
@@ -332,7 +331,7 @@ def test_cancelled_ask_leaves_no_pending_asks() -> None:
             with trio.move_on_after(1.0):
                 await system.ask(broadcast_ref(nodes, "n1"), Hang, timeout=60.0, watch=True)
             assert system.report().open_asks == 0
-            assert sum(peer.asks for peer in system.peer_statistics()) == 0
+            assert sum(peer.asks for peer in peer_statistics(system)) == 0
 
     run(scenario)
 

@@ -22,14 +22,15 @@ from casty_trio import (
     Subscribe,
     UsageError,
 )
+from casty_trio._base.errors import ProtocolError
 from casty_trio._cluster.receptionist import registry as buckets, replication
 from casty_trio._cluster.receptionist.registry import FullBucket, RegistryEntry
 from casty_trio._wire.transport.frames import FrameKind
-from casty_trio.errors import ProtocolError, UnsupportedTypeError
+from casty_trio.errors import UnsupportedTypeError
 from casty_trio.events import DeadLetter
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.simulated_clusters import Cluster, cluster, run
-from tests.internals import node_of, runtime_of, services_of
+from tests.internals import node_of, protocol_errors, runtime_of, services_of
 from tests.long_cases import long_after
 from tests.sim.shop import small_link
 
@@ -351,7 +352,7 @@ def test_node_with_too_many_entries_is_disconnected() -> None:
             entries = tuple(RegistryEntry("k" * 200, f"/{'x' * 200}{n}", n + 1) for n in range(5_000))
             connection.link.write(FrameKind.SERVICES, buckets.pack(FullBucket(runtime_of(two).uid, 7, entries)))
             await trio.sleep(1.0)
-            assert one.protocol_errors == 1
+            assert protocol_errors(one) == 1
             assert await locations_of(one, ServiceKey("k" * 200)) == []
             with pytest.raises(ProtocolError):
                 buckets.unpack(b"\x93\x01\x01")

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, given, settings, strategies as st
 
+from casty_trio._base.errors import ProtocolError
 from casty_trio._cluster.receptionist import registry as buckets
 from casty_trio._cluster.receptionist.registry import (
     MAX_TEXT,
@@ -21,7 +22,7 @@ from casty_trio._cluster.receptionist.registry import (
     RequestBuckets,
 )
 from casty_trio._wire.transport.messages import MAX_ENTRIES, MAX_PATH_LENGTH
-from casty_trio.errors import ProtocolError, UsageError
+from casty_trio.errors import UsageError
 
 ONE, TWO, THREE = 11, 22, 33
 

@@ -24,16 +24,17 @@ from casty_trio import (
     Topic,
     UsageError,
 )
+from casty_trio._base.errors import ProtocolError
 from casty_trio._cluster.receptionist.registry import path_key
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
-from casty_trio.errors import EncodeError, ProtocolError, SettingsError, SystemClosedError
+from casty_trio.errors import EncodeError, SettingsError, SystemClosedError
 from casty_trio.events import DeadLetter
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.actors.helpers import Gated, Get
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run
-from tests.internals import member_of, node_of, services_of
+from tests.internals import member_of, node_of, peer_statistics, protocol_errors, services_of
 
 THREE = ("n1", "n2", "n3")
 
@@ -522,7 +523,7 @@ def test_confirmed_publication_counts_deliveries(overflow: Any) -> None:
             sim.host("n2").crash()
             nodes.heal(["n1"], ["n2"])
             with trio.fail_after(30):
-                while nodes.systems["n1"].peer_statistics()[0].connected:  # noqa: ASYNC110
+                while peer_statistics(nodes.systems["n1"])[0].connected:  # noqa: ASYNC110
                     await trio.sleep(0.1)
             started = trio.current_time()
             assert await pubsub.publish_confirmed("full", News(9)) == Delivery(2, 1)
@@ -833,7 +834,7 @@ def test_malformed_topic_frame_ends_the_connection(kind: int) -> None:
             else:
                 connection.link.write(kind, b"\xc1")
             await trio.sleep(1.0)
-            assert one.protocol_errors == 1
+            assert protocol_errors(one) == 1
             assert nodes.agreed("n1", "n2")
 
     run(scenario)
@@ -856,7 +857,7 @@ def test_late_and_undeliverable_topic_frames_are_no_protocol_errors() -> None:
             connection.link.write(FrameKind.DELIVER, messages.pack(unknown))
             await trio.sleep(0.5)
             assert nodes.systems["n1"].report().dead_letters == 3
-            assert nodes.systems["n1"].protocol_errors == 0
+            assert protocol_errors(nodes.systems["n1"]) == 0
 
     run(scenario)
     for frame in (messages.Deliver, messages.Delivered):

@@ -22,14 +22,16 @@ from casty_trio import (
     UnknownActorError,
     UsageError,
 )
+from casty_trio._base.errors import ProtocolError
+from casty_trio._base.interfaces.events import ClusterClientEvent
 from casty_trio._wire.transport import messages as publications
 from casty_trio._wire.transport.frames import FrameKind
-from casty_trio.errors import ProtocolError, RequestRefusedError, SettingsError, SystemClosedError
-from casty_trio.events import ClusterClientEvent, ClusterClientUnreachable, ClusterClientUp
+from casty_trio.errors import RequestRefusedError, SettingsError, SystemClosedError
+from casty_trio.events import ClusterClientUnreachable, ClusterClientUp
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.cluster.remote.bad_peers import linked
-from tests.internals import node_of
+from tests.internals import node_of, protocol_errors
 from tests.sim.shop import make_node
 
 pytestmark = pytest.mark.extended
@@ -397,7 +399,7 @@ def test_malformed_or_misplaced_send_frames_are_refused() -> None:
             frame = publications.SendFrame(0, None, 0, "receptionist", "/x", "int", publications.raw(b"\x01"))
             connection.link.write(FrameKind.SEND, publications.pack(frame))
             await trio.sleep(1.0)
-            assert nodes.systems["n1"].protocol_errors == 1
+            assert protocol_errors(nodes.systems["n1"]) == 1
 
     run(scenario)
     for body in (b"\xc1", b"\x90", publications.pack((0, None, 4, "a", "/x", "int", 1))):

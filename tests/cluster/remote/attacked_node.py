@@ -9,6 +9,7 @@ import anyio
 
 from casty_trio import ClusteredActorSystem
 from casty_trio._cli.node.event_loops import run_on
+from tests.internals import access_statistics
 from tests.sim.shop import NAME, open_shop
 
 
@@ -17,7 +18,7 @@ async def main() -> None:
         open_shop(node)
         print(node.address.port, flush=True)
         await anyio.to_thread.run_sync(sys.stdin.read)
-        print(node.access_statistics(), flush=True)
+        print(access_statistics(node), flush=True)
 
 
 if __name__ == "__main__":

@@ -13,6 +13,7 @@ import trio
 from anyio.abc import ByteStream
 
 from casty_trio import ClusteredActorSystem, ConnectError, ShardEnvelope
+from casty_trio._actors.metrics.statistics import AccessStatistics
 from casty_trio._cluster.remote.admission import RateLimiter
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import open_link
@@ -20,10 +21,9 @@ from casty_trio._wire.transport.messages import CancelFrame, pack
 from casty_trio._wire.transport.session import Offer, Session
 from casty_trio.errors import HandshakeError, OverloadedError, SettingsError
 from casty_trio.settings import AccessSettings, LinkSettings
-from casty_trio.statistics import AccessStatistics
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.remote.bad_peers import dial, linked
-from tests.internals import node_of
+from tests.internals import access_statistics, node_of
 from tests.sim.shop import NAME, PORT, Fill, GetAll, Ignore, Put, carts_of, entity_request, make_client, make_node, open_shop
 from tests.wire.transport.sessions import client_identity
 
@@ -86,13 +86,13 @@ def test_new_connection_replaces_an_unauthenticated_one(caplog: pytest.LogCaptur
         for number in range(8):
             silent.append(await dial(sim, f"stranger-{number}"))
             await trio.sleep(0.01)
-        assert node.access_statistics().handshaking == 5
+        assert access_statistics(node).handshaking == 5
         closed = [await is_closed(stream) for stream in silent]
         assert closed.count(True) == 3
         async with make_client(sim) as client:
             assert await client.ask(carts_of(client), entity_request("a", GetAll)) == ()
         await trio.sleep(6)
-        statistics = node.access_statistics()
+        statistics = access_statistics(node)
         assert (statistics.handshaking, statistics.accepted) == (0, 1)
         assert statistics.refused == {"crowded": 4, "timeout": 4}
         for stream in silent:
@@ -130,16 +130,16 @@ def test_full_node_refuses_clients_until_one_disconnects() -> None:
     async def program(sim: Simulation, node: ClusteredActorSystem) -> None:
         async with make_client(sim, 1), make_client(sim, 2):
             async with make_client(sim, 3):
-                assert node.access_statistics().connections == 3
+                assert access_statistics(node).connections == 3
                 with pytest.raises(ConnectError) as caught:
                     async with make_client(sim, 4, connect_timeout=1):
                         pytest.fail("it was let in")
                 assert "busy" in caught.value.__notes__[0]
-                assert node.access_statistics().connections == 3
+                assert access_statistics(node).connections == 3
             async with make_client(sim, 4) as client:
                 assert await client.ask(carts_of(client), entity_request("a", GetAll)) == ()
         await trio.sleep(1)
-        statistics = node.access_statistics()
+        statistics = access_statistics(node)
         assert statistics.connections == 0
         assert statistics.accepted == 4
         assert statistics.refused["busy"] > 0
@@ -152,7 +152,7 @@ def test_node_that_is_busy_accepts_other_nodes() -> None:
         async with make_client(sim, 1), make_client(sim, 2), make_client(sim, 3), make_node(sim, 2) as other:
             other.resolve(f"casty://{NAME}@node-1:{PORT}/actor").tell(Put(1))
             await trio.sleep(1)
-            assert node.access_statistics().connections == 4
+            assert access_statistics(node).connections == 4
 
     with_node(program)
 
@@ -174,7 +174,7 @@ def test_connections_are_not_limited_by_address() -> None:
 
             for number in range(60):
                 await nursery.start(ask_and_stay, number)
-            assert node.access_statistics().connections == 60
+            assert access_statistics(node).connections == 60
             all_connected.set()
 
     with_node(program, max_connections=100)
@@ -194,7 +194,7 @@ def test_unknown_refusal_codes_share_one_counter() -> None:
             with pytest.raises(HandshakeError):
                 await open_link(await dial(sim), session)
         await trio.sleep(1)
-        assert node.access_statistics().refused == {"other": 20}
+        assert access_statistics(node).refused == {"other": 20}
 
     with_node(program)
 
@@ -226,7 +226,7 @@ def test_asks_above_the_quota_are_refused_and_counted() -> None:
                 assert await other.ask(carts_of(other), entity_request("a", GetAll)) == ()
             assert outcomes == refused + ["timeout"] * 4
             assert await client.ask(carts, entity_request("a", GetAll)) == ()
-        assert node.access_statistics().overloaded == 6
+        assert access_statistics(node).overloaded == 6
         assert node.report().dead_letters >= 6
 
     with_node(program)
@@ -274,7 +274,7 @@ def test_client_above_its_rate_is_slowed_without_delaying_others() -> None:
                 assert await other.ask(carts_of(other), entity_request("b", GetAll)) == ()
                 assert trio.current_time() - asked < 0.5
             assert 8 < trio.current_time() - started < 11
-        assert node.access_statistics().slowed > 3
+        assert access_statistics(node).slowed > 3
         assert not node_of(node).connections
 
     with_node(program, client_rate=100_000)
@@ -320,7 +320,7 @@ def test_repeated_refusals_are_counted_and_logged_once(caplog: pytest.LogCapture
             await stream.send(b"GET / HTTP/1.1\r\n\r\n")
             assert await is_closed(stream)
             await stream.aclose()
-        assert node.access_statistics() == AccessStatistics(0, 0, 0, {"protocol": 30}, 0, 0)
+        assert access_statistics(node) == AccessStatistics(0, 0, 0, {"protocol": 30}, 0, 0)
 
     with_node(program)
     assert len([message for message in caplog.messages if "protocol" in message]) == 1

@@ -10,7 +10,8 @@ import pytest
 import trio
 
 from casty_trio import ActorAddress, ActorRef, AskError, AskTimeoutError, ClusteredActorSystem, OutcomeUnknownError
-from casty_trio.events import DeadLetter, LinkLost, NodeGone
+from casty_trio._base.interfaces.events import NodeGone
+from casty_trio.events import DeadLetter, LinkLost
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.remote.nodes import (
     Note,
@@ -24,7 +25,7 @@ from tests.cluster.remote.nodes import (
     uri,
     watcher,
 )
-from tests.internals import node_of, runtime_of
+from tests.internals import node_of, peer_statistics, runtime_of
 from tests.sim.shop import (
     NAME,
     PORT,
@@ -68,7 +69,7 @@ def test_queue_to_another_node_is_bounded(connected: bool) -> None:
             for number in range(100):
                 ref.tell(Note(number, 0, BALLAST))
             await trio.sleep(1)
-            [counts] = other.peer_statistics()
+            [counts] = peer_statistics(other)
             assert max(counts.held_bytes, counts.queued_bytes) <= 16 * 1024
             assert 80 <= len(dead_letters) < 90
             waiting = f"too much waits for a connection to node-1:{PORT} already"
@@ -107,7 +108,7 @@ def test_send_that_waits_for_room_ends_when_the_node_is_gone() -> None:
                 await trio.sleep(3)
                 assert len(nursery.child_tasks) == 3
                 await trio.sleep(20)
-            assert other.report().dead_letters + other.peer_statistics()[0].held == 4
+            assert other.report().dead_letters + peer_statistics(other)[0].held == 4
 
     simulate(scenario, 1)
 
@@ -434,7 +435,7 @@ def test_address_map_translates_the_advertised_address() -> None:
             outside.resolve(f"casty://{NAME}@inside.example:1/sink").tell(Put(1))
             await until(lambda: notes)
             assert dialled == [("inside.example", 1)]
-            assert [counts.host for counts in outside.peer_statistics()] == ["inside.example"]
+            assert [counts.host for counts in peer_statistics(outside)] == ["inside.example"]
 
     simulate(scenario, 1)
 

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from casty_trio import ActorRef
-from casty_trio.errors import LinkClosedError
+from casty_trio._base.errors import LinkClosedError
 from casty_trio.events import LinkLost
 from casty_trio.testing import Conditions, SimulatedEnv, Simulation, simulate
 from tests.cluster.remote.nodes import Note, collect_events, create_node, peer_of, running_nodes, sink, until, uri, watcher

@@ -26,7 +26,7 @@ from tests.cluster.remote.nodes import (
     until,
     uri,
 )
-from tests.internals import node_of, runtime_of
+from tests.internals import node_of, peer_statistics, runtime_of
 from tests.sim.shop import Host, assert_no_message_lost, running_tasks, small_link
 
 BATCH = 20
@@ -58,7 +58,7 @@ def check_node(node: ClusteredActorSystem, notes: list[Note], others: int) -> No
     check_order(notes)
     assert len(notes) == 10 * others
     assert len(node_of(node).connections) == others
-    assert all(counts.connected and not counts.held for counts in node.peer_statistics())
+    assert all(counts.connected and not counts.held for counts in peer_statistics(node))
     assert node.report().dead_letters == 0
 
 
@@ -199,7 +199,7 @@ def run_breaking_connections(seed: int) -> int:
                 lost.append(count_lost(received, links, letters))
             for node in nodes:
                 assert len(node_of(node).connections) == 1
-                assert all(not counts.held and not counts.asks for counts in node.peer_statistics())
+                assert all(not counts.held and not counts.asks for counts in peer_statistics(node))
                 assert_no_message_lost(node)
             for one, other in ((0, 2), (1, 1)):
                 peer = peer_of(nodes[one], other)

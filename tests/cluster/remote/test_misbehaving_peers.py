@@ -15,6 +15,7 @@ from hypothesis import given, strategies as st
 
 from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, ShardEnvelope, Terminated
 from casty_trio._actors.refs import ADAPTER
+from casty_trio._base.errors import LinkClosedError
 from casty_trio._cluster.remote.client_gateway import ABSENT_FOR, ClientActorRef
 from casty_trio._cluster.remote.connection import PeerConnection
 from casty_trio._wire.serialization import refs
@@ -22,12 +23,12 @@ from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import open_link
 from casty_trio._wire.transport.messages import pack_actor
 from casty_trio._wire.transport.session import Identity, Session
-from casty_trio.errors import HandshakeError, LinkClosedError
+from casty_trio.errors import HandshakeError
 from casty_trio.settings import AccessSettings, LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.remote.bad_peers import dial, ended, linked
 from tests.cluster.remote.nodes import Hand, running_nodes, until, uri, watcher
-from tests.internals import node_of, runtime_of
+from tests.internals import node_of, protocol_errors, runtime_of
 from tests.sim.shop import (
     NAME,
     PORT,
@@ -223,7 +224,7 @@ def test_malformed_frame_ends_only_its_connection(kind: int, body: bytes) -> Non
             assert link.error is None
         await trio.sleep(1)
         assert len(node_of(node).connections) == 1
-        assert node.protocol_errors == 1
+        assert protocol_errors(node) == 1
 
     with_busy_client(program)
 
@@ -239,7 +240,7 @@ def test_node_that_fails_to_handle_a_frame_of_a_client_lives_on(caplog: pytest.L
         async with linked(sim) as link:
             link.write(FrameKind.ENTITY, b"")
             await ended(link)
-        assert node.protocol_errors == 1
+        assert protocol_errors(node) == 1
         assert "KeyError: 'mine'" in caplog.text
 
     with_busy_client(program)
@@ -258,7 +259,7 @@ def test_peer_that_does_not_read_the_goodbye_is_closed_in_time() -> None:
         assert len(node_of(node).connections) == 2
         await trio.sleep(0.9)
         assert len(node_of(node).connections) == 1
-        assert node.protocol_errors == 1
+        assert protocol_errors(node) == 1
         await stream.aclose()
 
     with_busy_client(program)

@@ -13,8 +13,9 @@ from casty_trio import (
     OutcomeUnknownError,
     UnknownActorError,
 )
+from casty_trio._base.errors import ShardCountError
 from casty_trio._wire.transport import messages
-from casty_trio.errors import EncodeError, OverloadedError, ReplyNotSentError, RequestRefusedError, ShardCountError
+from casty_trio.errors import EncodeError, OverloadedError, ReplyNotSentError, RequestRefusedError
 
 ERRORS: list[type[Exception]] = [
     ActorFailedError,

@@ -8,18 +8,19 @@ import pytest
 import trio
 
 from casty_trio import ActorAddress, ActorRef, AskTimeoutError, Behaviors, ShardEnvelope
+from casty_trio._base.errors import LinkFullError
 from casty_trio._cluster.remote import peers
 from casty_trio._cluster.remote.connection import CLIENT_KINDS
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import CONTROL_KINDS, RUNNING_KINDS, FrameKind
 from casty_trio._wire.transport.session import Offer
-from casty_trio.errors import LinkFullError, MessageTooLargeError
+from casty_trio.errors import MessageTooLargeError
 from casty_trio.events import DeadLetter
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.remote.bad_peers import linked
 from tests.cluster.remote.nodes import Hand, Note, collect_events, peer_of, running_nodes, sink, until, uri, watcher
-from tests.internals import node_of, runtime_of
+from tests.internals import node_of, protocol_errors, runtime_of
 from tests.sim.shop import NAME, PORT, GetAll, Ignore, Late, Put, cart, open_shop, request
 
 
@@ -178,7 +179,7 @@ def test_frame_of_a_node_ends_the_connection_of_a_client(kind: int) -> None:
             async with linked(sim) as link:
                 write = link.write_control if kind in CONTROL_KINDS else link.write
                 write(kind, messages.pack((1, "x", "y")))
-                await until(lambda: one.protocol_errors)
+                await until(lambda: protocol_errors(one))
                 assert f"kind {kind} has no meaning here" in link.reason
 
     simulate(scenario, 1)

@@ -11,6 +11,7 @@ from casty_trio import ClusterClient, ClusteredActorSystem
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.session import HANDSHAKING, Session, SessionState
 from casty_trio.settings import LinkSettings
+from tests.internals import protocol_errors
 from tests.sim.shop import NAME, GetAll, carts_of, entity_request, open_shop
 from tests.wire.transport.sessions import client_identity
 
@@ -71,7 +72,7 @@ async def test_peer_that_still_sends_receives_the_reason(caplog: pytest.LogCaptu
             assert client.statistics().connections == 1
     assert session.state is SessionState.CLOSED
     assert session.reason.startswith("goodbye: protocol error: ")
-    assert node.protocol_errors == 1
+    assert protocol_errors(node) == 1
     [line] = [record.getMessage() for record in caplog.records if "evil" in record.getMessage()]
     assert "protocol error" in line
     assert line.isprintable()

@@ -28,7 +28,7 @@ from tests.cluster.remote.nodes import (
     until,
     uri,
 )
-from tests.internals import node_of, runtime_of
+from tests.internals import node_of, peer_statistics, runtime_of
 from tests.sim.shop import (
     NAME,
     PORT,
@@ -61,9 +61,9 @@ def test_remote_messages_arrive_once_and_in_order() -> None:
                 await ref.send(Note(number + 1))
             await until(lambda: len(notes) == 200)
             assert [note.number for note in notes] == list(range(200))
-            [counts] = other.peer_statistics()
+            [counts] = peer_statistics(other)
             assert (counts.node_id, counts.connected, counts.dials, counts.held) == ("node-1", True, 1, 0)
-            assert one.peer_statistics()[0].node_id == "node-2"
+            assert peer_statistics(one)[0].node_id == "node-2"
             for node in (one, other):
                 assert_no_message_lost(node)
                 assert len(node_of(node).connections) == 1
@@ -84,7 +84,7 @@ def test_both_nodes_send_on_one_connection() -> None:
             one.resolve(uri(2, "/sink")).tell(Note(2))
             await until(lambda: second)
             assert sim.network.statistics().connections == 1
-            assert one.peer_statistics()[0].dials == 0
+            assert peer_statistics(one)[0].dials == 0
 
     simulate(scenario, 1)
 
@@ -110,7 +110,7 @@ def test_large_message_arrives_and_invalid_ones_raise() -> None:
                 await until(lambda: len(notes) == 2)
                 assert [len(note.ballast) for note in notes] == [15_000, 0]
                 notes.clear()
-                assert other.peer_statistics()[0].asks == 0
+                assert peer_statistics(other)[0].asks == 0
                 assert len(node_of(other).connections) == 1 or not connected
 
     simulate(scenario, 1)
@@ -216,7 +216,7 @@ def test_another_actor_can_reply_to_an_ask() -> None:
             await trio.sleep(1)
             for node in (one, two, three):
                 assert node.report().dead_letters == 0
-                assert all(counts.asks == 0 for counts in node.peer_statistics())
+                assert all(counts.asks == 0 for counts in peer_statistics(node))
                 assert all(not connection.incoming_asks for connection in node_of(node).connections)
 
     simulate(scenario, 1)
@@ -288,14 +288,14 @@ def test_address_from_a_client_causes_no_dial() -> None:
                     with pytest.raises(DecodeError, match="not exposed to clients"):
                         node_of(one).refs.resolve_sent(ActorAddress(NAME, "/x", "node-2", PORT, uid, 0), connection)
                 await trio.sleep(5)
-                assert one.peer_statistics() == ()
+                assert peer_statistics(one) == ()
                 other.spawn(sink(notes), "sink")
                 one.resolve(uri(2, "/sink")).tell(Note(2))
                 await until(lambda: notes)
                 with pytest.raises(DecodeError, match="not exposed to clients"):
                     node_of(one).refs.resolve_sent(ActorAddress(NAME, "/sink", "node-2", PORT, 99, 0), connection)
                 await trio.sleep(5)
-                assert one.peer_statistics()[0].dials == 1
+                assert peer_statistics(one)[0].dials == 1
 
     simulate(scenario, 1)
 
@@ -384,7 +384,7 @@ def test_peer_statistics_are_sorted_by_address() -> None:
         async with running_nodes(sim, 3) as [one, *_]:
             for number in (3, 2):
                 one.resolve(uri(number, "/x"))
-            assert [counts.host for counts in one.peer_statistics()] == ["node-2", "node-3"]
+            assert [counts.host for counts in peer_statistics(one)] == ["node-2", "node-3"]
             assert repr(peer_of(one, 2)) == f"<Peer node-2:{PORT} at node-2:{PORT}>"
 
     simulate(scenario, 1)

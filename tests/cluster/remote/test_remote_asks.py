@@ -28,7 +28,7 @@ from casty_trio.events import DeadLetter
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.remote.nodes import collect_events, create_node, peer_of, quick_link, running_nodes, until, uri
-from tests.internals import node_of
+from tests.internals import node_of, peer_statistics
 from tests.sim.shop import Fail, GetAll, Host, Ignore, Late, Leave, Put, cart, make_node, request
 
 ONE_WAY = 0.001
@@ -38,7 +38,7 @@ def assert_no_open_asks(*nodes: ClusteredActorSystem) -> None:
     """No node has an open ask, or a message that waits for a connection."""
     for node in nodes:
         assert node.report().open_asks == 0
-        assert all((counts.asks, counts.held) == (0, 0) for counts in node.peer_statistics())
+        assert all((counts.asks, counts.held) == (0, 0) for counts in peer_statistics(node))
         assert all(not connection.incoming_asks for connection in node_of(node).connections)
 
 
@@ -221,7 +221,7 @@ def test_ended_ask_is_removed_from_the_queue() -> None:
                 await other.ask(ref, request(GetAll), timeout=1.0)
             with trio.move_on_after(1.0):
                 await other.ask(ref, request(GetAll), timeout=math.inf)
-            [counts] = other.peer_statistics()
+            [counts] = peer_statistics(other)
             assert (counts.asks, counts.held, counts.held_bytes) == (0, 0, 0)
             async with create_node(sim, 1) as one:
                 dead_letters = collect_events(one, DeadLetter)

@@ -17,8 +17,9 @@ from casty_trio import (
     OneForOneStrategy,
     Terminated,
 )
+from casty_trio._base.interfaces.events import NodeGone
 from casty_trio.errors import NodeGoneError
-from casty_trio.events import LinkLost, NodeGone
+from casty_trio.events import LinkLost
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.remote.nodes import (
     Hand,
@@ -33,7 +34,7 @@ from tests.cluster.remote.nodes import (
     uri,
     watcher,
 )
-from tests.internals import node_of, runtime_of
+from tests.internals import node_of, peer_statistics, runtime_of
 from tests.long_cases import long_after
 from tests.sim.shop import NAME, PORT, Fail, GetAll, Host, Leave, Put, cart, request, small_link
 
@@ -484,11 +485,11 @@ def test_ref_to_an_unknown_process_of_a_node_is_gone() -> None:
                 received.clear()
                 assert len(node_of(other).connections) == 1
                 unknown = other.resolve(ActorAddress(one.name, "/sink", "node-1", PORT, 78 + connected, 1))
-            dials = other.peer_statistics()[0].dials
+            dials = peer_statistics(other)[0].dials
             unknown = other.resolve(ActorAddress(one.name, "/sink", "node-1", PORT, 77, 1))
             unknown.tell(Note(1))
             await trio.sleep(10)
-            assert other.peer_statistics()[0].dials == dials
+            assert peer_statistics(other)[0].dials == dials
             assert other.report().dead_letters == 3
             other.resolve(uri(1, "/sink")).tell(Note(2))
             await until(lambda: notes)
@@ -514,7 +515,7 @@ def test_queued_messages_by_path_reach_the_restarted_node() -> None:
             for number in range(3):
                 by_process.tell(Put(number))
                 by_path.tell(Put(10 + number))
-            assert other.peer_statistics()[0].held == 6
+            assert peer_statistics(other)[0].held == 6
             async with create_node(sim, 1) as restarted:
                 restarted.spawn(cart("x"), "one")
                 assert await other.ask(by_path, request(GetAll), timeout=60) == (10, 11, 12)

@@ -29,7 +29,7 @@ from casty_trio.events import DeadLetter, MessageDropped
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.remote.nodes import Hand, collect_events, running_nodes, until, uri
-from tests.internals import node_of
+from tests.internals import node_of, peer_statistics
 from tests.sim.shop import (
     PORT,
     SHARDS,
@@ -208,7 +208,7 @@ def test_reply_that_is_too_large_for_a_client_fails_at_its_gateway() -> None:
                     with pytest.raises(ReplyNotSentError, match="exceeds the limit"):
                         await ask("a", lambda r: Fetch(100 * KB, "tell", r))
                 assert len(await ask("a", lambda r: Fetch(KB, "tell", r))) == KB
-            assert [counts.dials for counts in gateway.peer_statistics()] == [1]
+            assert [counts.dials for counts in peer_statistics(gateway)] == [1]
 
     simulate(run, 1)
 

@@ -10,7 +10,7 @@ import trio
 from casty_trio import ActorRef, ClusteredActorSystem
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.remote.nodes import Note, create_node, quick_link, running_nodes, sink, until, uri
-from tests.internals import node_of
+from tests.internals import node_of, peer_statistics
 from tests.sim.shop import GetAll, Put, cart, request, running_tasks
 
 pytestmark = pytest.mark.extended
@@ -28,7 +28,7 @@ def test_dead_addresses_keep_no_task_and_no_peer() -> None:
             for ref in refs:
                 ref.tell(Put(1))
             await trio.sleep(LONG)
-            assert node.peer_statistics() == ()
+            assert peer_statistics(node) == ()
             assert running_tasks() == tasks
             assert node.report().dead_letters == len(refs)
 
@@ -79,9 +79,9 @@ def test_first_dial_of_a_node_that_has_forgotten_its_peer_is_accepted() -> None:
                 sim.network.cut("node-1", "node-2")
                 await until(lambda: not node_of(node).connections and not node_of(other).connections)
             await trio.sleep(LONG)
-            assert node.peer_statistics() == ()
+            assert peer_statistics(node) == ()
             await ask_cart(node)
-            assert [peer.dials for peer in node.peer_statistics()] == [1]
+            assert [peer.dials for peer in peer_statistics(node)] == [1]
             assert kept.path == "/cart"
 
     simulate(scenario, 1)
@@ -99,6 +99,6 @@ def test_connected_node_is_not_forgotten() -> None:
             other.spawn(cart("x"), "cart")
             await ask_cart(node)
             await trio.sleep(LONG)
-            assert [peer.connected for peer in node.peer_statistics()] == [True]
+            assert [peer.connected for peer in peer_statistics(node)] == [True]
 
     simulate(scenario, 1)

@@ -10,6 +10,7 @@ import trio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem
 from casty_trio.settings import LinkSettings
+from tests.internals import entity_home
 
 SHARDS = 12
 IDS = [f"e{number}" for number in range(40)]
@@ -66,7 +67,7 @@ def opener(received: Received, **more: Any) -> Callable[[ClusteredActorSystem], 
 
 def ids_on(system: ClusteredActorSystem, node: str) -> list[str]:
     """The ids whose shards are on a node."""
-    return [each for each in IDS if (home := system.entity_home("worker", each)) is not None and home.node_id == node]
+    return [each for each in IDS if (home := entity_home(system, "worker", each)) is not None and home.node_id == node]
 
 
 async def work(system: ClusteredActorSystem, first: str, *row: str, seconds: float = 1.0) -> None:

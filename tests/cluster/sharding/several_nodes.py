@@ -11,6 +11,7 @@ import trio
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Terminated
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import Cluster, cluster
+from tests.internals import shard_homes
 from tests.sim.shop import Carts, Ctx, GetAll, Msg, Put
 
 Scenario = Callable[[Cluster], Awaitable[None]]
@@ -77,7 +78,7 @@ async def wait_shards_balanced(cluster: Cluster, nodes: int, shards: int = 12) -
     """Wait until all nodes agree that the shards are spread evenly over this number of nodes."""
     with trio.fail_after(30):
         while True:
-            homes = {system.shard_homes("cart") for system in cluster.systems.values()}
+            homes = {shard_homes(system, "cart") for system in cluster.systems.values()}
             if len(homes) == 1:
                 (found,) = homes
                 counts = [found.count(home) for home in set(found)]

@@ -15,6 +15,7 @@ from casty_trio._cluster.remote.circular_asks import CircularAskDetector
 from casty_trio.errors import CircularAskError
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run
+from tests.internals import entity_home
 
 pytestmark = pytest.mark.extended
 
@@ -93,7 +94,7 @@ def actor_on(nodes: Cluster, node: str, path: str = "/actor") -> ActorRef[Any]:
 def entity_on(system: ClusteredActorSystem, node: str, suffix: str = "") -> ActorRef[Any]:
     """A ref of an entity whose shard is on this node."""
     for number in range(1000):
-        home = system.entity_home("entity", f"{number}{suffix}")
+        home = entity_home(system, "entity", f"{number}{suffix}")
         if home is not None and home.node_id == node:
             return system.entity_ref("entity", f"{number}{suffix}")
     raise AssertionError(f"{node} has no shard")

@@ -25,6 +25,7 @@ from casty_trio import (
 )
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.several_nodes import IDS, run_cluster
+from tests.internals import entity_home, shard_homes
 from tests.long_cases import long_after
 from tests.sim.shop import Carts, GetAll, Msg, Put, entity_request, make_client
 
@@ -130,7 +131,7 @@ async def start_together(
 
 def shard_counts(cluster: Cluster) -> list[int]:
     """The number of shards on each node."""
-    homes = Counter(home.node_id for home in cluster.systems["n1"].shard_homes("cart") if home is not None)
+    homes = Counter(home.node_id for home in shard_homes(cluster.systems["n1"], "cart") if home is not None)
     return [homes[name] for name in NAMES]
 
 
@@ -173,11 +174,11 @@ def test_node_that_spawns_late_gets_only_unused_shards() -> None:
         for entity in used:
             assert await cluster.systems["n1"].ask(starts.refs["n1"], entity_request(entity, GetAll)) == ()
         await cluster.systems["n1"].wait_for(3)
-        homes = {entity: cluster.systems["n1"].entity_home("cart", entity) for entity in used}
+        homes = {entity: entity_home(cluster.systems["n1"], "cart", entity) for entity in used}
         starts.spawn(cluster.systems["n3"])
         await trio.sleep(5)
         assert shard_counts(cluster)[2] > 0
-        assert {entity: cluster.systems["n1"].entity_home("cart", entity) for entity in used} == homes
+        assert {entity: entity_home(cluster.systems["n1"], "cart", entity) for entity in used} == homes
         for entity in IDS:
             await cluster.systems["n1"].ask(starts.refs["n1"], entity_request(entity, GetAll))
         assert starts.restarted == {}
@@ -185,9 +186,9 @@ def test_node_that_spawns_late_gets_only_unused_shards() -> None:
         await cluster.wait_formed(*NAMES, "n4")
         await cluster.systems["n4"].wait_for(4)
         assert shard_counts(cluster) == [3, 3, 3]
-        before = cluster.systems["n4"].shard_homes("cart")
+        before = shard_homes(cluster.systems["n4"], "cart")
         await trio.sleep(5)
-        assert cluster.systems["n4"].shard_homes("cart") == before
+        assert shard_homes(cluster.systems["n4"], "cart") == before
 
     run_cluster(1, scenario)
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from casty_trio import LeastShards, MemberStatus, ShardHost
+from casty_trio._base.errors import ProtocolError
 from casty_trio._cluster.sharding.coordinator import MoveEnded, MoveStarted, ShardCoordinator
 from casty_trio._cluster.sharding.messages import (
     Assignment,
@@ -21,7 +22,6 @@ from casty_trio._cluster.sharding.messages import (
     ShardTypeMessage,
 )
 from casty_trio._wire.transport.messages import pack, unpack
-from casty_trio.errors import ProtocolError
 from tests.cluster.sharding.nodes import make_coordinator, make_member
 
 TERM = (1, 1)

@@ -25,11 +25,13 @@ from casty_trio import (
     UnknownActorError,
     daemon_id,
 )
+from casty_trio._base.errors import ShardCountError
 from casty_trio._base.refs.entity import MAX_DAEMONS, shard_of
-from casty_trio.errors import SettingsError, ShardCountError, UnsupportedTypeError
+from casty_trio.errors import SettingsError, UnsupportedTypeError
 from casty_trio.settings import EntitySettings
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import PORT, Cluster, cluster, run
+from tests.internals import shard_homes
 from tests.sim.shop import assert_no_message_lost, make_client
 
 pytestmark = pytest.mark.extended
@@ -454,7 +456,10 @@ def test_daemons_that_fetch_jobs_by_a_timer_move_without_losing_one() -> None:
             await trio.sleep(5)
             nodes.start("n2")
             await trio.sleep(40)
-            assert Counter(home.node_id for home in nodes.systems["n1"].shard_homes("workers") if home) == {"n1": 2, "n2": 2}
+            assert Counter(home.node_id for home in shard_homes(nodes.systems["n1"], "workers") if home) == {
+                "n1": 2,
+                "n2": 2,
+            }
             assert sorted(job for job, _ in done) == list(range(200))
             assert {node for _, node in done} == {"n1", "n2"}
 

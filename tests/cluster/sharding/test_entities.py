@@ -25,13 +25,14 @@ from casty_trio import (
     UnknownActorError,
     UsageError,
 )
-from casty_trio.errors import NameInUseError, SelfAskError
+from casty_trio._base.errors import SelfAskError
+from casty_trio.errors import NameInUseError
 from casty_trio.events import ActorFailed, Lagged
 from casty_trio.testing import Simulation, simulate
 from tests.actors.helpers import kept_cancellation
 from tests.cluster.sharding.nodes import Runner
 from tests.cluster.sharding.several_nodes import collect_events
-from tests.internals import message_counts
+from tests.internals import message_counts, region_state, shard_homes
 from tests.sim.shop import (
     SHARDS,
     Carts,
@@ -131,8 +132,6 @@ def test_invalid_entity_id_raises_at_the_sender(on_node: Runner, entity_id: Any)
             carts.tell(ShardEnvelope(entity_id, Put(1)))
         with pytest.raises(UsageError, match="entity id is a string"):
             await node.ask(carts, entity_request(entity_id, GetAll))
-        with pytest.raises(UsageError, match="entity id is a string"):
-            node.entity_home("cart", entity_id)
         with pytest.raises(UsageError, match="ShardEnvelope"):
             carts.tell(Put(1))  # type: ignore[arg-type]
         assert node.report().actors == 1
@@ -144,10 +143,7 @@ def test_invalid_entity_id_raises_at_the_sender(on_node: Runner, entity_id: Any)
 @pytest.mark.parametrize("shard_type", ["till", "", None, ["cart"]])
 def test_unknown_sharded_type_raises(on_node: Runner, shard_type: Any) -> None:
     async def program(node: ClusteredActorSystem, carts: Carts) -> None:
-        for ask in (node.shard_homes, node.region_state):
-            with pytest.raises(UnknownActorError, match=r"has no sharded type .*: spawn it here, too"):
-                ask(shard_type)
-        with pytest.raises(UnknownActorError, match="has no sharded type"):
+        with pytest.raises(UnknownActorError, match=r"has no sharded type .*: spawn it here, too"):
             node.entity_ref(shard_type, "a")
 
     on_node(program)
@@ -155,11 +151,11 @@ def test_unknown_sharded_type_raises(on_node: Runner, shard_type: Any) -> None:
 
 def test_stopped_type_is_unknown(on_node: Runner) -> None:
     async def program(node: ClusteredActorSystem, carts: Carts) -> None:
-        assert node.region_state("cart").shards
+        assert region_state(node, "cart")
         await node.stop(carts)
-        for ask in (node.shard_homes, node.region_state):
+        for ask in (shard_homes, region_state):
             with pytest.raises(UnknownActorError, match="has no sharded type 'cart'"):
-                ask("cart")
+                ask(node, "cart")
 
     on_node(program)
 

@@ -24,14 +24,16 @@ from casty_trio import (
     ShardEnvelope,
     ShardingSettings,
 )
+from casty_trio._base.errors import SelfAskError
+from casty_trio._base.interfaces.events import HandOffFinished
 from casty_trio._base.refs.entity import shard_of
-from casty_trio.errors import SelfAskError
-from casty_trio.events import DeadLetter, HandOffFinished, LinkLost
+from casty_trio.events import DeadLetter, LinkLost
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions
 from tests.cluster.membership.simulated_clusters import PORT, Cluster
 from tests.cluster.sharding.asking_entities import IDS, SHARDS, SMALL, Note, Received, Work, ids_on, opener, work
 from tests.cluster.sharding.several_nodes import collect_events, run_cluster
+from tests.internals import region_state, shard_homes
 from tests.sim.shop import entity_request, make_client, request
 
 pytestmark = pytest.mark.extended
@@ -58,7 +60,7 @@ def test_entities_that_ask_each_other_finish_before_their_node_leaves() -> None:
             cluster.sim.host("n1").terminate()
             assert await cluster.wait_ended("n1") is None
             assert trio.current_time() - started_at < 5
-        assert {home.node_id for home in system.shard_homes("worker") if home is not None} == {"n2"}
+        assert {home.node_id for home in shard_homes(system, "worker") if home is not None} == {"n2"}
 
     run_cluster(2, scenario)
 
@@ -86,7 +88,7 @@ def test_shards_move_while_their_entities_ask_each_other() -> None:
             assert ids_on(system, "n3")
             cluster.sim.host("n2").terminate()
             assert await cluster.wait_ended("n2") is None
-        assert {home.node_id for home in system.shard_homes("worker") if home is not None} == {"n1", "n3"}
+        assert {home.node_id for home in shard_homes(system, "worker") if home is not None} == {"n1", "n3"}
 
     run_cluster(3, scenario)
 
@@ -317,8 +319,8 @@ def test_remembered_entities_restart_when_their_shard_stays() -> None:
                 nursery.start_soon(work, system, one, other)
             await cluster.wait_formed("n1", "n2")
         await trio.sleep(10)
-        states = [system.region_state("worker") for system in cluster.systems.values()]
-        assert sorted(each for state in states for ids in state.shards.values() for each in ids) == sorted(IDS)
+        states = [region_state(system, "worker") for system in cluster.systems.values()]
+        assert sorted(each for state in states for ids in state.values() for each in ids) == sorted(IDS)
 
     run_cluster(1, scenario)
 

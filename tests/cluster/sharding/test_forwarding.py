@@ -25,15 +25,16 @@ from casty_trio import (
     Terminated,
     UnknownActorError,
 )
+from casty_trio._base.errors import ShardCountError
 from casty_trio._client.refs import ClientEntityRef
 from casty_trio._cluster.sharding.region import RETRY_REJECTED
 from casty_trio._wire.serialization.encoded_message import EncodedMessage
-from casty_trio.errors import ShardCountError
 from casty_trio.events import DeadLetter
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.membership.simulated_clusters import PORT, Cluster, cluster
 from tests.cluster.sharding.ask_load import AskLoad
 from tests.cluster.sharding.several_nodes import Log, recorded_carts, watcher
+from tests.internals import region_state
 from tests.long_cases import long_after
 from tests.sim.shop import (
     NAME,
@@ -88,7 +89,7 @@ def test_contact_without_the_type_forwards_messages() -> None:
                 assert await client.ask(carts, entity_request(name, GetAll)) == (1, 2)
                 assert client.entity_ref("cart") == carts  # the contact knows the number of shards, too
         with pytest.raises(UnknownActorError):
-            nodes.systems["n3"].region_state("cart")
+            region_state(nodes.systems["n3"], "cart")
 
     with_nodes(scenario)
 

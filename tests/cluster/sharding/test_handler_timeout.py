@@ -21,7 +21,8 @@ from casty_trio import (
     Directive,
     OneForOneStrategy,
 )
-from casty_trio.errors import HandlerTimeoutError, SettingsError
+from casty_trio._base.errors import HandlerTimeoutError
+from casty_trio.errors import SettingsError
 from casty_trio.events import DeadLetter
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import make_client, make_node

@@ -22,21 +22,15 @@ from casty_trio import (
     ShardHost,
     ShardingSettings,
 )
+from casty_trio._base.interfaces.events import HandOffAdvanced, HandOffFinished, HandOffStarted, TakeOverAdvanced
 from casty_trio._base.refs.entity import shard_of
 from casty_trio._cluster.sharding.messages import RegionReport
 from casty_trio._cluster.sharding.region_assignments import RegionAssignments
-from casty_trio.events import (
-    DeadLetter,
-    HandOffAdvanced,
-    HandOffFinished,
-    HandOffStarted,
-    ShardHomeChanged,
-    TakeOverAdvanced,
-)
+from casty_trio.events import DeadLetter, ShardHomeChanged
 from tests.cluster.membership.simulated_clusters import PORT, Cluster
 from tests.cluster.sharding.nodes import make_coordinator, make_member
 from tests.cluster.sharding.several_nodes import IDS, Log, collect_events, recorded_carts, run_cluster, wait_shards_balanced
-from tests.internals import services_of
+from tests.internals import entity_home, services_of, shard_homes
 from tests.sim.shop import Carts, GetAll, Msg, Put, entity_request, make_client
 
 SLOW = Settings(sharding=ShardingSettings(drain_timeout=1.0, rebalance_interval=4.0))
@@ -109,7 +103,7 @@ def test_asks_that_wait_during_a_move_get_replies() -> None:
                 nursery.start_soon(ask, cluster.systems["n2"], refs["n2"])
                 nursery.start_soon(ask, client, carts)
         assert replies == [()] * 15
-        homes = {home.node_id for home in cluster.systems["n1"].shard_homes("cart") if home is not None}
+        homes = {home.node_id for home in shard_homes(cluster.systems["n1"], "cart") if home is not None}
         assert homes == {"n1", "n2"}
 
     run_cluster(1, scenario)
@@ -305,7 +299,7 @@ def test_leaving_node_does_not_restart_stopped_entities() -> None:
         )
         await wait_shards_balanced(cluster, 3)
         system = cluster.systems["n1"]
-        homes = {entity: home.node_id for entity in IDS if (home := system.entity_home("cart", entity)) is not None}
+        homes = {entity: home.node_id for entity in IDS if (home := entity_home(system, "cart", entity)) is not None}
         busy, *others = [entity for entity in IDS if homes[entity] == "n2"]
         cluster.split(["n2"], ["n3"])  # the flush markers of n3 do not arrive, so no shard of n2 moves
         for entity in others:
@@ -378,7 +372,7 @@ def test_nodes_and_clients_learn_where_shards_have_moved() -> None:
             cluster.start("n2", on_start=on_start)
             await cluster.wait_formed("n1", "n2")
             await trio.sleep(5)
-            homes = cluster.systems["n1"].shard_homes("cart")
+            homes = shard_homes(cluster.systems["n1"], "cart")
             assert {home.node_id for home in homes if home is not None} == {"n1", "n2"}
             assert [event.home for event in changes] == [homes[event.shard] for event in changes]
             assert {event.shard for event in changes} == {

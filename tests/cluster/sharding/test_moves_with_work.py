@@ -24,12 +24,13 @@ from casty_trio import (
     Settings,
     ShardingSettings,
 )
+from casty_trio._base.interfaces.events import HandOffFinished
 from casty_trio._base.refs.entity import shard_of
 from casty_trio._base.settings import Overflow
-from casty_trio.events import HandOffFinished
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.membership.simulated_clusters import PORT, Cluster
 from tests.cluster.sharding.several_nodes import collect_events, run_cluster
+from tests.internals import shard_homes
 from tests.long_cases import long_after
 from tests.sim.shop import make_client
 
@@ -116,7 +117,7 @@ def ids_in(shard: int, number: int) -> list[str]:
 
 
 def shard_on(system: ClusteredActorSystem, node: str) -> int:
-    return next(shard for shard, home in enumerate(system.shard_homes("chat")) if home and home.node_id == node)
+    return next(shard for shard, home in enumerate(shard_homes(system, "chat")) if home and home.node_id == node)
 
 
 def chat(system: Any, entity_id: str) -> ActorRef[Any]:
@@ -662,7 +663,7 @@ def test_rebalance_cancels_no_work_and_moves_the_shards_later(way: Way) -> None:
             await system.ask(chat(system, ids_in(shard, 2)[1]), Where)
         assert set(diary.starts.values()) == {1}, "the idle entities have kept their states"
         await trio.sleep(70)
-        assert Counter(home and home.node_id for home in system.shard_homes("chat")) == {"n1": 2, "n2": 2}
+        assert Counter(home and home.node_id for home in shard_homes(system, "chat")) == {"n1": 2, "n2": 2}
         diary.assert_all_finished()
 
     run_cluster(1, scenario)

@@ -29,6 +29,7 @@ from casty_trio import (
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.several_nodes import run_cluster
+from tests.internals import entity_home, shard_homes
 from tests.sim.shop import make_node
 
 Way = Literal[
@@ -614,7 +615,7 @@ def test_ask_fails_when_the_time_of_a_leaving_node_is_over(way: Way) -> None:
         await cluster.form("n1", "n2", on_start=opener(), settings=settings)
         await trio.sleep(3)
         system = cluster.systems["n2"]
-        unmoved = sum(home is not None and home.node_id == "n2" for home in (system.entity_home("worker", i) for i in IDS))
+        unmoved = sum(home is not None and home.node_id == "n2" for home in (entity_home(system, "worker", i) for i in IDS))
         async with trio.open_nursery() as nursery:
 
             async def ask() -> None:
@@ -652,7 +653,7 @@ def test_shards_move_without_a_failed_ask(way: Way) -> None:
             nursery.start_soon(keep_asking, trio.current_time() + 20)
             cluster.start("n2", on_start=on_start)
             await cluster.wait_formed("n1", "n2")
-        assert {home.node_id for home in system.shard_homes("worker") if home is not None} == {"n1", "n2"}
+        assert {home.node_id for home in shard_homes(system, "worker") if home is not None} == {"n1", "n2"}
 
     run_cluster(1, scenario)
 
@@ -678,7 +679,7 @@ def test_rebalance_fails_no_ask_although_entities_always_have_open_asks() -> Non
             await trio.sleep(90)
             nursery.cancel_scope.cancel()
         await trio.sleep(75)
-        assert {home.node_id for home in system.shard_homes("worker") if home is not None} == {"n1", "n2"}
+        assert {home.node_id for home in shard_homes(system, "worker") if home is not None} == {"n1", "n2"}
 
     run_cluster(1, scenario)
 

@@ -23,7 +23,7 @@ from casty_trio import (
     ShardEnvelope,
     UsageError,
 )
-from casty_trio.errors import SelfAskError
+from casty_trio._base.errors import SelfAskError
 from casty_trio.events import DeadLetter, Lagged
 from casty_trio.settings import EntitySettings
 from casty_trio.testing import Simulation, simulate

@@ -12,6 +12,7 @@ from casty_trio._cluster.membership.service import ClusterService
 from casty_trio.settings import ClusterSettings
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.several_nodes import IDS, run_cluster, wait_shards_balanced
+from tests.internals import entity_home
 from tests.long_cases import long_after
 from tests.sim.shop import Carts, GetAll, Msg, Put, entity_request
 
@@ -106,7 +107,7 @@ def test_node_continues_after_a_short_pause() -> None:
         await wait_shards_balanced(cluster, 3)
         for number in range(20):
             refs["n3"].tell(ShardEnvelope("user-1", Put(number)))
-        owner = cluster.systems["n3"].entity_home("cart", "user-1")
+        owner = entity_home(cluster.systems["n3"], "cart", "user-1")
         assert owner is not None
         await trio.sleep(0.5)
         cluster.sim.host(owner.node_id).pause()

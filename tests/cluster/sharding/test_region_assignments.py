@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from casty_trio import RendezvousHash, ShardHost
+from casty_trio._base.errors import ProtocolError
 from casty_trio._cluster.sharding import messages
 from casty_trio._cluster.sharding.coordinator import ShardCoordinator, StrategyFailed
 from casty_trio._cluster.sharding.messages import (
@@ -35,7 +36,6 @@ from casty_trio._cluster.sharding.region_assignments import (
     StartShard,
 )
 from casty_trio._wire.transport.messages import pack, unpack
-from casty_trio.errors import ProtocolError
 from tests.cluster.sharding.nodes import make_coordinator, make_member
 
 TERM = (1, 1)

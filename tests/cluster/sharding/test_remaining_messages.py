@@ -25,16 +25,18 @@ from casty_trio import (
     ShardingSettings,
 )
 from casty_trio._actors.behaviors.allocation import is_deterministic
+from casty_trio._base.interfaces.events import HandOffFinished, HandOffStarted
 from casty_trio._base.refs.entity import shard_of
 from casty_trio._cluster.sharding.coordinator import ShardCoordinator
 from casty_trio._cluster.sharding.messages import AssignmentsAck, RegionReport
-from casty_trio.events import DeadLetter, HandOffFinished, HandOffStarted
+from casty_trio.events import DeadLetter
 from casty_trio.settings import ActorSettings
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.asking_entities import IDS, SHARDS, SMALL, Note, Received, Work, ids_on, opener, work
 from tests.cluster.sharding.nodes import make_coordinator, make_member
 from tests.cluster.sharding.several_nodes import collect_events, run_cluster
 from tests.cluster.sharding.stores import FaultyStore
+from tests.internals import region_state, shard_homes
 from tests.sim.shop import request
 
 pytestmark = pytest.mark.extended
@@ -178,7 +180,7 @@ def test_coordinator_uses_the_strategy_of_its_own_node() -> None:
         await trio.sleep(0.5)
         opener({}, allocation=allocation)(cluster.systems["n1"])
         await trio.sleep(10)
-        owners = {owner.node_id for owner in cluster.systems["n2"].shard_homes("worker") if owner is not None}
+        owners = {owner.node_id for owner in shard_homes(cluster.systems["n2"], "worker") if owner is not None}
         assert owners == {"n1"}
 
     run_cluster(1, scenario)
@@ -290,7 +292,7 @@ def test_remembered_entities_are_stored_after_a_cancelled_move() -> None:
         await trio.sleep(4)
         assert finished
         assert not any(event.moved for event in finished)
-        running = {entity for ids in system.region_state("waiting").shards.values() for entity in ids}
+        running = {entity for ids in region_state(system, "waiting").values() for entity in ids}
         assert running == store.remembered_ids()
         assert len(running) == len(IDS) + number
 

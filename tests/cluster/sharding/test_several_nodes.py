@@ -6,10 +6,11 @@ import pytest
 import trio
 
 from casty_trio import ActorStoppedError, Behaviors, ClusteredActorSystem, ShardEnvelope, UnknownActorError
+from casty_trio._base.errors import ShardCountError
 from casty_trio._base.refs.entity import shard_of
-from casty_trio.errors import ShardCountError
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.several_nodes import IDS, Log, recorded_carts, run_cluster, wait_shards_balanced
+from tests.internals import entity_home, region_state, shard_homes
 from tests.long_cases import long_after
 from tests.sim.shop import Carts, GetAll, Put, cart, entity_request, request
 
@@ -115,9 +116,9 @@ def test_shards_do_not_move_while_the_members_stay_the_same() -> None:
         log, refs = Log(), dict[str, Carts]()
         await cluster.form("n1", "n2", "n3", "n4", "n5", on_start=recorded_carts(log, refs))
         await wait_shards_balanced(cluster, 5)
-        homes = cluster.systems["n1"].shard_homes("cart")
+        homes = shard_homes(cluster.systems["n1"], "cart")
         await trio.sleep(20)
-        assert {system.shard_homes("cart") for system in cluster.systems.values()} == {homes}
+        assert {shard_homes(system, "cart") for system in cluster.systems.values()} == {homes}
 
     run_cluster(5, scenario)
 
@@ -138,21 +139,20 @@ def test_only_nodes_with_the_role_host_entities() -> None:
         assert log.live == {f"of {name}": ["n2"] for name in ("n1", "n2", "n3")}
         entity = cluster.systems["n3"].entity_ref("cart", "of n1")
         assert await cluster.systems["n3"].ask(entity, request(GetAll)) == ()
-        assert cluster.systems["n1"].entity_home("cart", "x") == cluster.systems["n2"].self_node
+        assert entity_home(cluster.systems["n1"], "cart", "x") == cluster.systems["n2"].self_node
         assert await cluster.systems["n4"].ask(cluster.systems["n4"].entity_ref("cart", "of n1"), request(GetAll)) == ()
-        homes = cluster.systems["n2"].shard_homes("cart")
+        homes = shard_homes(cluster.systems["n2"], "cart")
         cluster.systems["n2"].spawn(Behaviors.sharded(cart, num_shards=3), "other")
         await trio.sleep(3)
-        assert cluster.systems["n2"].shard_homes("cart") == homes
+        assert shard_homes(cluster.systems["n2"], "cart") == homes
         assert cluster.systems["n2"].report().type("cart").running == 3
-        state = cluster.systems["n2"].region_state("cart")
-        assert state.shard_type == "cart"
-        assert list(state.shards) == list(range(12))
-        assert sorted(entity for entities in state.shards.values() for entity in entities) == ["of n1", "of n2", "of n3"]
-        assert "of n1" in state.shards[shard_of("of n1", 12)]
-        assert cluster.systems["n3"].region_state("cart").shards == {}
+        state = region_state(cluster.systems["n2"], "cart")
+        assert list(state) == list(range(12))
+        assert sorted(entity for entities in state.values() for entity in entities) == ["of n1", "of n2", "of n3"]
+        assert "of n1" in state[shard_of("of n1", 12)]
+        assert region_state(cluster.systems["n3"], "cart") == {}
         with pytest.raises(UnknownActorError, match="n4 has no sharded type 'cart'"):
-            cluster.systems["n4"].region_state("cart")
+            region_state(cluster.systems["n4"], "cart")
 
     run_cluster(4, scenario)
 

@@ -9,8 +9,9 @@ import pytest
 import trio
 
 from casty_trio import ActorContext, Behavior, Behaviors, OneForOneStrategy, Settings
+from casty_trio._base.interfaces.lease import LeaseEvent, LeaseFailed
 from casty_trio.errors import SettingsError
-from casty_trio.events import LeaseAcquired, LeaseEvent, LeaseFailed, LeaseLost
+from casty_trio.events import LeaseAcquired, LeaseLost
 from casty_trio.settings import ActorSettings, SingletonSettings
 from casty_trio.testing import Simulation
 from tests.cancelled_nursery import fail_when_cancelled

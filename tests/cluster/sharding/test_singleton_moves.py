@@ -20,8 +20,8 @@ from casty_trio import (
     OneForOneStrategy,
     Settings,
 )
+from casty_trio._base.errors import SelfAskError
 from casty_trio._cluster.singletons.service import SingletonService
-from casty_trio.errors import SelfAskError
 from casty_trio.events import DeadLetter
 from casty_trio.settings import LinkSettings, SingletonSettings
 from casty_trio.testing import Conditions, Simulation

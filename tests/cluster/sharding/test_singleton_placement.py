@@ -8,6 +8,7 @@ from random import Random
 import pytest
 from hypothesis import given, strategies as st
 
+from casty_trio._base.errors import ProtocolError
 from casty_trio._base.interfaces.member import Member, MemberStatus
 from casty_trio._cluster.singletons import placement as singleton_placement
 from casty_trio._cluster.singletons.placement import (
@@ -25,7 +26,6 @@ from casty_trio._cluster.singletons.placement import (
     reply_without_singleton,
 )
 from casty_trio._wire.transport.messages import pack
-from casty_trio.errors import ProtocolError
 from tests.cluster.sharding.singleton_model import MARGIN, World
 
 NAME = "boss"

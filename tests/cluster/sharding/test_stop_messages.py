@@ -19,10 +19,11 @@ from casty_trio import (
     ClusteredActorSystem,
     ShardEnvelope,
 )
-from casty_trio.events import HandOffStarted
+from casty_trio._base.interfaces.events import HandOffStarted
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.several_nodes import collect_events, run_cluster
 from tests.cluster.sharding.stores import FaultyStore
+from tests.internals import shard_homes
 
 pytestmark = pytest.mark.extended
 
@@ -265,7 +266,7 @@ def test_no_ask_fails_while_a_type_stops_on_one_node() -> None:
             done = True
         assert not failed
         assert bank.stopped, "some entities have moved"
-        assert {home.node_id for home in cluster.systems["n2"].shard_homes("account") if home is not None} == {"n2"}
+        assert {home.node_id for home in shard_homes(cluster.systems["n2"], "account") if home is not None} == {"n2"}
 
     run_cluster(2, scenario)
 

@@ -21,10 +21,11 @@ from casty_trio import (
     Settings,
     ShardingSettings,
 )
-from casty_trio.events import ActorFailed, DeadLetter, HandOffFinished, HandOffStarted
+from casty_trio._base.interfaces.events import HandOffFinished, HandOffStarted
+from casty_trio.events import ActorFailed, DeadLetter
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.several_nodes import collect_events, run_cluster
-from tests.internals import runtime_of
+from tests.internals import entity_home, runtime_of
 
 pytestmark = pytest.mark.extended
 
@@ -97,7 +98,7 @@ def entities_by_node(system: ClusteredActorSystem) -> dict[str, list[str]]:
     """Return the ids of the entities on each node."""
     entities: dict[str, list[str]] = {}
     for entity in IDS:
-        home = system.entity_home("worker", entity)
+        home = entity_home(system, "worker", entity)
         assert home is not None
         entities.setdefault(home.node_id, []).append(entity)
     return entities

@@ -11,6 +11,7 @@ from casty_trio import ActorRef, Behaviors, ClusteredActorSystem, Env, Passivati
 from casty_trio._stores.state_store import StateStore
 from casty_trio.testing import Simulation
 from tests.durable.engine.accounts import Command, account_entity
+from tests.internals import entity_home
 
 PORT = 25520
 NAMES = ("n1", "n2", "n3")
@@ -69,6 +70,6 @@ class Bank:
 
     @property
     def home(self) -> str:
-        member = self.systems["n1"].entity_home("account", "ann")
+        member = entity_home(self.systems["n1"], "account", "ann")
         assert member is not None
         return member.node_id

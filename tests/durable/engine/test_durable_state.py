@@ -26,8 +26,9 @@ from casty_trio import (
     OneForOneStrategy,
     OutcomeUnknownError,
 )
+from casty_trio._base.interfaces.events import StateRecovered
 from casty_trio.errors import RequestRefusedError, StoreUnavailableError
-from casty_trio.events import StateRecovered, StoreAvailable, StoreUnavailable
+from casty_trio.events import StoreAvailable, StoreUnavailable
 from casty_trio.testing import TestProbe, wait_all_tasks_blocked
 from tests.durable.engine.accounts import Balance, Command, Deposit, Fail, FaultyStore, account, deposit
 

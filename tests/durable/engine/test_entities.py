@@ -34,6 +34,7 @@ from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import cluster
 from tests.durable.engine.accounts import Balance, Command, Deposit, FaultyStore, account, account_entity, deposit
 from tests.durable.engine.bank import NAMES, OWNERS, Bank
+from tests.internals import entity_home, region_state
 from tests.sim.shop import make_node
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]
@@ -106,7 +107,7 @@ def test_entities_of_a_killed_node_return_soon_although_the_coordinator_has_run_
                 system.spawn(Behaviors.sharded(slow_account, num_shards=3), "slow")
             await bank.systems["n1"].wait_for(len(NAMES))
             oldest, other, killed = sorted(NAMES, key=lambda name: bank.systems[name].self_node.age)
-            homes = {owner: bank.systems[oldest].entity_home("slow", owner) for owner in OWNERS}
+            homes = {owner: entity_home(bank.systems[oldest], "slow", owner) for owner in OWNERS}
             owners = {member.node_id: owner for owner, member in homes.items() if member is not None}
 
             async def ask_entity_of(home: str, asker: str) -> None:
@@ -135,7 +136,7 @@ def test_passivated_entity_keeps_its_state() -> None:
             await bank.start(nursery)
             assert await bank.ask("n1", deposit(5)) == 5
             await anyio.sleep(5)
-            assert not any(bank.systems[bank.home].region_state("account").shards.values())
+            assert not any(region_state(bank.systems[bank.home], "account").values())
             assert await bank.ask("n1", Balance) == 5
             nursery.cancel_scope.cancel()
 

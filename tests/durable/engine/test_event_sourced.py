@@ -21,9 +21,9 @@ from casty_trio import (
     SnapshotEvery,
     message,
 )
+from casty_trio._base.interfaces.events import StateRecovered
 from casty_trio._stores.records import StoredEvent
 from casty_trio._wire.serialization.types import type_names
-from casty_trio.events import StateRecovered
 
 pytestmark = pytest.mark.anyio
 

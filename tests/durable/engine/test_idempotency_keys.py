@@ -28,6 +28,7 @@ from casty_trio.events import DeadLetter
 from casty_trio.testing import Simulation, simulate
 from tests.durable.engine.accounts import Balance, Command, Deposit, FaultyStore, account, account_entity, deposit
 from tests.durable.engine.bank import NAMES, PORT, Bank
+from tests.internals import entity_home
 
 pytestmark = pytest.mark.anyio
 
@@ -324,7 +325,7 @@ def test_key_moves_with_the_stash() -> None:
     async def scenario(sim: Simulation, bank: Bank) -> None:
         refs = {name: node.spawn(Behaviors.sharded(door, num_shards=3), "door") for name, node in bank.systems.items()}
         await anyio.sleep(10)
-        home = bank.systems["n1"].entity_home("door", "front")
+        home = entity_home(bank.systems["n1"], "door", "front")
         assert home is not None
         node = next(node for name, node in bank.systems.items() if name != home.node_id)
         front: ActorRef[Enter | str] = node.entity_ref("door", "front")

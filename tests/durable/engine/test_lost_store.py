@@ -22,6 +22,7 @@ from casty_trio import (
 )
 from casty_trio._stores.records import StateCommit
 from casty_trio.testing import SimulatedEnv, Simulation, simulate
+from tests.internals import entity_home, region_state, shard_homes
 
 pytestmark = pytest.mark.extended
 
@@ -115,10 +116,10 @@ class Cluster:
             self.sim.host("n1").lose_store()
 
     def homes(self, shard_type: str = "log") -> list[str]:
-        return [home.node_id if home else "" for home in self.systems["n2"].shard_homes(shard_type)]
+        return [home.node_id if home else "" for home in shard_homes(self.systems["n2"], shard_type)]
 
     def id_on_n1(self, shard_type: str = "log") -> str:
-        homes = {each: self.systems["n1"].entity_home(shard_type, each) for each in IDS}
+        homes = {each: entity_home(self.systems["n1"], shard_type, each) for each in IDS}
         return next(each for each, home in homes.items() if home is not None and home.node_id == "n1")
 
     def ref(self, name: str, entity_id: str | None) -> ActorRef[Command]:
@@ -268,7 +269,7 @@ def test_node_keeps_hosting_if_its_store_is_back_before_a_shard_could_move() -> 
         restore()
         for _ in range(20):
             await trio.sleep(0.5)
-            assert any(entity_id in ids for ids in cluster.systems["n1"].region_state("log").shards.values())
+            assert any(entity_id in ids for ids in region_state(cluster.systems["n1"], "log").values())
         assert cluster.homes().count("n1") == 3
 
     run(test)

@@ -16,6 +16,7 @@ from casty_trio._stores.records import StateCommit
 from casty_trio.errors import NotJoinedError
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster
+from tests.internals import entity_home
 
 pytestmark = pytest.mark.extended
 
@@ -60,7 +61,7 @@ async def formed(sim: Simulation, store: MemoryStore, names: Sequence[str] = THR
 
 def id_on(nodes: Cluster, name: str, kind: str = "Cart") -> str:
     system = nodes.systems[name]
-    return next(each for each in map(str, count()) if system.entity_home(kind, each) == system.self_node)
+    return next(each for each in map(str, count()) if entity_home(system, kind, each) == system.self_node)
 
 
 async def mark(store: MemoryStore, system: ClusteredActorSystem) -> None:

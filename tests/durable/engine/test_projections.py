@@ -20,8 +20,8 @@ from casty_trio import (
     UnknownActorError,
     UsageError,
 )
+from casty_trio._actors.behaviors.projection import ProjectionStatus
 from casty_trio.errors import SettingsError
-from casty_trio.statistics import ProjectionStatus
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import cluster
 from tests.durable.engine.accounts import FaultyStore

@@ -38,6 +38,7 @@ from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.membership.simulated_clusters import cluster
 from tests.durable.engine.accounts import Balance, Command, account, account_entity, deposit
 from tests.durable.engine.bank import NAMES, OWNERS, PORT, Bank
+from tests.internals import entity_home
 from tests.sim.shop import make_client, small_link
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]
@@ -158,7 +159,7 @@ def test_ask_whose_entity_fails_while_it_searches_for_a_reply_changes_it_once() 
             for name, system in bank.systems.items():
                 bank.refs[name] = system.spawn(Behaviors.sharded(failing, num_shards=3), "failing")
             await bank.ask("n1", deposit(1))
-            member = bank.systems["n1"].entity_home("failing", "ann")
+            member = entity_home(bank.systems["n1"], "failing", "ann")
             assert member is not None
             other = next(name for name in NAMES if name != member.node_id)
             assert await bank.ask(other, deposit(1)) == 2
@@ -227,7 +228,7 @@ def test_client_repeats_its_first_ask_of_a_durable_type() -> None:
             for system in bank.systems.values():
                 system.spawn(Behaviors.sharded(slow, num_shards=3), "slow")
             await bank.systems["n1"].wait_for(len(NAMES))
-            home = bank.systems["n1"].entity_home("slow", "ann")
+            home = entity_home(bank.systems["n1"], "slow", "ann")
             assert home is not None
             contact = next(name for name in NAMES if name != home.node_id)
 
@@ -531,7 +532,7 @@ def test_node_does_not_repeat_an_ask_whose_connection_breaks_after_a_long_time(
             await bank.start(nursery)
             refs = {name: bank.systems[name].spawn(Behaviors.sharded(slow, num_shards=3), "slow") for name in NAMES}
             await bank.systems["n1"].wait_for(len(NAMES))
-            home = bank.systems["n1"].entity_home("slow", "ann")
+            home = entity_home(bank.systems["n1"], "slow", "ann")
             assert home is not None
             other = next(name for name in NAMES if name != home.node_id)
             system, jobs = bank.systems[other], refs[other]
@@ -611,7 +612,7 @@ def test_repeated_ask_replaces_its_first_message_in_the_stash() -> None:
             for system in bank.systems.values():
                 system.spawn(Behaviors.sharded(door, num_shards=3), "door")
             await bank.systems["n1"].wait_for(len(NAMES))
-            home = bank.systems["n1"].entity_home("door", "front")
+            home = entity_home(bank.systems["n1"], "door", "front")
             assert home is not None
             other = next(name for name in NAMES if name != home.node_id)
             front: ActorRef[str | ActorRef[str]] = bank.systems[other].entity_ref("door", "front")
@@ -645,7 +646,7 @@ def test_ask_of_a_nondurable_entity_is_not_repeated() -> None:
             await bank.start(nursery)
             refs = {name: bank.systems[name].spawn(Behaviors.sharded(silent, num_shards=3), "silent") for name in NAMES}
             await bank.systems["n1"].wait_for(len(NAMES))
-            home = bank.systems["n1"].entity_home("silent", "ann")
+            home = entity_home(bank.systems["n1"], "silent", "ann")
             assert home is not None
             other = next(name for name in NAMES if name != home.node_id)
 
@@ -677,7 +678,7 @@ def ask_around_crash(
             kind = Behaviors.sharded(entity, num_shards=3)
             refs = {name: bank.systems[name].spawn(kind, "counter") for name in NAMES}
             await bank.systems["n1"].wait_for(len(NAMES))
-            home = bank.systems["n1"].entity_home("counter", "ann")
+            home = entity_home(bank.systems["n1"], "counter", "ann")
             assert home is not None
             other = [name for name in NAMES if name != home.node_id][asker]
             for crash in (None, sim.host(home.node_id).crash):
@@ -762,7 +763,7 @@ def test_repeated_ask_of_an_entity_that_cannot_start_ends_with_the_reason(asker:
             await bank.start(nursery)
             refs = {name: bank.systems[name].spawn(Behaviors.sharded(counter, num_shards=3), "counter") for name in NAMES}
             await bank.systems["n1"].wait_for(len(NAMES))
-            home = bank.systems["n1"].entity_home("counter", "ann")
+            home = entity_home(bank.systems["n1"], "counter", "ann")
             assert home is not None
             other = next(name for name in NAMES if name != home.node_id)
             async with make_client(sim, contacts=[(other, PORT)], system_name="bank") as client:

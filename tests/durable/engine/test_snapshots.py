@@ -10,9 +10,9 @@ from typing import Any, Literal, Optional, TypedDict, Union
 import pytest
 
 from casty_trio import ActorRef, ActorSystem, Behavior, Behaviors, MemoryStore, SnapshotEvery, message
+from casty_trio._base.interfaces.events import StateRecovered
 from casty_trio._stores.records import StateCommit, StoredEvent
 from casty_trio._wire.serialization.codec import Codec
-from casty_trio.events import StateRecovered
 
 pytestmark = pytest.mark.anyio
 

@@ -36,12 +36,13 @@ from casty_trio import (
     SqliteStore,
 )
 from casty_trio._actors.mailbox.items import MESSAGES_WAITING
+from casty_trio._base.errors import StoreLoginError
 from casty_trio._stores.age import FIRST_STEP
 from casty_trio._stores.database_thread import DatabaseConnection
 from casty_trio._stores.records import StateClaim, StateCommit, StoredState
 from casty_trio._stores.sqlite import store as sqlite_store
 from casty_trio._stores.state_store import StateStore
-from casty_trio.errors import StoreLoginError, StoreUnavailableError
+from casty_trio.errors import StoreUnavailableError
 from casty_trio.events import StoreUnavailable
 from casty_trio.settings import ShutdownSettings
 from casty_trio.testing import Simulation, simulate, wait_all_tasks_blocked

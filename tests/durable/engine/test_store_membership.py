@@ -14,6 +14,7 @@ from casty_trio._cluster.membership.member_table import MemberChange, MemberRow,
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster
 from tests.durable.engine.accounts import account_entity, deposit
+from tests.internals import entity_home, shard_homes
 from tests.long_cases import long_after
 
 pytestmark = pytest.mark.extended
@@ -363,12 +364,12 @@ def test_entities_without_a_state_reply_while_all_nodes_have_lost_the_store() ->
 
     async def scenario(sim: Simulation, store: MemoryStore) -> None:
         async with formed(sim, store, THREE) as nodes:
-            system, homes = nodes.systems["n1"], nodes.systems["n1"].shard_homes("account")
+            system, homes = nodes.systems["n1"], shard_homes(nodes.systems["n1"], "account")
             for name in THREE:
                 sim.host(name).lose_store()
             await trio.sleep(60)
             assert [await system.ask(system.entity_ref("echo", each), lambda ref: ref) for each in "abcdef"] == [*"abcdef"]
-            assert system.shard_homes("account") == homes
+            assert shard_homes(system, "account") == homes
 
     run(scenario)
 
@@ -379,7 +380,7 @@ def test_node_that_reaches_neither_the_store_nor_all_members_suspends_its_entiti
     async def scenario(sim: Simulation, store: MemoryStore) -> None:
         async with formed(sim, store, THREE) as nodes:
             system, reach_store = nodes.systems["n1"], [sim.host(name).lose_store() for name in THREE]
-            own = next(each for each in map(str, range(99)) if system.entity_home("echo", each) == system.self_node)
+            own = next(each for each in map(str, range(99)) if entity_home(system, "echo", each) == system.self_node)
             sim.host("n3").crash()
             await trio.sleep(60)
             with pytest.raises(TimeoutError):

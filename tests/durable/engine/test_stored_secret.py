@@ -16,6 +16,7 @@ from casty_trio._stores.member_directory import rotate_secret
 from casty_trio.errors import ConnectError, HandshakeError, SettingsError
 from casty_trio.testing import Simulation, simulate
 from tests.durable.engine.accounts import account_entity, deposit
+from tests.internals import access_statistics
 
 pytestmark = pytest.mark.extended
 
@@ -111,7 +112,7 @@ def test_node_accepts_nobody_before_it_has_read_the_secret() -> None:
         async with ClusteredActorSystem("shop", store=UnreadableStore(), env=sim.env("a")) as node:
             with pytest.raises(ConnectError):
                 await is_accepted(sim, node)
-            assert node.access_statistics().accepted == 0
+            assert access_statistics(node).accepted == 0
 
     simulate(scenario, seed=1)
 

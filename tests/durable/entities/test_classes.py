@@ -32,6 +32,7 @@ from casty_trio.errors import InvalidCallError
 from casty_trio.testing import TestSystem
 from tests.durable.entities.notebooks import Notebook, Page, open_desk
 from tests.event_loops import only_on_trio
+from tests.internals import shard_homes
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
@@ -358,7 +359,7 @@ async def test_methods_may_be_inherited_overridden_and_decorated() -> None:
         await quiet.write("a")
         await loud.write("b")
         assert (await quiet.read(), await loud.read(), await loud.greet()) == (Page(["a", "a"]), Page(["B", "B"]), "hello")
-        assert len(node.shard_homes("diary")) == len(node.shard_homes("LoudDiary")) == 1
+        assert len(shard_homes(node, "diary")) == len(shard_homes(node, "LoudDiary")) == 1
 
 
 async def test_behaviour_calls_an_entity_and_a_method_asks_a_behaviour() -> None:

@@ -27,6 +27,7 @@ from casty_trio.settings import Settings
 from casty_trio.testing import Simulation, TestSystem
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.durable.entities.notebooks import Desk, Notebook, Page, PageFullError, Script, open_desk
+from tests.internals import entity_home
 
 pytestmark = pytest.mark.extended
 
@@ -143,7 +144,7 @@ def test_calls_in_a_circle_over_two_nodes_fail_immediately() -> None:
         scripts: list[Script] = [lambda self: self._other(other).run(1), lambda self: self._other("ann").read()]
         async with notebooks(sim, scripts, "n1", "n2") as (nodes, client):
             await anyio.sleep(5)
-            home = partial(nodes.systems["n1"].entity_home, "Notebook")
+            home = partial(entity_home, nodes.systems["n1"], "Notebook")
             other = next(owner for owner in ("bob", "eve", "dan", "fay") if home(owner) != home("ann"))
             with anyio.fail_after(2), pytest.raises(ActorFailedError, match="asks in a circle"):
                 await client.entity(Notebook, "ann").run(0)

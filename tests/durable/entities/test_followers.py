@@ -17,6 +17,7 @@ from casty_trio.errors import RequestRefusedError
 from casty_trio.settings import AccessSettings, ClientSettings
 from casty_trio.testing import Simulation, simulate
 from tests.durable.entities.statements import CountingStore, Line, Statement, collect
+from tests.internals import entity_home
 
 pytestmark = pytest.mark.extended
 
@@ -49,7 +50,7 @@ class Cluster:
 
     @property
     def home(self) -> str:
-        member = self.systems["n1"].entity_home("Statement", "ann")
+        member = entity_home(self.systems["n1"], "Statement", "ann")
         assert member is not None
         return member.node_id
 

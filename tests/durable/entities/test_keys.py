@@ -16,6 +16,7 @@ import pytest
 from casty_trio import ActorFailedError, ApplicationError, ClusterClient, ClusteredActorSystem, Entity, Env, MemoryStore
 from casty_trio.errors import InvalidCallError, KeyReusedError
 from casty_trio.testing import Simulation, TestSystem, simulate
+from tests.internals import entity_home
 
 pytestmark = pytest.mark.anyio
 
@@ -289,7 +290,7 @@ def test_nested_call_takes_effect_once_if_the_node_crashes_before_the_outer_comm
             await anyio.sleep_forever()
 
     def home(kind: str, entity_id: str) -> str:
-        member = nodes["n1"].entity_home(kind, entity_id)
+        member = entity_home(nodes["n1"], kind, entity_id)
         assert member is not None
         return member.node_id
 

@@ -25,6 +25,7 @@ from casty_trio.settings import AccessSettings, ReceptionistSettings, Settings
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.durable.entities.notebooks import Notebook, Script
+from tests.internals import entity_home
 
 pytestmark = pytest.mark.extended
 
@@ -238,7 +239,7 @@ def test_timeout_names_the_move_of_a_shard() -> None:
             await nodes.form("n1", "n2")
             await anyio.sleep(10)
             await nodes.systems["n1"].ask(nodes.systems["n1"].entity_ref("slow", "a"), Ping)
-            home = nodes.systems["n1"].entity_home("slow", "a")
+            home = entity_home(nodes.systems["n1"], "slow", "a")
             assert home is not None
             sim.host(home.node_id).terminate()
             await anyio.sleep(0.5)

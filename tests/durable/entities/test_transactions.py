@@ -20,7 +20,8 @@ from casty_trio import (
     MemoryStore,
     PostgresStore,
 )
-from casty_trio.errors import CircularAskError, HandlerTimeoutError
+from casty_trio._base.errors import HandlerTimeoutError
+from casty_trio.errors import CircularAskError
 from casty_trio.events import DeadLetter
 from casty_trio.testing import TestProbe, TestSystem, wait_all_tasks_blocked
 from tests.actors.supervised_actors import collect_events

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 import trio
 
+from casty_trio._base.errors import UnknownTypeNameError
 from casty_trio._base.interfaces.shared_data import Entry, Kind, SharedData, ValueName
 from casty_trio._durable.shared_data.views import ItemReader, View
-from casty_trio.errors import DecodeError, UnknownTypeNameError
+from casty_trio.errors import DecodeError
 from tests.durable.shared_data.programs import on_one_node
 
 

@@ -29,7 +29,7 @@ OPERATE = AccessSettings(client_operate=True)
 def questions(inspector: Inspector) -> list[Callable[[], Awaitable[object]]]:
     entity = partial(inspector.entity, "Notebook", "ann")
     simple = inspector.cluster, inspector.history, inspector.top, inspector.dead_letters, inspector.store
-    return [*simple, entity, inspector.tree, inspector.set_aside]
+    return [*simple, entity, inspector.tree, inspector.set_aside, inspector.network]
 
 
 def actions(inspector: Inspector) -> list[Callable[[], Awaitable[object]]]:
@@ -51,6 +51,7 @@ def test_each_node_and_client_sees_the_whole_cluster() -> None:
                 assert [each.report and each.report.node_id for each in members] == ["n1", "n2"]
                 assert sum(point.calls for point in history.total) * history.step == pytest.approx(8)
                 assert (await inspector.tree("n2")).node == "n2"
+                assert [peer.node_id for peer in (await inspector.network("n2")).peers] == ["n1"]
                 busiest = (await inspector.top()).busiest
                 assert {each.node for each in busiest} == {"n1", "n2"}
                 for each in busiest:
@@ -76,6 +77,7 @@ def test_silent_member_delays_no_reply_and_changes_no_counter(fault: str) -> Non
             with anyio.fail_after(1):
                 async with anyio.create_task_group() as tasks:
                     tasks.start_soon(check, partial(n1.inspector.tree, "n2"))
+                    tasks.start_soon(check, partial(n1.inspector.network, "n2"))
                     for question in questions(n1.inspector)[:6]:
                         tasks.start_soon(check, question)
             assert (n1.report().asks, n1.report().dead_letters) == (before.asks, before.dead_letters)

@@ -20,10 +20,11 @@ from casty_trio import (
     ClusterClient,
     Mailbox,
     MemoryStore,
+    NodeReport,
 )
+from casty_trio._node.monitoring.metrics.reports import Histogram, MethodReport
 from casty_trio._stores.records import StateClaim, StateCommit, StoredState
 from casty_trio.settings import ActorSettings
-from casty_trio.statistics import Histogram, MethodReport, NodeReport
 from casty_trio.testing import Simulation, TestSystem
 from tests.cluster.membership.simulated_clusters import NAME, PORT, cluster, run
 from tests.durable.entities.notebooks import Desk, Notebook, PageFullError, Script

@@ -14,8 +14,9 @@ from anyio.abc import ByteStream
 from moto.server import ThreadedMotoServer
 
 from casty_trio import discovery
+from casty_trio._base.errors import DiscoveryError
 from casty_trio._wire.discovery import aws
-from casty_trio.errors import DiscoveryError, SettingsError
+from casty_trio.errors import SettingsError
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 

@@ -8,8 +8,10 @@ from typing import Any
 import pytest
 from azure.data.tables import TableClient
 
-from casty_trio import RealEnv, discovery
-from casty_trio.errors import DiscoveryError, SettingsError
+from casty_trio import discovery
+from casty_trio._base.env import RealEnv
+from casty_trio._base.errors import DiscoveryError
+from casty_trio.errors import SettingsError
 from tests.wire.discovery.azurite import azure_tables
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.servers]

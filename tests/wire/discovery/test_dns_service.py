@@ -11,7 +11,8 @@ import pytest
 import sniffio
 
 from casty_trio import discovery
-from casty_trio.errors import DiscoveryError, SettingsError
+from casty_trio._base.errors import DiscoveryError
+from casty_trio.errors import SettingsError
 
 NAME = "_casty._tcp.shop.test."
 

@@ -23,7 +23,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from casty_trio import discovery
-from casty_trio.errors import DiscoveryError, SettingsError
+from casty_trio._base.errors import DiscoveryError
+from casty_trio.errors import SettingsError
 from tests.kubernetes import Pod
 
 SLICES = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices?labelSelector=kubernetes.io%2Fservice-name%3Dshop"

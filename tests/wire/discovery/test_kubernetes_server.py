@@ -7,7 +7,7 @@ import pytest
 import sniffio
 
 from casty_trio import discovery
-from casty_trio.errors import DiscoveryError
+from casty_trio._base.errors import DiscoveryError
 from tests.kubernetes import NEEDS_KUBERNETES, Namespace, manifest, wait_until
 
 pytestmark = NEEDS_KUBERNETES

@@ -9,8 +9,10 @@ import trio
 
 from casty_trio import ClusterClient, ConnectError, Settings, discovery
 from casty_trio._base.env import RealEnv
+from casty_trio._base.errors import DiscoveryError
 from casty_trio._wire.discovery.lookups import parse_address
-from casty_trio.errors import DiscoveryError, SettingsError
+from casty_trio._wire.discovery.text_form import from_text
+from casty_trio.errors import SettingsError
 from casty_trio.settings import ClientSettings
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import NAME, PORT, GetAll, Host, carts_of, entity_request, make_node, open_shop
@@ -73,7 +75,7 @@ def test_invalid_addresses_are_refused(text: str) -> None:
 
 def test_text_with_an_invalid_address_describes_no_discovery() -> None:
     with pytest.raises(SettingsError, match="'host:port' is no host:port"):
-        discovery.from_text("static:host:port")
+        from_text("static:host:port")
 
 
 @pytest.mark.anyio

@@ -14,6 +14,7 @@ import cattrs
 import msgspec
 import pytest
 
+from casty_trio._base.errors import UnknownTypeNameError
 from casty_trio._base.refs.entity import ShardEnvelope
 from casty_trio._base.refs.keyed_message import AskKey, KeyedMessage
 from casty_trio._base.refs.ref import ActorRef
@@ -21,7 +22,7 @@ from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.encoded_message import EncodedMessage
 from casty_trio._wire.serialization.types import type_names
 from casty_trio._wire.serialization.types.type_names import message, wire_name
-from casty_trio.errors import DecodeError, EncodeError, UnknownTypeNameError, UnsupportedTypeError
+from casty_trio.errors import DecodeError, EncodeError, UnsupportedTypeError
 from tests.wire.serialization.converter import Wrapped, delegating_converter
 from tests.wire.serialization.generated_messages import FakeRef, read_ref, round_trip, write_ref
 

@@ -13,11 +13,12 @@ import msgspec
 import pytest
 from hypothesis import given, strategies as st
 
+from casty_trio._base.errors import UnknownTypeNameError
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.encoded_message import EncodedMessage
 from casty_trio._wire.serialization.types.type_names import wire_name
-from casty_trio.errors import DecodeError, EncodeError, UnknownTypeNameError
+from casty_trio.errors import DecodeError, EncodeError
 from tests.actors.helpers import Panic
 from tests.wire.serialization.generated_messages import (
     CODE,

@@ -8,9 +8,10 @@ import attrs
 import msgspec
 import pytest
 
+from casty_trio._base.errors import UnknownTypeNameError
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._wire.serialization.codec import Codec
-from casty_trio.errors import DecodeError, EncodeError, UnknownTypeNameError
+from casty_trio.errors import DecodeError, EncodeError
 from tests.wire.serialization.generated_messages import FakeRef, identical, read_ref, round_trip, write_ref
 
 HERE = "tests.wire.serialization.test_unions"

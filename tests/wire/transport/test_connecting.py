@@ -9,10 +9,11 @@ from anyio.abc import ByteStream, SocketAttribute
 from trio.testing import MockClock
 
 from casty_trio._base.env import UNSENT_OPTION, RealEnv
+from casty_trio._base.errors import HandshakeTimeoutError
 from casty_trio._wire.transport.connector import Connector
 from casty_trio._wire.transport.link import Link, open_link
 from casty_trio._wire.transport.session import Session
-from casty_trio.errors import HandshakeError, HandshakeTimeoutError
+from casty_trio.errors import HandshakeError
 from tests.wire.transport.sessions import ALICE, LIMITS, acceptor, dialer
 from tests.wire.transport.streams import pipes
 

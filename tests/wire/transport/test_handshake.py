@@ -8,10 +8,11 @@ import sniffio
 import trio
 from anyio.abc import SocketAttribute, SocketStream
 
+from casty_trio._base.errors import HandshakeTimeoutError
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import Link, open_link
 from casty_trio._wire.transport.session import Identity, Session
-from casty_trio.errors import HandshakeError, HandshakeTimeoutError
+from casty_trio.errors import HandshakeError
 from casty_trio.settings import LinkSettings
 from tests.wire.transport.sessions import ALICE, BOB, LIMITS, acceptor, dialer
 from tests.wire.transport.streams import Pipe, open_links, pipes, running_links

@@ -8,8 +8,8 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
+from casty_trio._base.errors import LinkClosedError
 from casty_trio._wire.transport.frames import FrameKind
-from casty_trio.errors import LinkClosedError
 from casty_trio.settings import LinkSettings
 from tests.wire.transport.streams import End, open_links, running_links
 

@@ -9,9 +9,10 @@ import anyio.lowlevel
 import pytest
 import sniffio
 
+from casty_trio._base.errors import LinkClosedError, LinkFullError, ProtocolError
 from casty_trio._wire.transport.frames import FrameKind, encode_frame, pack_header
 from casty_trio._wire.transport.link import MIN_PART, PART_TIME
-from casty_trio.errors import LinkClosedError, LinkFullError, MessageTooLargeError, ProtocolError
+from casty_trio.errors import MessageTooLargeError
 from casty_trio.settings import LinkSettings
 from tests.wire.transport.streams import open_links, running_links
 

@@ -10,10 +10,11 @@ import anyio
 import pytest
 from anyio.abc import ByteStream
 
-from casty_trio import ClusterClient, ClusteredActorSystem, RealEnv
-from casty_trio._base.env import limit_unsent
+from casty_trio import ClusterClient, ClusteredActorSystem
+from casty_trio._base.env import RealEnv, limit_unsent
 from casty_trio._cli.node.event_loops import LOOPS
 from tests.fault_proxy import LINGER
+from tests.internals import access_statistics
 
 pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("loop_name", LOOPS)]
 
@@ -67,7 +68,7 @@ async def test_node_accepts_a_client_after_connections_that_were_reset() -> None
         for _ in range(20):
             reset(socket.create_connection(address_of(node)))
         async with ClusterClient([address_of(node)], "shop"):
-            assert node.access_statistics().connections == 1
+            assert access_statistics(node).connections == 1
 
 
 async def test_stream_that_was_reset_ignores_a_new_limit_for_unsent_bytes() -> None:

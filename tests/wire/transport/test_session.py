@@ -9,10 +9,11 @@ import pytest
 from hypothesis import given, strategies as st
 
 from casty_trio._base.env import RealEnv
+from casty_trio._base.errors import ProtocolError
 from casty_trio._wire.transport.authentication import Authenticator, Side
 from casty_trio._wire.transport.frames import HANDSHAKE_KINDS, RUNNING_KINDS, FrameKind, pack_header
 from casty_trio._wire.transport.session import HANDSHAKING, HandshakeRefusal, Identity, Session, SessionState, uid_of
-from casty_trio.errors import HandshakeError, MessageTooLargeError, ProtocolError
+from casty_trio.errors import HandshakeError, MessageTooLargeError
 from casty_trio.settings import LinkSettings
 from tests.wire.transport.sessions import (
     ALICE,

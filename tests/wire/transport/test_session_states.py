@@ -7,10 +7,11 @@ from itertools import product
 import pytest
 from hypothesis import given, strategies as st
 
+from casty_trio._base.errors import ProtocolError
 from casty_trio._wire.transport.authentication import SharedSecret
 from casty_trio._wire.transport.frames import HANDSHAKE_KINDS, MESSAGE_KINDS, MORE, RUNNING_KINDS, FrameKind, pack_header
 from casty_trio._wire.transport.session import HANDSHAKING, REFUSALS, Identity, Session, SessionState
-from casty_trio.errors import HandshakeError, LinkError, ProtocolError
+from casty_trio.errors import HandshakeError, LinkError
 from tests.wire.transport.sessions import (
     ALICE,
     BOB,

@@ -17,9 +17,10 @@ from anyio.abc import SocketAttribute
 from hypothesis import given, strategies as st
 
 from casty_trio._base.env import RealEnv
+from casty_trio._base.errors import HandshakeTimeoutError
 from casty_trio._wire.tls import TlsStream
 from casty_trio._wire.transport.link import open_link
-from casty_trio.errors import HandshakeError, HandshakeTimeoutError
+from casty_trio.errors import HandshakeError
 from casty_trio.tls import Config
 from tests.wire.transport.authority import Authority
 from tests.wire.transport.sessions import acceptor, dialer

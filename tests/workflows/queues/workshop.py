@@ -10,8 +10,9 @@ from typing import Unpack, cast
 
 import anyio
 
-from casty_trio import ApplicationError, MemoryStore, Queue, QueueInfo, Workflow, WorkflowHandle, step
+from casty_trio import ApplicationError, MemoryStore, Queue, Workflow, WorkflowHandle, step
 from casty_trio._base.interfaces.workflow_handle import StartKeywords
+from casty_trio._workflows.queues.queue_options import QueueInfo
 from casty_trio.testing import TestSystem
 
 

@@ -6,7 +6,8 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import Cron, Every, MemoryStore, Queue, ScheduleInfo, Workflow
+from casty_trio import Cron, Every, MemoryStore, Queue, Workflow
+from casty_trio._workflows.schedules.schedule_info import ScheduleInfo
 from casty_trio.errors import InvalidCallError, SettingsError, UnknownActorError, UnknownScheduleError, WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
 from tests.workflows.schedules.jobs import DAY, HOUR, MINUTE, Digest, Report, Runs, go_to, node_after, skipped_runs

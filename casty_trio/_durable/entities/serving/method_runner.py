@@ -22,6 +22,7 @@ from casty_trio._actors.diagnostics.watchdog import waiting_place
 from casty_trio._actors.refs import format_ask_id
 from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._actors.tracing.switch import untraced
+from casty_trio._base.errors import HandlerTimeoutError, UnknownTypeNameError
 from casty_trio._base.event_loop import WrappedCoroutine, new_isolated_task
 from casty_trio._base.failure_guards import replace_exit
 from casty_trio._base.failures import describe_error, escaped
@@ -45,14 +46,7 @@ from casty_trio._durable.entities.serving.django_connections import close_broken
 from casty_trio._durable.entities.serving.entity_object import LIFETIME_OF_ATTRIBUTES, ObjectFactory
 from casty_trio._durable.entities.state_reuse import is_contained
 from casty_trio._stores.records import NO_MESSAGES, StoredReply
-from casty_trio.errors import (
-    ApplicationError,
-    EncodeError,
-    HandlerTimeoutError,
-    InvalidCallError,
-    UnknownTypeNameError,
-    UsageError,
-)
+from casty_trio.errors import ApplicationError, EncodeError, InvalidCallError, UsageError
 
 CONTINUE: Final = OneForOneStrategy(decider=lambda failure: Directive.resume)
 """A method that fails has changed nothing, so its entity continues."""

@@ -13,6 +13,7 @@ from typing import Any, TypeVar, get_args
 
 import msgspec
 
+from casty_trio._base.errors import UnknownTypeNameError
 from casty_trio._base.failures import escaped
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._wire.serialization.types.encoding_errors import MESSAGE_TYPE, name_of, unsupported_type
@@ -28,10 +29,7 @@ from casty_trio._wire.serialization.types.type_inspection import (
     subclasses,
 )
 from casty_trio._wire.serialization.types.type_names import named_class, wire_name
-from casty_trio.errors import (
-    UnknownTypeNameError,
-    UnsupportedTypeError,
-)
+from casty_trio.errors import UnsupportedTypeError
 
 
 class RegisteredType(msgspec.Struct, frozen=True, eq=False):

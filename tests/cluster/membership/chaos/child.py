@@ -22,7 +22,7 @@ import anyio
 from casty_trio import Behavior, Behaviors, ClusteredActorSystem, ClusterState, NodeDownedError
 from casty_trio._base.settings import load_settings
 from casty_trio._cli.node.event_loops import run_on
-from tests.internals import runtime_of
+from tests.internals import membership_statistics, runtime_of
 
 NAME = "chaos"
 HOST = "127.0.0.1"
@@ -58,7 +58,7 @@ def cluster_view(system: ClusteredActorSystem) -> dict[str, Any]:
 
 def membership_cost(system: ClusteredActorSystem) -> dict[str, Any]:
     """Return the CPU time and the traffic of the node so far."""
-    statistics = system.membership_statistics()
+    statistics = membership_statistics(system)
     return {
         "cpu": time.process_time(),
         "bytes": statistics.bytes,

@@ -14,6 +14,7 @@ from casty_trio._base.settings import load_settings
 from tests.cluster.membership.chaos.child import HOST, NAME
 from tests.cluster.membership.chaos.processes import ChaosError, Processes
 from tests.cluster.sharding.processes.items import NUM_SHARDS, ROLE, SHARD_TYPE, Touch, item
+from tests.internals import entity_home, shard_homes
 
 __all__ = ["AskCounts", "AskingNode", "percentile", "start_asking_node"]
 
@@ -79,7 +80,7 @@ class AskingNode:
 
     def homes(self) -> dict[str, str]:
         """The node of each entity whose shard has a known host."""
-        found = {entity: self.system.entity_home(SHARD_TYPE, entity) for entity in self.entities}
+        found = {entity: entity_home(self.system, SHARD_TYPE, entity) for entity in self.entities}
         return {entity: home.node_id for entity, home in found.items() if home is not None}
 
     async def wait_spread(self, names: Collection[str], within: float) -> None:
@@ -97,7 +98,7 @@ class AskingNode:
 
     def _hosts(self) -> set[str]:
         """The nodes that host shards; "" stands for shards without a host."""
-        return {home.node_id if home is not None else "" for home in self.system.shard_homes(SHARD_TYPE)}
+        return {home.node_id if home is not None else "" for home in shard_homes(self.system, SHARD_TYPE)}
 
     async def touch(self, entity: str, timeout: float = ASK_TIMEOUT) -> int:
         """Ask an entity."""
