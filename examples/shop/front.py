@@ -28,7 +28,6 @@ from casty_trio import (
     ClusteredActorSystem,
     ShardEnvelope,
 )
-from casty_trio.events import ShardHomeChanged
 from examples.shop.entities import (
     NUM_SHARDS,
     OPEN_ACCOUNTS,
@@ -91,9 +90,8 @@ class Shop:
     async def wait_for_hosts(self, names: Collection[str]) -> None:
         """Wait until all of these nodes have accounts, and no others."""
         with anyio.fail_after(TIMEOUT):
-            async with self.system.events(ShardHomeChanged) as moves:
-                while {await self.node_of(user) for user in USERS} != set(names):
-                    await anext(moves)
+            while {await self.node_of(user) for user in USERS} != set(names):
+                await anyio.sleep(0.2)
 
     async def wait_for_restart(self, lost: str) -> None:
         """Wait until all accounts of the lost node run on other nodes."""
