@@ -90,7 +90,7 @@ class Shop:
     async def wait_for_hosts(self, names: Collection[str]) -> None:
         """Wait until all of these nodes have accounts, and no others."""
         with anyio.fail_after(TIMEOUT):
-            while {await self.node_of(user) for user in USERS} != set(names):
+            while {await self.node_of(user) for user in USERS} != set(names):  # noqa: ASYNC110 - the inspector has no events
                 await anyio.sleep(0.2)
 
     async def wait_for_restart(self, lost: str) -> None:
