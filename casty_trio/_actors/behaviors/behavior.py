@@ -640,7 +640,7 @@ class Behaviors:
             SettingsError: ``strategy`` is not a strategy, or ``behavior`` is not a behaviour.
 
         Examples:
-            >>> from casty_trio._base.restart_strategies import OneForOneStrategy
+            >>> from casty_trio import OneForOneStrategy
             >>> worker = Behaviors.receive(lambda ctx, job: job())
             >>> supervised = Behaviors.supervise(worker, OneForOneStrategy(max_restarts=5, within=10.0))
         """
