@@ -23,7 +23,6 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import gc
-import heapq
 import inspect
 import math
 import sys
@@ -31,7 +30,7 @@ import threading
 from collections import Counter, deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
 from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
-from contextvars import Context, copy_context
+from contextvars import Context
 from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeVar, cast
@@ -43,6 +42,8 @@ from anyio._backends._asyncio import (
     _task_states,  # pyright: ignore[reportUnknownVariableType] # tasks with any result
 )
 from trio._core._run import GLOBAL_RUN_CONTEXT
+
+from casty_trio._workflows.loop.timers import Handle, LoopTimers
 
 T = TypeVar("T")
 
@@ -455,93 +456,6 @@ def _exception_handled_by(coroutine: object) -> BaseException | None:
         else:  # such as the step of an async generator
             coroutine = next((each for each in parts if inspect.isasyncgen(each) or inspect.iscoroutine(each)), None)
     return handled
-
-
-class Handle:
-    """A scheduled callback. ``clean_up`` is the exception that was being handled when it was scheduled, if any."""
-
-    __slots__ = ("args", "callback", "clean_up", "context", "start", "time", "timers")
-
-    def __init__(
-        self, callback: Any, args: tuple[object, ...], context: Context | None, clean_up: BaseException | None
-    ) -> None:
-        self.callback: Any = callback
-        self.args: tuple[object, ...] = args
-        self.context: Context = copy_context() if context is None else context
-        self.clean_up: BaseException | None = clean_up
-        self.timers: LoopTimers | None = None
-        self.time: float = 0.0
-        self.start: int = 0
-
-    def cancel(self) -> None:
-        self.callback = None
-        if self.timers is not None:
-            self.timers.remove(self)
-
-    def cancelled(self) -> bool:
-        return self.callback is None
-
-    def when(self) -> float:
-        return self.time
-
-    @property
-    def owner(self) -> Any:
-        """The task or cancel scope to which the callback is bound; None for a plain function."""
-        return getattr(self.callback, "__self__", None)
-
-
-class LoopTimers:
-    """The timers of a loop, by their times.
-
-    Attributes:
-        count: the number of timers, without those that never fire.
-        starts: a checksum of the times at which these timers were set.
-    """
-
-    def __init__(self) -> None:
-        self.count: int = 0
-        self.starts: int = 0
-        self._by_time: dict[float, dict[Handle, None]] = {}
-        self._times: list[float] = []
-
-    def __contains__(self, time: float) -> bool:
-        return time in self._by_time
-
-    def __bool__(self) -> bool:
-        return bool(self._by_time)
-
-    @property
-    def earliest(self) -> float:
-        """The time of the next timer; infinity without one."""
-        while self._times and self._times[0] not in self._by_time:
-            heapq.heappop(self._times)
-        return self._times[0] if self._times else math.inf
-
-    def add(self, time: float, handle: Handle, now: float) -> None:
-        if time not in self._by_time:
-            heapq.heappush(self._times, time)
-        self._by_time.setdefault(time, {})[handle] = None
-        handle.timers, handle.time, handle.start = self, time, round(now * 1000)
-        self._count(handle, 1)
-
-    def remove(self, handle: Handle) -> None:
-        handles = self._by_time[handle.time]
-        handle.timers = None
-        del handles[handle]
-        self._count(handle, -1)
-        if not handles:
-            del self._by_time[handle.time]
-
-    def _count(self, handle: Handle, sign: int) -> None:
-        if handle.time < math.inf:
-            self.count += sign
-            self.starts = (self.starts + sign * handle.start) % 2**32
-
-    def take(self, time: float) -> list[Handle]:
-        handles = list(self._by_time[time])
-        for handle in handles:
-            self.remove(handle)
-        return handles
 
 
 if TYPE_CHECKING:  # the stubs declare each method as abstract
