@@ -31,7 +31,9 @@ from casty_trio._wire.serialization.stored.state_codec import encode, stored_nam
 from casty_trio._wire.serialization.types.message_types import resolved_annotation, union_members
 from casty_trio._wire.serialization.types.type_inspection import subclasses
 from casty_trio._workflows.awaited_calls import WorkflowCalls
-from casty_trio._workflows.loop.workflow_loop import CancelledError, LoopMistake, running_workflow_loop, wait_for_all
+from casty_trio._workflows.loop.cancellation import wait_for_all
+from casty_trio._workflows.loop.saga import Saga
+from casty_trio._workflows.loop.workflow_loop import CancelledError, LoopMistake, running_workflow_loop
 from casty_trio._workflows.replay.execution import Execution, Request
 from casty_trio._workflows.replay.matching import Arguments
 from casty_trio._workflows.steps.attempts import StepWork, current_step
@@ -128,8 +130,8 @@ class ReplayLog(logging.LoggerAdapter[Any]):
 class WorkflowContext:
     """The id of a workflow, and its stored operations; the value of ``self.ctx``.
 
-    `sleep`, `receive`, `child`, `step`, `gather` and `patched` belong to ``run`` and its tasks; `call_id`, `attempt` and
-    `record_usage` belong to steps. A mistake in their use pauses the workflow with a reason that says what to do.
+    `sleep`, `receive`, `child`, `step`, `gather`, `saga` and `patched` belong to ``run`` and its tasks; `call_id`, `attempt`
+    and `record_usage` belong to steps. A mistake in their use pauses the workflow with a reason that says what to do.
     """
 
     __slots__ = ("__weakref__", "_calls", "_draws", "_execution", "_functions", "_node")
@@ -175,6 +177,14 @@ class WorkflowContext:
         spans and metrics. The operations of ``run`` must not depend on it.
         """
         return not self.in_step and self._execution.is_silent
+
+    @property
+    def is_unloading(self) -> bool:
+        """Whether `WorkflowCancelled` was raised only to remove ``run`` from the memory. Always False in a step.
+
+        The workflow is not cancelled then, and continues later with a replay. `log` drops its lines meanwhile.
+        """
+        return not self.in_step and self._execution.loop.is_closing
 
     @property
     def call_id(self) -> str:
@@ -259,6 +269,18 @@ class WorkflowContext:
         with self._in_run("self.ctx.patched"):
             check_text("the name of a patch", name)
         return self._execution.patched(name)
+
+    def saga(self) -> Saga:
+        """Return the context manager in whose block ``run`` declares its compensations; see `Saga`.
+
+        Examples:
+            >>> async with self.ctx.saga() as saga:
+            ...     await stock.reserve(order.count)
+            ...     saga.on_failure(stock.release, order.count)
+            ...     await self.charge(order)
+        """
+        with self._in_run("self.ctx.saga"):
+            return Saga(self._execution.loop)
 
     def entity(self, cls: type[E], id: str, /) -> E:  # noqa: A002 - the usual name
         """Return a proxy for an entity.
@@ -532,7 +554,7 @@ def _rank(failure: BaseException) -> int:
 
     ``gather`` raises the failure with the lowest key.
     """
-    # An `ApplicationError` must hide neither a bug nor the cancellation, which is not raised again.
+    # An `ApplicationError` must hide neither a bug nor the cancellation.
     return 2 if isinstance(failure, ApplicationError) else 1 if isinstance(failure, CancelledError) else 0
 
 

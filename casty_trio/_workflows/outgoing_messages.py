@@ -46,13 +46,13 @@ class WorkflowMessenger:
         if ticket is not None:
             self._served.places.send("enqueue", ticket)
 
-    def cancel_children(self, journal: Journal, count: int) -> None:
+    def cancel_children(self, journal: Journal, *, force: bool = False) -> None:
         for call_id, number in journal.open_calls.items():
-            self.cancel_child(journal.operations[number], call_id, count)
+            self.cancel_child(journal.operations[number], call_id, force=force)
 
-    def cancel_child(self, operation: Operation, call_id: str, count: int) -> None:
+    def cancel_child(self, operation: Operation, call_id: str, *, force: bool = False) -> None:
         if operation.target is not None:
-            message = Call("cancel_child", {"call_id": encode(call_id), "count": encode(count)}, id=call_id)
+            message = Call("cancel_child", {"call_id": encode(call_id), "force": encode(force)}, id=call_id)
             with untraced():
                 self._served.entity_ref(*operation.target).tell(message)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Final
 
 from casty_trio._actors.cell import ActorCell
@@ -10,7 +11,7 @@ from casty_trio._base.held_calls import hold
 from casty_trio._durable.entities.messages import Returned
 from casty_trio._workflows.failure_reports import WorkflowFailureReporter
 from casty_trio._workflows.outgoing_messages import WorkflowMessenger
-from casty_trio._workflows.records import Phase, WorkflowState, short_text
+from casty_trio._workflows.records import MAX_WARNINGS, Phase, WorkflowState, short_text
 from casty_trio._workflows.replay.execution import ENDED, End, PauseReason
 from casty_trio._workflows.served_type import ServedType
 from casty_trio._workflows.steps.attempts import StepAttempts
@@ -42,8 +43,9 @@ class PhaseTransitions:
         run = transaction.run
         execution = transaction.run.execution
         pause = run.pause or (None if execution is None else execution.pause)
-        while execution is not None and execution.warnings:
-            hold(self._cell.context.log.warning, execution.warnings.pop())
+        if execution is not None and execution.warnings:
+            self._warn(transaction.state, execution.warnings)
+            execution.warnings.clear()
         if execution is not None and execution.phase is ENDED and not self._waits_for_children(run):
             end = execution.end
         if end is not None:
@@ -84,6 +86,12 @@ class PhaseTransitions:
         state.enter(Phase.WORKING if ready or transaction.attempts.active else Phase.WAITING)
         return must_retry
 
+    def _warn(self, state: WorkflowState, warnings: dict[str, BaseException | None]) -> None:
+        for warning, error in warnings.items():
+            if (line := short_text(warning)) not in state.warnings:
+                state.warnings = (*state.warnings, line)[-MAX_WARNINGS:]
+                hold(partial(self._cell.context.log.warning, "%s", line, exc_info=error))
+
     def _pause(self, state: WorkflowState, pause: PauseReason) -> None:
         state.enter(Phase.PAUSED)
         state.status, state.changed, state.reason = "paused", self._env.wall_time(), short_text(pause.reason)
@@ -97,7 +105,7 @@ class PhaseTransitions:
         """
         if not run.has_cancelled_children:
             run.has_cancelled_children = True
-            self._messenger.cancel_children(run.journal, 1)
+            self._messenger.cancel_children(run.journal)
         return any(run.journal.operations[number].kind == "child" for number in run.journal.open)
 
     def _end(self, state: WorkflowState, attempts: StepAttempts, end: End) -> None:

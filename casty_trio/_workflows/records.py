@@ -27,6 +27,9 @@ MAX_BYTES: Final = 2 * 1024 * 1024
 MAX_CHARACTERS: Final = 2_000
 """The maximum length of a stored error message, or of the reason for a pause."""
 
+MAX_WARNINGS: Final = 10
+"""The maximum number of warnings in the state of a workflow. Older ones are only in the log."""
+
 OperationKind: TypeAlias = Literal["step", "call", "child", "result", "receive", "patch"]
 """``result`` waits for an independent workflow. ``patch`` records that ``patched`` was true, and is never open."""
 
@@ -59,6 +62,7 @@ class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
         after: the number of the preceding operation of its task; 0 for none.
         repeats: the number of the step with an unknown outcome whose ``call_id`` it takes; usually 0.
         target: the type and the id of a child.
+        is_compensation: whether a saga has run it.
     """
 
     number: int
@@ -70,6 +74,7 @@ class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
     after: int = 0
     repeats: int = 0
     target: tuple[str, str] | None = None
+    is_compensation: bool = False
 
 
 @message("casty_trio.WorkflowEntry")
@@ -288,8 +293,8 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
         inbox: the messages that were not received yet.
         watchers: the workflows that wait for its result.
         parent: the workflow that has started it as a child.
-        cancels: how often ``cancel`` was called.
-        parent_cancels: how often the parent has cancelled it.
+        cancels: 1 after ``cancel`` was called.
+        warnings: the newest `MAX_WARNINGS` different warnings.
         has_attempts: whether steps may run now.
         crashes: how often steps were interrupted since the last progress.
         paused_on: the uid of the node that has paused it, or one of its steps. Another node tries again, unless it is 0.
@@ -321,7 +326,7 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
     watchers: list[Caller] = []
     parent: Caller | None = None
     cancels: int = 0
-    parent_cancels: int = 0
+    warnings: tuple[str, ...] = ()
     has_attempts: bool = False
     crashes: int = 0
     paused_on: int = 0
@@ -373,7 +378,9 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
         parent = None if self.parent is None else f"{self.parent.type_name}/{self.parent.workflow_id}"
         ended = changed if self.has_ended else None
         reason = "" if self.status == "queued" else self.reason
-        return WorkflowInfo(self.status, started, ended, reason, tuple(waits_for), parent, dict(self.usage))
+        return WorkflowInfo(
+            self.status, started, ended, reason, tuple(waits_for), parent, dict(self.usage), warnings=self.warnings
+        )
 
 
 CANCELLED: Final = ("casty_trio.WorkflowCancelled",)

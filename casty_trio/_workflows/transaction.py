@@ -245,7 +245,7 @@ class WorkflowTransaction:
         number = request.number
         journal = self.run.journal
         if request.kind == "child":
-            self._effects.messenger.cancel_child(journal.operations[number], journal.call_id(number), request.cancels)
+            self._effects.messenger.cancel_child(journal.operations[number], journal.call_id(number))
         elif request.kind == "call" or (request.kind == "step" and self._is_shielded(request)):
             return
         elif (attempt := self.attempts.active.get(number)) is not None and attempt.started:

@@ -59,10 +59,6 @@ MAX_MESSAGES: Final = 1_000
 MAX_WATCHERS: Final = 1_000
 """The maximum number of workflows that wait for the result of one workflow. They are a part of its state, too."""
 
-
-BY_FORCE: Final = -1
-"""The count in `WorkflowEntity.cancel_child` for ``cancel(force=True)``."""
-
 INTERNAL_METHODS: Final = (
     "watch",
     "admit",
@@ -198,38 +194,30 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
             transaction = await self._loader.load(state, replays=False)
             transaction.run.close()
             transaction.take_results()
-            self._messenger.cancel_children(transaction.run.journal, BY_FORCE)
-            state.cancels += 1
+            self._messenger.cancel_children(transaction.run.journal, force=True)
+            state.cancels = 1
             self._commit(
                 transaction, End("cancelled", cancelled(f"{self._served.type.cls.__name__} was cancelled by force"))
             )
         else:
-            is_waiting = state.phase is Phase.PAUSED and state.cancels > 0  # a second one would interrupt the clean-up
-            state.cancels += not is_waiting
+            is_first = not state.cancels
+            state.cancels = 1
             transaction = await self._loader.load(state, resumes=bool(state.reason))
             transaction.take_results()
-            if not is_waiting:
+            if is_first:
                 transaction.record(JournalEntry("cancel", transaction.now))
             self._commit(transaction)
 
-    async def cancel_child(self, call_id: str, count: int) -> None:
+    async def cancel_child(self, call_id: str, force: bool) -> None:
         """Cancel this workflow at the request of its parent, which has started it with ``call_id``.
 
-        ``count`` is how often the parent has cancelled this child, or `BY_FORCE`. The parent sends the message again after
-        each replay, so a ``count`` that was handled before is ignored.
+        The parent sends the message again after each replay, which must not resume a paused child.
         """
         state = self.state
-        if (
-            state.parent is not None
-            and state.parent.call_id == call_id
-            and (count == BY_FORCE or count > state.parent_cancels)
-        ):
-            is_new = count == BY_FORCE or count > 1 or not state.cancels  # otherwise, it cleans up already
-            state.parent_cancels = max(count, state.parent_cancels)
-            if is_new:
-                await self.cancel(count == BY_FORCE)
-                return
-        self._on_unchanged()
+        if state.parent is not None and state.parent.call_id == call_id and (force or not state.cancels):
+            await self.cancel(force)
+        else:
+            self._on_unchanged()
 
     async def resume(self, force: bool = False) -> None:
         """Replay a paused ``run``, and retry failing steps and set-aside calls now; see `WorkflowHandle.resume`."""

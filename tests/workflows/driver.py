@@ -15,7 +15,7 @@ from casty_trio._durable.entities.application_errors import ErrorCodec
 from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.stored.state_codec import StateCodec, encode
 from casty_trio._workflows.journal import Journal
-from casty_trio._workflows.loop.workflow_loop import wait_for_all
+from casty_trio._workflows.loop.cancellation import wait_for_all
 from casty_trio._workflows.records import EntryKind, JournalEntry, OperationKind
 from casty_trio._workflows.replay.execution import RUNNING, Execution, Request
 from casty_trio._workflows.replay.matching import Arguments

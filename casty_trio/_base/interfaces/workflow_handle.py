@@ -39,6 +39,7 @@ class WorkflowInfo:
         parent: the type and the id of the workflow whose child it is, such as ``"Order/17"``; otherwise None.
         usage: the sums of `WorkflowContext.record_usage` in its steps, such as ``{"input_tokens": 812}``. Each child has
             its own.
+        warnings: its last ten warnings, such as a handler that a cancellation has cut short. The log has them, too.
     """
 
     status: WorkflowStatus
@@ -48,6 +49,7 @@ class WorkflowInfo:
     waits_for: tuple[str, ...] = ()
     parent: str | None = None
     usage: dict[str, int] = field(default_factory=dict[str, int], hash=False)
+    warnings: tuple[str, ...] = ()
 
 
 class StartKeywords(TypedDict, total=False):
@@ -141,10 +143,10 @@ class WorkflowHandle(ABC, Generic[A, R]):
 
     @abstractmethod
     async def cancel(self, *, force: bool = False) -> None:
-        """Let ``run`` and its tasks get `WorkflowCancelled` where they wait. This returns when the request is stored.
+        """Cancel ``run``, as a cancel scope around it does. This returns when the request is stored.
 
-        A clean-up is not cancelled, unless this is called a second time. It also resumes a paused workflow, and does
-        nothing after the end. A workflow that has not left its queue yet ends immediately.
+        Its sagas compensate. A second call changes nothing, so it is safe to repeat. It also resumes a paused workflow, and
+        does nothing after the end. A workflow that has not left its queue yet ends immediately.
 
         Parameters:
             force: end the workflow and its children immediately instead, without any further step.

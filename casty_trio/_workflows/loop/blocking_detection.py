@@ -62,6 +62,18 @@ def _is_exempt(frame: FrameType | None) -> bool:
     return any(str(each.f_globals.get("__name__")).lstrip("_").startswith(EXEMPT) for each in _frames_on_loop(frame))
 
 
+def refuse_unordered_tasks(loop: WorkflowLoop) -> None:
+    """Record a mistake if ``asyncio.as_completed`` creates the new task. It takes its coroutines from a set."""
+    frame: FrameType | None = sys._getframe(2)  # pyright: ignore[reportPrivateUsage] # it is documented
+    while frame is not None and frame.f_globals.get("__name__") == "asyncio.tasks":
+        if frame.f_code.co_name == "as_completed":  # an exception would leave the other coroutines unawaited
+            loop.mistake = loop.mistake or LoopMistake(
+                "asyncio.as_completed would start these coroutines in another order in each replay: pass it tasks from "
+                "asyncio.create_task"
+            )
+        frame = frame.f_back
+
+
 class EndlessCodeDetector:
     """Interrupts the ``run`` of a workflow that blocks the event loop, for example in an endless loop.
 

@@ -9,17 +9,15 @@ from typing import Any
 
 
 class Handle:
-    """A scheduled callback. ``clean_up`` is the exception that was being handled when it was scheduled, if any."""
+    """A scheduled callback. If a cancellation has scheduled it, ``rank`` is the number of the cancelled task."""
 
-    __slots__ = ("args", "callback", "clean_up", "context", "start", "time", "timers")
+    __slots__ = ("args", "callback", "context", "rank", "start", "time", "timers")
 
-    def __init__(
-        self, callback: Any, args: tuple[object, ...], context: Context | None, clean_up: BaseException | None
-    ) -> None:
+    def __init__(self, callback: Any, args: tuple[object, ...], context: Context | None) -> None:
         self.callback: Any = callback
         self.args: tuple[object, ...] = args
         self.context: Context = copy_context() if context is None else context
-        self.clean_up: BaseException | None = clean_up
+        self.rank: int = 0
         self.timers: LoopTimers | None = None
         self.time: float = 0.0
         self.start: int = 0

@@ -29,6 +29,9 @@ from enum import Enum, auto
 from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple, NoReturn
+from zlib import crc32
+
+import anyio
 
 from casty_trio._base.failures import describe_error, leaf_errors
 from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
@@ -36,8 +39,18 @@ from casty_trio._durable.entities.application_errors import ErrorCodec, applicat
 from casty_trio._durable.entities.messages import Raised, Returned
 from casty_trio._wire.serialization.types.type_names import wire_name
 from casty_trio._workflows.journal import Journal
-from casty_trio._workflows.loop.blocking_detection import refuse_blocking_io
-from casty_trio._workflows.loop.workflow_loop import CancelledError, LoopMistake, OperationWait, WorkflowLoop, WorkflowTask
+from casty_trio._workflows.loop.blocking_detection import refuse_blocking_io, refuse_unordered_tasks
+from casty_trio._workflows.loop.cancellation import (
+    LEFT_BEHIND,
+    USE_A_SAGA,
+    OperationWait,
+    cancel_once,
+    left_behind,
+    run_in_scope,
+    warn_of_handler,
+)
+from casty_trio._workflows.loop.saga import in_compensation, in_saga
+from casty_trio._workflows.loop.workflow_loop import CancelledError, LoopMistake, WorkflowLoop, WorkflowTask
 from casty_trio._workflows.records import CANCELLED, JournalEntry, Operation, OperationKind, cancelled, decode_error
 from casty_trio._workflows.replay.matching import Arguments, StoredOperations, is_retired
 from casty_trio._workflows.steps.decorator import encode_error
@@ -104,7 +117,9 @@ class Request:
         work: tells the entity how to perform it. The execution does not look at it.
         target: the type and the id of a child; the id is empty if it is derived.
         number: the number of its `Operation`; 0 until it is stored or found.
-        cancels: 0 until its task is cancelled; then 1, and one more for each interruption of a clean-up.
+        cancels: how often it was asked to end: by the cancellation of its task, and by its deadline.
+        is_interrupted: whether the cancellation of its task has done so.
+        is_compensation: whether a saga runs it.
     """
 
     kind: OperationKind
@@ -115,6 +130,8 @@ class Request:
     number: int = 0
     after: int = 0
     cancels: int = 0
+    is_interrupted: bool = False
+    is_compensation: bool = False
     outcome: OperationWait = field(init=False)
 
 
@@ -133,7 +150,7 @@ class Execution:
         cancelled: the open requests that were cancelled since the entity has last cleared this.
         end: how ``run`` has ended, in the phase `ENDED`.
         pause: the reason, in the phase `PAUSED`.
-        warnings: lines for the log, which the entity takes.
+        warnings: lines for the log and for `WorkflowInfo`, each with its exception, if any. The entity takes them.
     """
 
     def __init__(
@@ -146,33 +163,34 @@ class Execution:
         refuse_blocking_io()
         self.journal: Journal = journal
         self.phase: ExecutionPhase = REPLAYING
-        self.loop: WorkflowLoop = WorkflowLoop(journal.entries[0].at)
+        self.loop: WorkflowLoop = WorkflowLoop(journal.entries[0].at, crc32(journal.run_id.encode()), refuse_unordered_tasks)
         self.open: dict[int, Request] = {}
         self.wanted: dict[Request, None] = {}
         self.cancelled: dict[Request, None] = {}
         self.end: End | None = None
         self.pause: PauseReason | None = None
-        self.warnings: list[str] = []
+        self.warnings: dict[str, BaseException | None] = {}
         self.unawaited: dict[object, Any] = {}  # the coroutines of operations that ``run`` has not awaited yet
         self._main = main
         self._errors = errors
         self._retired = retired
         self._stored = StoredOperations(journal.entries, retired)
         self._task: WorkflowTask[bytes] | None = None
+        self._scope: anyio.CancelScope | None = None
         self._fresh: dict[Request, None] = {}  # made since the loop was last idle
         self._early: dict[int, tuple[int, JournalEntry]] = {}  # outcomes that no task has taken yet, with their order
         self._deliverable: list[tuple[int, int]] = []  # a heap of (order, number) for those outcomes whose tasks wait
         self._patches: dict[str, bool] = {}
         self._new_patches: list[str] = []
         self._in_doubt: dict[tuple[str, bytes], list[int]] = {}  # steps that have ended with an unknown outcome
-        self._applied = self._cancels = self._missed_timers = 0
+        self._applied = self._missed_timers = 0
         self._seen = 0  # the number of entries that an earlier execution has applied
         self._skipped: set[float] = set()  # the times of the timers that were fired early
         self._has_changed_wait = self._has_repeated = self._is_finishing = self._is_forced = False
         self._may_skip = True
         self._is_trial = False
         self._checked_failures = 0
-        self._checked_exception: BaseException | None = None
+        self._reported_failures = 0
         self._unknown_errors: list[int] = []
 
     def _enter(self, phase: ExecutionPhase) -> None:
@@ -232,6 +250,7 @@ class Execution:
             if position == self._seen and not (force or is_new):
                 self._check_timers(entry)
                 self._checked_failures = len(self.loop.failed_tasks)
+                self.loop.cancel_causes.clear()
             yield
         if self.phase is REPLAYING and self._stored.missing and not force:
             self._pause_for_difference(self._describe_left_over())
@@ -365,7 +384,9 @@ class Execution:
         """Apply an entry that delivers no outcome: start ``run``, fire a timer, or cancel the tasks."""
         loop = self.loop
         if entry.kind == "start":
-            self._task = loop.create_task(self._main(self, entry.value), name="run", context=Context())
+            self._scope = anyio.CancelScope()
+            main = run_in_scope(loop, self._scope, self._main(self, entry.value))
+            self._task = loop.create_task(main, name="run", context=Context())
         elif entry.kind == "timer" and entry.due in loop.timers:
             loop.fire(entry.due)
         elif entry.kind == "timer":  # a deploy has changed the wait
@@ -373,10 +394,8 @@ class Execution:
             self._missed_timers += self.timer > entry.due
             if self.timer <= entry.due:
                 loop.fire(self.timer)
-        elif entry.kind == "cancel":
-            self._cancels += 1
-            if loop.cancel_all(interrupts_clean_up=self._cancels > 1) and not self.is_silent:
-                self.warnings.append("cancel() was called again, and has interrupted the clean-up of run")
+        elif entry.kind == "cancel" and self._scope is not None:
+            self._scope.cancel()
 
     def _offer(self, number: int) -> None:
         """Schedule the delivery of the stored outcome of the operation ``number`` to the task that awaits it.
@@ -397,8 +416,8 @@ class Execution:
         is_cancelled = entry.kind == "cancelled" or (entry.error is not None and entry.error.classes == CANCELLED)
         if is_cancelled or (entry.error is not None and entry.error.classes[0] == wire_name(StepFailedError)):
             self._mark_in_doubt(request)
-        if is_cancelled and request.outcome.request is not None:
-            request.outcome.cancel()
+        if is_cancelled and request.is_interrupted:
+            request.outcome.abort()
         else:
             request.outcome.set(entry)
 
@@ -420,6 +439,20 @@ class Execution:
             self.loop.run(change)
             self._find_fresh()
             change = self._next_change()
+            if self.loop.warnings or self.loop.failed_tasks:
+                self._take_warnings()
+
+    def _take_warnings(self) -> None:
+        """Collect the warnings of the loop, and the bugs of tasks that nobody awaits now. A replay repeats none."""
+        warnings: dict[str, BaseException | None] = dict(self.loop.warnings)
+        self.loop.warnings.clear()
+        for task in self.loop.failed_tasks[self._reported_failures :]:
+            error = task.failure()
+            if error is not None and not task.is_observed and task is not self._task and _classes_of_bugs(error):
+                warnings[f"a task that run has not awaited yet has raised {describe_error(error)}"] = error
+        self._reported_failures = len(self.loop.failed_tasks)
+        if not self.is_silent and self.phase is not PAUSED:
+            self.warnings.update(warnings)
 
     def _find_fresh(self) -> None:
         """Look up in the journal the operations that the tasks have requested since the last call.
@@ -451,25 +484,15 @@ class Execution:
         elif task is not None and task.done() and not self._is_finishing:
             self._is_finishing = True
             return self._finish(task)
+        elif self._is_finishing and loop.tasks and (tasks := left_behind(loop)):
+            if not all(each.cancelling() for each in tasks):
+                loop.warn("run has ended while some of its tasks still ran, so they are cancelled: await them")
+            return partial(cancel_once, tasks)
         elif self._deliverable:
             return partial(self._deliver, heapq.heappop(self._deliverable)[1])
         elif self.phase is RUNNING and self._is_finishing and not loop.tasks:
             self._end()
-        elif self.phase is RUNNING or self._applied < len(self.journal.entries):
-            return self._check_stuck()
-        return None
-
-    def _check_stuck(self) -> Callable[[], object] | None:
-        """Handle a deadlock: tasks of ``run`` wait, but no operation or timer is left that could wake them.
-
-        If a cancellation was postponed during a clean-up, this returns the function that delivers it. In all other cases, it
-        returns None. A deadlock without such a cancellation pauses the workflow. A replay is never paused by this check.
-        """
-        if self.open or self.wanted or self.loop.timers or not self.loop.tasks:
-            return None
-        if self.loop.holds_cancellation:
-            return self.loop.release_held
-        if self.phase is RUNNING:
+        elif self.phase is RUNNING and loop.tasks and not (self.open or self.wanted or loop.timers):
             self._set_pause(
                 PauseReason(
                     "run waits for something that nothing can bring about, such as an event or a lock of other code: wait "
@@ -481,7 +504,7 @@ class Execution:
     # --- The end ------------------------------------------------------------------------------------------------------
 
     def _finish(self, task: WorkflowTask[bytes]) -> Callable[[], object] | None:
-        """Record the outcome of ``task``, the main task of ``run``, and return a function that cancels the remaining tasks.
+        """Record the outcome of ``task``, the main task of ``run``, and return the next change.
 
         If the task has raised an unexpected exception, the workflow pauses, and the result is None.
         """
@@ -490,15 +513,14 @@ class Execution:
             self._set_pause(ending)
             return None
         self.end = ending
-        if ending.status == "completed" and not self.is_silent and any(not each.was_cancelled for each in self.loop.tasks):
-            self.warnings.append("run has returned while some of its tasks still ran, so they are cancelled: await them")
-        return self.loop.cancel_remaining
+        return self._next_change()
 
     def _ending_of(self, task: WorkflowTask[bytes]) -> End | PauseReason:
         error = task.failure()
         if error is None:
             return End("completed", Returned(task.result()))
-        if self._cancels and all(isinstance(each, CancelledError) for each in leaf_errors(error)):
+        assert self._scope is not None
+        if self._scope.cancel_called and all(isinstance(each, CancelledError) for each in leaf_errors(error)):
             return End("cancelled", cancelled("the workflow was cancelled"))
         if (application_error := application_error_in(error)) is None:
             return _pause_for(error)
@@ -547,11 +569,10 @@ class Execution:
         """
         failures = [task.failure() for task in self.loop.failed_tasks[self._checked_failures :]]
         self._checked_failures = len(self.loop.failed_tasks)
-        if self.cancelled and self._task is not None and (handled := self._task.clean_up()) is not self._checked_exception:
-            failures.append(handled)  # the body of the group has raised it
-            self._checked_exception = handled
+        failures += self.loop.cancel_causes.values()  # the body of a group may have raised it
+        self.loop.cancel_causes.clear()
         suspects = {cls for failure in failures for cls in _classes_of_bugs(failure)}
-        if not (suspects and (self.cancelled or self.wanted)):
+        if not (suspects and (self.cancelled or self.wanted or any(task.cancelling() for task in self.loop.tasks))):
             return
         trial = Execution(self.journal, self._main, self._errors, self._retired)
         try:
@@ -564,18 +585,15 @@ class Execution:
     def _run_to_end(self, now: float) -> PauseReason | None:
         """Replay the journal as a dry run, to test whether ``run`` catches the exception of a failed task.
 
-        Call it only on a throwaway execution. Cancelled operations end immediately, and nothing is stored. Returns the
+        Call it only on a throwaway execution. Cancelled tasks end immediately, and nothing is stored. Returns the
         reason if the dry run pauses; otherwise None.
         """
         self._is_trial = True
         for _ in self.replay(now):
             pass
+        self.loop.is_closing = True
         for _ in range(MAX_SKIPPED):
-            numbers = [number for number, request in self.open.items() if request.cancels]
-            for number in numbers:
-                self.apply(JournalEntry("cancelled", now, number), now)
-            if not numbers:
-                self._settle(self.loop.interrupt_cancelled)
+            self._settle(lambda: [task.cancel() for task in self.loop.tasks if task.cancelling()])
         return self.pause
 
     def open_wanted(self, at: float, child_id: Callable[[int, str], str]) -> list[Operation]:
@@ -602,7 +620,7 @@ class Execution:
                 request.target[0],
                 request.target[1] or child_id(number, journal.next_call_id(new())),
             )
-            opened.append(new(target))
+            opened.append(new(target, is_compensation=request.is_compensation))
             journal.add_operation(opened[-1], at)
             request.number, self.open[number] = number, request
             if is_retired(opened[-1], self._retired):
@@ -642,13 +660,18 @@ class Execution:
         operation is cancelled, and the result is None.
         """
         request.after = last_operation.get()
-        request.outcome = OperationWait(
-            partial(self._on_cancel, request), is_open_ended=request.kind in ("receive", "result")
-        )
+        request.is_compensation = in_compensation.get()
+        request.outcome = OperationWait(self.loop)
         self._fresh[request] = None
-        timer = None if deadline == math.inf else self.loop.call_at(deadline, self._on_cancel, request, False)
+        timer = None if deadline == math.inf else self.loop.call_at(deadline, self._cancel, request)
         try:
-            entry: JournalEntry | None = await request.outcome.wait()
+            entry: JournalEntry | None = await request.outcome.wait(partial(self._on_task_cancelled, request))
+        except CancelledError as cancellation:
+            if cancellation.__context__ is not None and cancellation.__context__ is not self.loop.host_exception:
+                warn_of_handler(self.loop, cancellation.__context__)
+            elif not (request.number or in_saga.get() or request.kind == "receive"):  # it may be in a `finally` block
+                self.loop.warn(f"a cancellation has skipped {request.name}. {USE_A_SAGA}")
+            raise
         finally:
             if timer is not None:
                 timer.cancel()
@@ -676,12 +699,16 @@ class Execution:
             )
         return error
 
-    def _on_cancel(self, request: Request, is_again: bool) -> None:
-        """Request the cancellation of an operation, because its task was cancelled or its deadline has come.
+    def _on_task_cancelled(self, request: Request) -> None:
+        """Cancel an operation, unless its task has started it to handle that cancellation. It is called in that task."""
+        is_repetition = request in self._fresh or request.outcome.message == LEFT_BEHIND
+        if not (is_repetition and isinstance(self.loop.handled_exception(), CancelledError)):
+            request.is_interrupted = True
+            self._cancel(request)
 
-        ``is_again`` is True for a repeated cancellation, which also interrupts a clean-up.
-        """
-        request.cancels += 1 + (is_again and not request.cancels)
+    def _cancel(self, request: Request) -> None:
+        """Request the end of an operation, because its task was cancelled or its deadline has come."""
+        request.cancels += 1
         if request.number:
             # The task continues only with the entry that ends the operation. So the journal decides between the result and
             # the cancellation, and the result of a step that has acted is not lost.
@@ -690,10 +717,10 @@ class Execution:
         else:  # it is not stored, so it ends without an entry
             self._fresh.pop(request, None)
             self.wanted.pop(request, None)
-            if request.outcome.request is None:
-                request.outcome.set(None)
+            if request.is_interrupted:
+                request.outcome.abort()
             else:
-                request.outcome.cancel()
+                request.outcome.set(None)
 
 
 def _names(names: list[str]) -> str:

@@ -1,0 +1,160 @@
+"""Declared compensation: the value of ``self.ctx.saga()`` (F6)."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from enum import Enum, auto
+from functools import partial
+from types import TracebackType
+from typing import Final, ParamSpec, Self
+
+from casty_trio._base.failures import describe_error, leaf_errors
+from casty_trio._workflows.loop.cancellation import OperationWait
+from casty_trio._workflows.loop.workflow_loop import (
+    CancelledError,
+    LoopMistake,
+    WorkflowLoop,
+    WorkflowTask,
+    running_workflow_loop,
+)
+from casty_trio.errors import ApplicationError
+
+P = ParamSpec("P")
+
+FAILURES: Final = (ApplicationError, TimeoutError, CancelledError, GeneratorExit)
+"""The exceptions for which a saga compensates. Any other one is a bug."""
+
+in_saga: Final[ContextVar[bool]] = ContextVar("casty_trio.in_saga", default=False)
+in_compensation: Final[ContextVar[bool]] = ContextVar("casty_trio.in_compensation", default=False)
+
+
+class _Block(Enum):
+    """The state of the ``async with`` block: `NEW`, then `OPEN`, and then one of the others."""
+
+    NEW = auto()
+    OPEN = auto()
+    SUCCEEDED = auto()
+    FAILED = auto()
+    HAS_BUG = auto()
+
+
+class Saga:
+    """The compensations of one ``async with self.ctx.saga()`` block.
+
+    They run when the block ends, the newest first, in a task that no cancellation reaches. They do not run for a bug, or
+    when the workflow leaves the memory. One that is declared after the end of its block runs immediately, if it applies.
+
+    If a compensation raises an `ApplicationError` or a `TimeoutError`, the others still run. Then the block raises that
+    error, or an `ExceptionGroup` of several. Any other exception is raised immediately.
+
+    Examples:
+        >>> async with self.ctx.saga() as saga:
+        ...     await stock.reserve(order.count)
+        ...     saga.on_failure(stock.release, order.count)
+        ...     await self.charge(order)
+    """
+
+    def __init__(self, loop: WorkflowLoop) -> None:
+        self._loop = loop
+        self._block = _Block.NEW
+        self._declared: list[tuple[Callable[[], Awaitable[object]], bool]] = []
+        self._is_nested = False
+
+    def on_failure(self, function: Callable[P, Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Declare a call for the case that the block ends with an `ApplicationError`, a `TimeoutError` or a cancellation.
+
+        Parameters:
+            function: a step, a method of an entity's proxy, or any async function that ``run`` may call.
+            args: its positional arguments.
+            kwargs: its keyword arguments.
+
+        Examples:
+            >>> saga.on_failure(self.refund, receipt)
+        """
+        self._declare(function, args, kwargs, always=False)
+
+    def always(self, function: Callable[P, Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Declare a call as `on_failure` does, which also runs if the block succeeds.
+
+        Parameters:
+            function: a step, a method of an entity's proxy, or any async function that ``run`` may call.
+            args: its positional arguments.
+            kwargs: its keyword arguments.
+
+        Examples:
+            >>> saga.always(slots.give_back, self.ctx.id)
+        """
+        self._declare(function, args, kwargs, always=True)
+
+    async def __aenter__(self) -> Self:
+        if self._block is not _Block.NEW:
+            self._loop.refuse("run enters a saga twice: call self.ctx.saga() for each block")
+        self._block = _Block.OPEN
+        self._is_nested = in_saga.get()
+        in_saga.set(True)
+        return self
+
+    async def __aexit__(
+        self, cls: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        in_saga.set(self._is_nested)
+        self._block = _Block.SUCCEEDED if error is None else _Block.FAILED if _is_failure(error) else _Block.HAS_BUG
+        if not (due := self._take_due()):
+            return
+        if self._loop.is_closing:
+            if isinstance(error, Exception | None):
+                raise CancelledError  # the code after the block must not run as if the compensations had
+            return
+        outcome = OperationWait(self._loop)
+        task = self._start(due)
+        task.add_done_callback(outcome.set)
+        await outcome.wait(on_cancel=lambda: None)
+        task.result()
+
+    def _declare(
+        self, function: Callable[..., Awaitable[object]], args: tuple[object, ...], kwargs: dict[str, object], always: bool
+    ) -> None:
+        if running_workflow_loop() is not self._loop:
+            raise LoopMistake("a step declares a compensation, which a replay would lose: declare it in run")
+        if self._block is _Block.NEW:
+            self._loop.refuse("run uses a saga outside its block: write 'async with self.ctx.saga() as saga'")
+        if not callable(function):
+            self._loop.refuse("a saga needs a function and its arguments, as in saga.on_failure(self.refund, receipt)")
+        self._declared.append((partial(function, *args, **kwargs), always))
+        # A branch of `asyncio.gather` can outlive the block.
+        if self._block is not _Block.OPEN and not self._loop.is_closing and (due := self._take_due()):
+            self._start(due)
+
+    def _take_due(self) -> list[Callable[[], Awaitable[object]]]:
+        due = [call for call, always in reversed(self._declared) if always or self._block is _Block.FAILED]
+        self._declared.clear()
+        return [] if self._block is _Block.HAS_BUG else due
+
+    def _start(self, calls: list[Callable[[], Awaitable[object]]]) -> WorkflowTask[None]:
+        # A shield of anyio is not enough: `asyncio.gather`, `TaskGroup` and `timeout` cancel through it.
+        task = self._loop.create_task(self._compensate(calls), name="saga")
+        task.ends_by_itself = True
+        return task
+
+    async def _compensate(self, calls: list[Callable[[], Awaitable[object]]]) -> None:
+        in_compensation.set(True)
+        errors: list[Exception] = []
+        for call in calls:
+            try:
+                await call()
+            except CancelledError:
+                if self._loop.is_closing:
+                    raise
+                self._loop.refuse("a compensation has raised CancelledError: it must not await a task that was cancelled")
+            except Exception as error:
+                if not _is_failure(error):
+                    raise  # the corrected code continues here, so the order stays
+                self._loop.warn(f"a compensation has failed with {describe_error(error)}")
+                errors.append(error)
+        if errors:
+            raise errors[0] if len(errors) == 1 else ExceptionGroup("several compensations have failed", errors)
+
+
+def _is_failure(error: BaseException) -> bool:
+    return all(isinstance(each, FAILURES) for each in leaf_errors(error))
