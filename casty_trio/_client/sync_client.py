@@ -344,9 +344,9 @@ class SyncWorkflowHandle(Generic[A, R]):
         """Request the cancellation of the workflow; see `WorkflowHandle.cancel`."""
         self._call(lambda handle: handle.cancel(force=force))
 
-    def resume(self, *, force: bool = False) -> None:
+    def resume(self, *, force: bool = False, accept_stored: bool = False) -> None:
         """Continue a paused workflow; see `WorkflowHandle.resume`."""
-        self._call(lambda handle: handle.resume(force=force))
+        self._call(lambda handle: handle.resume(force=force, accept_stored=accept_stored))
 
     def _call(self, function: Callable[[WorkflowHandle[A, R]], Awaitable[T]], *, needs_node: bool = True) -> T:
         def call(client: ClusterClient) -> Awaitable[T]:

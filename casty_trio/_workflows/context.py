@@ -33,6 +33,7 @@ from casty_trio._wire.serialization.types.type_inspection import subclasses
 from casty_trio._workflows.awaited_calls import WorkflowCalls
 from casty_trio._workflows.loop.cancellation import wait_for_all
 from casty_trio._workflows.loop.saga import Saga
+from casty_trio._workflows.loop.timers import wait_until
 from casty_trio._workflows.loop.workflow_loop import CancelledError, LoopMistake, running_workflow_loop
 from casty_trio._workflows.replay.execution import Execution, Request
 from casty_trio._workflows.replay.matching import Arguments
@@ -423,6 +424,8 @@ class WorkflowContext:
     def sleep(self, time: float | timedelta | datetime, /) -> Coroutine[None, None, None]:
         """Wait, like ``anyio.sleep``. The timer is stored, and the workflow needs no memory meanwhile.
 
+        A sleep that has started keeps its end, even if a replay computes another ``time``.
+
         Parameters:
             time: seconds, a `timedelta`, or a point in time with a time zone.
 
@@ -434,7 +437,10 @@ class WorkflowContext:
         """
         with self._in_run("self.ctx.sleep"):
             deadline = self._deadline("the time of sleep", time)
-        return self._calls.expect_await("self.ctx.sleep", partial(anyio.sleep_until, deadline))
+        if time == 0:  # only lets other tasks run, and needs no entry in the journal
+            return self._calls.expect_await("self.ctx.sleep", partial(anyio.sleep, 0))
+        wait = partial(wait_until, deadline, is_absolute=isinstance(time, datetime))
+        return self._calls.expect_await("self.ctx.sleep", wait)
 
     @overload
     def receive(self, cls: type[T], /, *, where: Where = None) -> Coroutine[None, None, T]: ...

@@ -92,8 +92,8 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
     async def cancel(self, *, force: bool = False) -> None:
         await self._call_started(partial(self._proxy.cancel, force))
 
-    async def resume(self, *, force: bool = False) -> None:
-        await self._call_started(partial(self._proxy.resume, force))
+    async def resume(self, *, force: bool = False, accept_stored: bool = False) -> None:
+        await self._call_started(partial(self._proxy.resume, force, accept_stored))
 
     async def info(self) -> WorkflowInfo:
         if stored_calls.get() is not None:

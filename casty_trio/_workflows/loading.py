@@ -104,13 +104,19 @@ class RunLoader:
         return transaction
 
     async def load(
-        self, state: WorkflowState, *, replays: bool = True, resumes: bool = False, force: bool = False
+        self,
+        state: WorkflowState,
+        *,
+        replays: bool = True,
+        resumes: bool = False,
+        force: bool = False,
+        accept_stored: bool = False,
     ) -> WorkflowTransaction:
         """Load and replay the journal if necessary, and start a transaction.
 
         ``replays=False`` only loads the journal. ``resumes`` continues a paused workflow, and retries its failed steps and
         set-aside calls. A workflow that another process has paused is continued even without ``resumes``. ``force`` lets a
-        paused workflow continue although its code differs from the journal.
+        paused workflow continue although its code differs from the journal, and ``accept_stored`` although arguments do.
         """
         if self.run is None or self.turn != state.turn:
             self.run = await self._read_journal(state)
@@ -122,12 +128,16 @@ class RunLoader:
         resumes = resumes or self.was_paused_elsewhere(state)
         if resumes and state.place is not None and state.lacks_place:
             # The resume takes effect with the admission. A replay now would start calls and children without a place.
-            state.place.resumes, state.place.force, resumes = True, force or state.place.force, False
+            state.place.resumes = True
+            state.place.force |= force
+            state.place.accept_stored |= accept_stored
+            resumes = False
         transaction = self.new_transaction(state, self.run)
         if state.crashes > HARMLESS_CRASHES + len(GROUP_SIZES):
             transaction.run.pause = None if state.phase is Phase.PAUSED else CRASHED
         elif replays and transaction.run.execution is None and (resumes or state.phase is not Phase.PAUSED):
-            await self._replay(transaction, force=force and state.phase is Phase.PAUSED)
+            is_paused = state.phase is Phase.PAUSED
+            await self._replay(transaction, force=force and is_paused, accept_stored=accept_stored and is_paused)
         if resumes:
             transaction.end_backoffs(resumes=True)
         return transaction
@@ -156,15 +166,18 @@ class RunLoader:
             )
         return LoadedRun(Journal(state.run_id, entries))
 
-    async def _replay(self, transaction: WorkflowTransaction, *, force: bool) -> None:
+    async def _replay(self, transaction: WorkflowTransaction, *, force: bool, accept_stored: bool) -> None:
         """Replay the journal, and register the steps and receives that are still open.
 
         If the workflow was paused, or its code has changed, this adds a journal entry that makes later replays take the same
         path. With ``force``, stored operations that the code no longer requests are skipped, and cause no pause.
         """
+        if accept_stored:
+            trial = await self._execute(transaction, accept_stored=True)
+            if trial.accepted and (force or not trial.left_over):  # a repair that does not fit leaves no trace
+                transaction.append(JournalEntry("resume", transaction.now, accepted=trial.accepted, timers=-1))
         if force:
-            numbers = (await self._execute(transaction, force=True)).left_over
-            transaction.append(JournalEntry("resume", transaction.now, numbers=numbers))
+            transaction.skip((await self._execute(transaction, force=True)).left_over)
         execution = await self._execute(transaction)
         last = transaction.run.journal.entries[-1]
         if execution.pause is not None:
@@ -175,12 +188,14 @@ class RunLoader:
             transaction.open_wanted(transaction.append(JournalEntry("deploy", execution.loop.now, numbers=moved)))
         elif last.timers < 0 or transaction.state.phase is Phase.PAUSED:
             transaction.record(JournalEntry("resume", transaction.now))
-        elif last.timers != execution.loop.timers.count:
+        elif execution.loop.timers.new or execution.waits.lost():
             transaction.open_wanted(transaction.append(JournalEntry("more", transaction.now)))
 
-    async def _execute(self, transaction: WorkflowTransaction, *, force: bool = False) -> Execution:
+    async def _execute(
+        self, transaction: WorkflowTransaction, *, force: bool = False, accept_stored: bool = False
+    ) -> Execution:
         execution = self._new_execution(transaction.run)
-        for count, _ in enumerate(execution.replay(transaction.now, force=force), 1):
+        for count, _ in enumerate(execution.replay(transaction.now, force=force, accept_stored=accept_stored), 1):
             if count % ENTRIES_PER_TURN == 0:
                 await checkpoint()
         return execution

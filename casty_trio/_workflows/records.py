@@ -18,6 +18,7 @@ from casty_trio._durable.entities.application_errors import ErrorCodec
 from casty_trio._durable.entities.messages import Raised, Returned
 from casty_trio._wire.serialization.types.secret_values import WithEncodedValues
 from casty_trio._wire.serialization.types.type_names import message
+from casty_trio._workflows.loop.timers import length_of
 from casty_trio._workflows.queues.records import Ticket
 from casty_trio.errors import AwaitedWorkflowCancelledError
 
@@ -63,6 +64,7 @@ class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
         repeats: the number of the step with an unknown outcome whose ``call_id`` it takes; usually 0.
         target: the type and the id of a child.
         is_compensation: whether a saga has run it.
+        upcasters: the number of upcasters that the class of each argument had, if any.
     """
 
     number: int
@@ -75,6 +77,19 @@ class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
     repeats: int = 0
     target: tuple[str, str] | None = None
     is_compensation: bool = False
+    upcasters: dict[str, int] = {}
+
+
+class Wait(msgspec.Struct, frozen=True, array_like=True):
+    """A sleep or a timeout that ``run`` has started. Its times are seconds since 1970."""
+
+    start: float
+    end: float
+    is_timeout: bool
+
+    @property
+    def length(self) -> float:
+        return length_of(self.start, self.end)
 
 
 @message("casty_trio.WorkflowEntry")
@@ -87,8 +102,11 @@ class JournalEntry(msgspec.Struct, omit_defaults=True):
         attempts: the attempts of the step that has ended, if there were several.
         opened: the operations that ``run`` has started in response.
         timers: the number of timers for which ``run`` waits afterwards; -1 if it was paused, and has not seen the entry.
-        next_timer: the time of the earliest one.
-        timer_starts: a checksum of the times at which they were set.
+        waits: the waits that ``run`` has started in response. The waits of a journal are numbered from 1.
+        ended_waits: the numbers of the waits that have fired or were cancelled.
+        resized_waits: those of them that have fired while the code gave the sleep another length.
+        is_forced: whether a ``resume`` was forced.
+        accepted: the operations that a replay finds whatever their arguments are, after a ``resume`` with ``accept_stored``.
         usage: the usage of all attempts of the step that has ended.
     """
 
@@ -103,8 +121,11 @@ class JournalEntry(msgspec.Struct, omit_defaults=True):
     numbers: tuple[int, ...] = ()
     opened: tuple[Operation, ...] = ()
     timers: int = 0
-    next_timer: float = 0.0
-    timer_starts: int = 0
+    waits: tuple[Wait, ...] = ()
+    ended_waits: tuple[int, ...] = ()
+    resized_waits: tuple[int, ...] = ()
+    is_forced: bool = False
+    accepted: tuple[int, ...] = ()
     usage: dict[str, int] = {}
 
 
@@ -236,12 +257,14 @@ class Place(msgspec.Struct, omit_defaults=True):
     Attributes:
         resumes: whether it was resumed while it had no place. That takes effect with the admission.
         force: the ``force=`` of this resume.
+        accept_stored: its ``accept_stored=``.
     """
 
     ticket: Ticket
     status: PlaceStatus = PlaceStatus.REQUESTED
     resumes: bool = False
     force: bool = False
+    accept_stored: bool = False
 
 
 class Caller(msgspec.Struct, frozen=True, omit_defaults=True):

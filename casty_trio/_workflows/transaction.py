@@ -18,7 +18,15 @@ from casty_trio._durable.entities.messages import Raised, Returned
 from casty_trio._workflows.failure_reports import WorkflowFailureReporter
 from casty_trio._workflows.journal import REPLIED, Journal
 from casty_trio._workflows.outgoing_messages import WorkflowMessenger
-from casty_trio._workflows.records import JournalEntry, OpenOperation, Operation, StepFailure, WorkflowState, short_text
+from casty_trio._workflows.records import (
+    JournalEntry,
+    Message,
+    OpenOperation,
+    Operation,
+    StepFailure,
+    WorkflowState,
+    short_text,
+)
 from casty_trio._workflows.replay.execution import ENDED, RUNNING, Execution, PauseReason, Request
 from casty_trio._workflows.step_retries import retry_or_give_up
 from casty_trio._workflows.steps.attempts import Attempt, StepAttempts, StepWork
@@ -145,7 +153,7 @@ class WorkflowTransaction:
     def open_wanted(self, entry: JournalEntry) -> None:
         """Open the operations that ``run`` has requested in response to ``entry``, the last entry of the journal.
 
-        They are written into that entry, together with a summary of the running timers. Calls are sent with the commit,
+        They are written into that entry, together with the changes of the waits. Calls are sent with the commit,
         steps become ready to start, and receives wait for messages.
         """
         execution = self.run.execution
@@ -164,9 +172,7 @@ class WorkflowTransaction:
         ]
         for index, each in enumerate(entries):
             each.opened = tuple(opened[index * OPENED_PER_ENTRY : (index + 1) * OPENED_PER_ENTRY])
-            each.timers = execution.loop.timers.count
-            each.timer_starts = execution.loop.timers.starts
-            each.next_timer = execution.timer if each.timers else 0.0
+            execution.waits.write(each)
         for operation in opened:
             if operation.kind in REPLIED:
                 self._effects.messenger.send(
@@ -184,6 +190,20 @@ class WorkflowTransaction:
             self._has_new_receives = True
         elif request.kind == "step":
             self.run.startable[request.number] = None
+
+    def skip(self, numbers: tuple[int, ...]) -> None:
+        """Record a forced resume, after which no replay has to find the operations ``numbers``.
+
+        The receives among them are undone: their messages return to the inbox, where the new code finds them (F4).
+        """
+        journal = self.run.journal
+        receives = {number for number in numbers if journal.operations[number].kind == "receive"}
+        self.state.inbox[:0] = [
+            Message(each.value) for each in journal.entries if each.kind == "ok" and each.number in receives
+        ]
+        for number in sorted(receives & journal.open.keys()):
+            self.append(JournalEntry("cancelled", self.now, number, journal.operations[number].name, timers=-1))
+        self.append(JournalEntry("resume", self.now, numbers=numbers, is_forced=True))
 
     def _must_wait(self) -> bool:
         """Whether new operations have to wait, because a failed or cancelled step still runs a thread or its clean-up.
@@ -223,7 +243,9 @@ class WorkflowTransaction:
         """Let ``run`` continue until it is blocked: process cancellations, messages in the inbox, and timers due now."""
         # This loop puts the last empty `receive` and the end of `run` into one commit, so no message can come between them.
         while (execution := self.running) is not None:
-            if execution.cancelled:
+            if execution.found_late:
+                self.track(execution.found_late.pop(0))
+            elif execution.cancelled:
                 request = next(iter(execution.cancelled))
                 del execution.cancelled[request]
                 self._cancel(request)

@@ -135,7 +135,11 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
                 self._commit(self._loader.launch(state, state.pending))
             else:
                 state.status = "paused" if state.reason else "running"
-                self._commit(await self._loader.load(state, resumes=place.resumes, force=place.force))
+                self._commit(
+                    await self._loader.load(
+                        state, resumes=place.resumes, force=place.force, accept_stored=place.accept_stored
+                    )
+                )
             return
         self._on_unchanged()
 
@@ -219,10 +223,10 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
         else:
             self._on_unchanged()
 
-    async def resume(self, force: bool = False) -> None:
+    async def resume(self, force: bool = False, accept_stored: bool = False) -> None:
         """Replay a paused ``run``, and retry failing steps and set-aside calls now; see `WorkflowHandle.resume`."""
         if self._started_state().has_run:
-            self._commit(await self._loader.load(self.state, resumes=True, force=force))
+            self._commit(await self._loader.load(self.state, resumes=True, force=force, accept_stored=accept_stored))
         else:
             self._on_unchanged()
 

@@ -150,7 +150,7 @@ async def test_command_resumes_all_paused_workflows_with_a_reason(run: Run, tmp_
             with pytest.raises(WorkflowPausedError):
                 await system.workflow(Cooling, room).result()
         rooms.update(["cellar", "attic"])
-        code, text = await run("resume", "Cooling", "--all", "--reason=cellar", "--force")
+        code, text = await run("resume", "Cooling", "--all", "--reason=cellar", "--force", "--accept-stored")
         assert (code, text.startswith("resumed 1 workflow;"), rooms) == (0, True, {"attic"})
 
 

@@ -330,6 +330,24 @@ MUTANTS = [
         ("StoredOperations.take", "arguments.comparison()", "lambda stored: True"),
     ),
     _mutant(
+        "F4-end",
+        "a wait ends at the time that the replay computes",
+        "workflows/test_repairs.py::test_wait_keeps_its_end",
+        ("StoredWaits._bind", "wait.end", "handle.deadline"),
+    ),
+    _mutant(
+        "F4-force",
+        "a forced resume drops the messages that were received",
+        "workflows/test_repairs.py::test_forced_resume_drops_no_message",
+        ("WorkflowTransaction.skip", "each.number in receives", "False"),
+    ),
+    _mutant(
+        "F8-waits",
+        "a replay ignores a wait that it has not found",
+        "workflows/test_repairs.py::test_replay_that_cannot_tell_the_waits_apart_pauses",
+        ("Execution._check_timers", "self.waits.lost()", "[]"),
+    ),
+    _mutant(
         "F9",
         "run gets the failure of a step without having asked for it",
         "workflows/test_steps.py::test_step_pauses_after_its_last_attempt_and_resume_gives_it_new_ones",

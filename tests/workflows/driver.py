@@ -80,6 +80,7 @@ class Driver:
     def __init__(self, entries: list[JournalEntry]) -> None:
         self.entries: list[JournalEntry] = entries
         self.now: float = entries[-1].at
+        self.has_deployed: bool = False
 
     def load(self, program: Block, *, is_new: bool = False) -> None:
         """Replay the journal with a program. Nothing is stored."""
@@ -101,10 +102,11 @@ class Driver:
         execution = self.execution
         if execution.pause is not None:
             return False
+        self.has_deployed = True
         if execution.moved is not None:
             self._append(JournalEntry("deploy", execution.loop.now, numbers=execution.moved))
             self.commit()
-        elif execution.wants_something or self.entries[-1].timers != execution.loop.timers.count:
+        elif execution.wants_something or execution.loop.timers.new or execution.waits.lost():
             self._append(JournalEntry("more", self.now))
             self.commit()
         return True
@@ -150,9 +152,11 @@ class Driver:
     def commit(self) -> None:
         """Complete the last entry with what ``run`` has done in response."""
         execution, entry = self.execution, self.entries[-1]
+        if execution.pause is not None:
+            entry.timers = -1
+            return
         entry.opened = tuple(execution.open_wanted(self.now, lambda _, call_id: call_id))
-        entry.timers, entry.timer_starts = execution.loop.timers.count, execution.loop.timers.starts
-        entry.next_timer = execution.timer if entry.timers else 0.0
+        execution.waits.write(entry)
 
     def snapshot(self) -> dict[str, object]:
         """Everything that a replay has to reach again."""

@@ -42,6 +42,9 @@ def run_with_replays(driver: Driver, program: Block, happenings: Sequence[Input]
             break
         driver.take(happening)
         check_replay(driver, program)
+    if driver.has_deployed and driver.execution.pause is not None:  # a sleep before a running one shows only afterwards
+        assert driver.execution.pause.reason.startswith("run starts a sleep")
+        return
     assert driver.execution.pause is None
     assert driver.execution.phase is ENDED or not to_the_end
 
@@ -101,10 +104,12 @@ class History:
         """A wait that a deploy has put into the past may be over.
 
         Waits have no names. So to remove the first of several is the same as to change them all, and remove the last.
+        And a wait that takes the place of a running one keeps the end of that.
         """
         old, new = ([each.label for each in statements(block) if each.seconds] for block in (previous, program))
         self._over |= {each.label for each in driver.interpreter.events} - set(old)
         self._over |= {label for place, label in enumerate(new[:-1]) if label in old[place + 1 :]}
+        self._over |= {each.label for each in driver.interpreter.events} - self._starts.keys()
 
     def check(self, driver: Driver, program: Block, deployed: float) -> None:
         """``deployed`` is the time of the last deploy."""
@@ -260,11 +265,6 @@ PAUSING_DEPLOYS: dict[str, tuple[list[Block], list[Input]]] = {
         [(group((A,), (sleep(10, 5), sleep(10, 6))),), (group((sleep(10, 7), A), (sleep(10, 5), sleep(10, 6))),)],
         [],
     ),
-    "second sleep beside a running one": (
-        [(group((*added, A), (sleep(10, 5),)),) for added in ((), (sleep(5, 6),), (sleep(5, 6), sleep(10, 7)))],
-        [],
-    ),
-    "no sleep before a running timeout": ([(sleep(30, 5), timeout(A)), (timeout(A),)], [FIRST]),
     "no sleep before a running sleep": ([(sleep(3, 5), sleep(10, 6)), (sleep(10, 6),)], [FIRST]),
 }
 
@@ -273,6 +273,21 @@ PAUSING_DEPLOYS: dict[str, tuple[list[Block], list[Input]]] = {
 def test_deploy_pauses_instead_of_cutting_another_wait_short(name: str) -> None:
     versions, before = PAUSING_DEPLOYS[name]
     assert run_deploys(versions, [before, [], []]) == "paused"
+
+
+CONTINUING_DEPLOYS: dict[str, tuple[list[Block], list[Input]]] = {
+    "second sleep beside a running one": (
+        [(group((*added, A), (sleep(10, 5),)),) for added in ((), (sleep(5, 6),), (sleep(5, 6), sleep(10, 7)))],
+        [],
+    ),
+    "no sleep before a running timeout": ([(sleep(30, 5), timeout(A)), (timeout(A),)], [FIRST]),
+}
+
+
+@pytest.mark.parametrize("name", CONTINUING_DEPLOYS)
+def test_deploy_continues_without_cutting_another_wait_short(name: str) -> None:
+    versions, before = CONTINUING_DEPLOYS[name]
+    assert run_deploys(versions, [before, [], []]).startswith("continued")
 
 
 @pytest.mark.parametrize("seconds", [5, 20])

@@ -153,9 +153,15 @@ class WorkflowHandle(ABC, Generic[A, R]):
         """
 
     @abstractmethod
-    async def resume(self, *, force: bool = False) -> None:
+    async def resume(self, *, force: bool = False, accept_stored: bool = False) -> None:
         """Continue a paused workflow: replay ``run``, give failing steps new attempts now, and send set-aside calls again.
 
         Parameters:
-            force: continue although the replay does not find some stored operations. They keep their results.
+            force: continue although the replay does not find some stored operations. They keep their results. A step
+                with another name or other arguments runs again.
+            accept_stored: let a step, call or child whose arguments differ in the replay have the stored result of the one
+                with the same name at the same place. Nothing runs again.
+
+        Examples:
+            >>> await system.workflow(Checkout, "17").resume(accept_stored=True)
         """

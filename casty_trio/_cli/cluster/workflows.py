@@ -28,6 +28,7 @@ def add_workflow_arguments(
     resume.add_argument("entity", metavar="TYPE/ID", help="the type and the id of the workflow; with --all, only the type")
     resume.add_argument("--all", action="store_true", help="resume all paused workflows of the type")
     resume.add_argument("--reason", default="", metavar="TEXT", help="with --all: only those whose reason contains this")
+    resume.add_argument("--accept-stored", action="store_true", help="keep the stored results although arguments differ")
     resume.add_argument("--force", action="store_true", help="continue although the replay misses stored operations")
     cancel.add_argument("entity", metavar="TYPE/ID", help="the type and the id of the workflow")
     cancel.add_argument("--force", action="store_true", help="end it immediately, without its compensation")
@@ -58,7 +59,7 @@ async def resume(options: argparse.Namespace, env: Env) -> int:
         raise SettingsError("write TYPE/ID for one workflow, or TYPE --all [--reason TEXT] for the paused ones of a type")
     name = split_entity(options.entity)
     async with create_client(options, env) as client:
-        await client.inspector.resume(*name, force=options.force)
+        await client.inspector.resume(*name, force=options.force, accept_stored=options.accept_stored)
     _write(options, "resume")
     return 0
 
@@ -67,7 +68,9 @@ async def _resume_all(options: argparse.Namespace, env: Env) -> int:
     if "/" in options.entity:
         raise SettingsError("--all resumes the paused workflows of a type: write only the type, without an id")
     async with create_client(options, env) as client:
-        resumed = await client.inspector.resume_all(options.entity, reason=options.reason, force=options.force)
+        resumed = await client.inspector.resume_all(
+            options.entity, reason=options.reason, force=options.force, accept_stored=options.accept_stored
+        )
     if options.json:
         write_json(msgspec.to_builtins(resumed))
     else:

@@ -21,11 +21,12 @@ from casty_trio._durable.entities.resources import resource, resources_of
 from casty_trio._durable.entities.state_reuse import members_of_classes
 from casty_trio._wire.serialization.json_values import from_json
 from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCodec
-from casty_trio._wire.serialization.stored.state_codec import StateCodec
+from casty_trio._wire.serialization.stored.state_codec import StateCodec, apply_upcasters
 from casty_trio._wire.serialization.types.encoding_errors import name_of
 from casty_trio._wire.serialization.types.message_types import resolved_annotation, signature_of, union_members
 from casty_trio._wire.serialization.types.pydantic_models import generic_origin
 from casty_trio._wire.serialization.types.type_inspection import runtime_class
+from casty_trio._wire.serialization.types.type_names import upcasters_of, wire_name
 from casty_trio.errors import DecodeError, EncodeError, InvalidCallError, UnsupportedTypeError, UsageError
 
 VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD, inspect.Parameter.POSITIONAL_ONLY)
@@ -86,6 +87,19 @@ class Method:
         return frozenset(
             key for each in self.parameters.values() for key in self._codec.codec.registry.field_keys(each.annotation)
         )
+
+    @cached_property
+    def upcaster_counts(self) -> dict[str, int]:
+        """The number of upcasters of each parameter whose class has some."""
+        classes = {name: each.annotation for name, each in self.parameters.items() if isinstance(each.annotation, type)}
+        return {name: len(upcasters_of(cls)) for name, cls in classes.items() if upcasters_of(cls)}
+
+    def upcast_argument(self, name: str, encoded: bytes, count: int) -> bytes:
+        """Convert an argument that was encoded when its class had ``count`` upcasters. Raises `DecodeError` if one fails."""
+        if count >= self.upcaster_counts.get(name, 0):
+            return encoded
+        cls = self.parameters[name].annotation
+        return apply_upcasters(wire_name(cls), encoded, upcasters_of(cls), 1 + count)
 
     def bind(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> dict[str, Any]:
         """Give each argument of a caller its name.

@@ -138,7 +138,8 @@ class ClusterView:
                 return f"{'retries' if request.retry else 'discards'} the stored message {request.number}"
             case requests.Resume():
                 await self._call_workflow(request, "resume")
-                return f"resumes {escaped(request.type)}/{escaped(request.id)}{' by force' * request.force}"
+                how = " by force" * request.force + " with its stored results" * request.accept_stored
+                return f"resumes {escaped(request.type)}/{escaped(request.id)}{how}"
             case requests.Cancel():
                 await self._call_workflow(request, "cancel")
                 return f"cancels {escaped(request.type)}/{escaped(request.id)}{' by force' * request.force}"
@@ -331,7 +332,7 @@ class ClusterView:
 
         async def resume(workflow_id: str) -> None:
             try:
-                await self.act(requests.Resume(request.type, workflow_id, request.force), asker)
+                await self.act(requests.Resume(request.type, workflow_id, request.force, request.accept_stored), asker)
             except AskError as error:
                 unconfirmed[workflow_id] = shortened(describe_error(error))
 
@@ -346,6 +347,8 @@ class ClusterView:
         await self._store.check_open_workflow(request.type, request.id)  # another entity may have such a method, too
         ref = self._gateway.entity_ref(request.type, request.id)
         arguments = {"force": encode(request.force)}
+        if isinstance(request, requests.Resume):
+            arguments["accept_stored"] = encode(request.accept_stored)
         reply = await self._gateway.ask(ref, lambda reply_to: Call(method, arguments, reply_to), WORKFLOW_TIMEOUT, False)
         if not isinstance(reply, Returned):
             raise RequestRefusedError(f"there is no workflow {escaped(request.type)}/{escaped(request.id)} any more")

@@ -167,11 +167,12 @@ class Inspector:
         check_count("limit", limit, 1, MAX_ROWS)
         return await self._ask(requests.GetWorkflows(type, status, after, limit), Workflows)
 
-    async def resume(self, type: str, id: str, *, force: bool = False) -> None:  # noqa: A002 - as in the records
+    async def resume(self, type: str, id: str, *, force: bool = False, accept_stored: bool = False) -> None:  # noqa: A002 - as in the records
         """Continue a paused workflow, as `WorkflowHandle.resume` does. One that has ended is refused."""
         _check_entity(type, id)
         check_flag("force", force)
-        await self._send(requests.Resume(type, id, force))
+        check_flag("accept_stored", accept_stored)
+        await self._send(requests.Resume(type, id, force, accept_stored))
 
     async def resume_all(
         self,
@@ -179,6 +180,7 @@ class Inspector:
         *,
         reason: str = "",
         force: bool = False,
+        accept_stored: bool = False,
         after: str = "",
     ) -> Resumed:
         """Resume the paused workflows of a type, 20 at a time, in the order of their ids.
@@ -190,6 +192,7 @@ class Inspector:
             type: the name of the type.
             reason: only those whose `WorkflowRow.reason` contains this string.
             force: see `WorkflowHandle.resume`.
+            accept_stored: see `WorkflowHandle.resume`.
             after: only those with a greater id, such as `Resumed.after`.
 
         Examples:
@@ -199,12 +202,13 @@ class Inspector:
         """
         check_text("type", type)
         check_flag("force", force)
+        check_flag("accept_stored", accept_stored)
         for name, text in (("reason", reason), ("after", after)):
             if text != "":
                 _check_id(name, text)
         total = Resumed(after=after)
         while total.after is not None and len(total.unconfirmed) < MAX_ROWS:
-            page = await self._ask(requests.ResumePage(type, reason, force, total.after), Resumed)
+            page = await self._ask(requests.ResumePage(type, reason, force, total.after, accept_stored), Resumed)
             total = Resumed(total.count + page.count, total.unconfirmed | page.unconfirmed, page.after)
         return total
 

@@ -131,6 +131,7 @@ class Resume(_Request, frozen=True):
     type: str
     id: str
     force: bool
+    accept_stored: bool = False
 
 
 class ResumePage(_Request, frozen=True):
@@ -143,6 +144,7 @@ class ResumePage(_Request, frozen=True):
     reason: str
     force: bool
     after: str
+    accept_stored: bool = False
 
 
 class Cancel(_Request, frozen=True):

@@ -2,16 +2,34 @@
 
 from __future__ import annotations
 
+import asyncio
 import heapq
 import math
 from contextvars import Context, copy_context
-from typing import Any
+from typing import Any, cast
+
+
+def length_of(start: float, end: float) -> float:
+    """Return the seconds between two times, without the rounding error that depends on the start."""
+    return round(end - start, 6)
 
 
 class Handle:
     """A scheduled callback. If a cancellation has scheduled it, ``rank`` is the number of the cancelled task."""
 
-    __slots__ = ("args", "callback", "context", "rank", "start", "time", "timers")
+    __slots__ = (
+        "args",
+        "callback",
+        "context",
+        "deadline",
+        "is_absolute",
+        "is_timeout",
+        "number",
+        "rank",
+        "start",
+        "time",
+        "timers",
+    )
 
     def __init__(self, callback: Any, args: tuple[object, ...], context: Context | None) -> None:
         self.callback: Any = callback
@@ -20,7 +38,11 @@ class Handle:
         self.rank: int = 0
         self.timers: LoopTimers | None = None
         self.time: float = 0.0
-        self.start: int = 0
+        self.start: float = 0.0
+        self.deadline: float = 0.0  # as the code has computed it, while `time` is the stored end
+        self.number: int = 0  # of its stored wait
+        self.is_timeout: bool = False
+        self.is_absolute: bool = False  # whether the code has named a point in time instead of a length
 
     def cancel(self) -> None:
         self.callback = None
@@ -34,6 +56,10 @@ class Handle:
         return self.time
 
     @property
+    def length(self) -> float:
+        return length_of(self.start, self.deadline)
+
+    @property
     def owner(self) -> Any:
         """The task or cancel scope to which the callback is bound; None for a plain function."""
         return getattr(self.callback, "__self__", None)
@@ -44,12 +70,14 @@ class LoopTimers:
 
     Attributes:
         count: the number of timers, without those that never fire.
-        starts: a checksum of the times at which these timers were set.
+        new: those of them that stand for no stored wait yet, in the order of their starts.
+        ended: the numbers of the stored waits whose timers have fired or were cancelled, until the journal has that.
     """
 
     def __init__(self) -> None:
         self.count: int = 0
-        self.starts: int = 0
+        self.new: dict[Handle, None] = {}
+        self.ended: dict[int, None] = {}
         self._by_time: dict[float, dict[Handle, None]] = {}
         self._times: list[float] = []
 
@@ -66,28 +94,62 @@ class LoopTimers:
             heapq.heappop(self._times)
         return self._times[0] if self._times else math.inf
 
+    def at(self, time: float) -> list[Handle]:
+        return list(self._by_time.get(time, ()))
+
     def add(self, time: float, handle: Handle, now: float) -> None:
+        handle.timers = self
+        handle.start = now
+        handle.deadline = time
+        handle.is_timeout = handle.owner is not None  # a sleep calls a plain function, and a timeout a method of its scope
+        self._insert(handle, time)
+        if time < math.inf:
+            self.count += 1
+            self.new[handle] = None
+
+    def remove(self, handle: Handle) -> None:
+        handle.timers = None
+        self._extract(handle)
+        self.count -= handle.time < math.inf
+        self.new.pop(handle, None)
+        if handle.number:
+            self.ended[handle.number] = None
+
+    def bind(self, handle: Handle, number: int, end: float) -> None:
+        """Let a new timer stand for the stored wait ``number``, and move it to the ``end`` of that."""
+        del self.new[handle]
+        handle.number = number
+        self._extract(handle)
+        self._insert(handle, end)
+
+    def release(self, handle: Handle) -> None:
+        """Undo `bind`, because the stored wait is over. If changed code still waits for the timer, it is new again."""
+        self.ended.pop(handle.number, None)
+        handle.number = 0
+        if handle.timers is not None:
+            self.remove(handle)
+            self.add(handle.deadline, handle, handle.start)
+
+    def _insert(self, handle: Handle, time: float) -> None:
         if time not in self._by_time:
             heapq.heappush(self._times, time)
         self._by_time.setdefault(time, {})[handle] = None
-        handle.timers, handle.time, handle.start = self, time, round(now * 1000)
-        self._count(handle, 1)
+        handle.time = time
 
-    def remove(self, handle: Handle) -> None:
+    def _extract(self, handle: Handle) -> None:
         handles = self._by_time[handle.time]
-        handle.timers = None
         del handles[handle]
-        self._count(handle, -1)
         if not handles:
             del self._by_time[handle.time]
 
-    def _count(self, handle: Handle, sign: int) -> None:
-        if handle.time < math.inf:
-            self.count += sign
-            self.starts = (self.starts + sign * handle.start) % 2**32
 
-    def take(self, time: float) -> list[Handle]:
-        handles = list(self._by_time[time])
-        for handle in handles:
-            self.remove(handle)
-        return handles
+async def wait_until(deadline: float, *, is_absolute: bool) -> None:
+    """Sleep with a timer even if ``deadline`` has passed, so that a replay can give it the stored end."""
+    loop = asyncio.get_running_loop()
+    is_over = asyncio.Event()
+    timer = cast("Handle", loop.call_at(deadline, asyncio.Event.set, is_over))
+    timer.is_absolute = is_absolute
+    try:
+        await is_over.wait()
+    finally:
+        timer.cancel()

@@ -21,7 +21,7 @@ import inspect
 import math
 import sys
 import threading
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable
 from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
 from contextvars import Context
 from functools import cache, partial
@@ -217,10 +217,11 @@ class WorkflowLoop(EventLoop):
         """Counters of task switches, tasks and operations. If they stay the same during `run`, the code blocks the loop."""
         return self._steps, self.created, self.operations
 
-    def fire(self, time: float) -> None:
-        """Fire the timers that are set for exactly ``time``, even if the clock has not reached it. Call it inside `run`."""
-        for handle in self.timers.take(time):
-            if time > self.now and isinstance(handle.owner, anyio.CancelScope):  # it would look at the clock
+    def fire(self, handles: Iterable[Handle]) -> None:
+        """Fire some timers, even if the clock has not reached their deadlines. Call it inside `run`."""
+        for handle in handles:
+            self.timers.remove(handle)
+            if handle.deadline > self.now and isinstance(handle.owner, anyio.CancelScope):  # it would look at the clock
                 handle.callback, handle.args = setattr, (handle.owner, "deadline", self.now)
             self._ready.append(handle)
 

@@ -11,10 +11,8 @@
 | `PAUSED` | cannot continue; only a new execution can | `CLOSED` |
 | `CLOSED` | has left the memory | none |
 
-Timers have no identity, because `anyio.sleep` cannot pass a key. A replay fires a timer early if only that timer keeps
-`run` from a stored operation. Each entry stores the number of running timers, the earliest one, and a checksum of their
-start times, and the replay pauses if it loses one of them. An entry `deploy` records an accepted difference, so that later
-replays take the same path.
+`StoredWaits` gives each timer its stored end. A replay skips a sleep that the journal lacks if it keeps `run` from a stored
+operation. An entry `deploy` records an accepted difference, so that later replays take the same path.
 """
 
 from __future__ import annotations
@@ -53,6 +51,7 @@ from casty_trio._workflows.loop.saga import in_compensation, in_saga
 from casty_trio._workflows.loop.workflow_loop import CancelledError, LoopMistake, WorkflowLoop, WorkflowTask
 from casty_trio._workflows.records import CANCELLED, JournalEntry, Operation, OperationKind, cancelled, decode_error
 from casty_trio._workflows.replay.matching import Arguments, StoredOperations, is_retired
+from casty_trio._workflows.replay.waits import StoredWaits
 from casty_trio._workflows.steps.decorator import encode_error
 from casty_trio.errors import ApplicationError, CastyError, EncodeError, StepFailedError, UsageError
 
@@ -64,7 +63,8 @@ It also limits how often the dry run in `Execution._run_to_end` delivers cancell
 
 REMEDY: Final = (
     "If a deploy has changed run, put the change under 'if self.ctx.patched(\"name\")', name a removed step in retired=, or "
-    "roll back. Otherwise, take the time and random values from self.ctx, and sort sets. resume(force=True) continues anyway"
+    "roll back. Otherwise, take the time and random values from self.ctx, and sort sets. If only arguments differ, "
+    "resume(accept_stored=True) keeps the stored results. resume(force=True) runs whatever the journal lacks"
 )
 
 TRIO_ERRORS: Final = re.compile(
@@ -145,6 +145,8 @@ class Execution:
         retired: the names of the operations that a deploy has removed; see `Workflow`.
 
     Attributes:
+        waits: the sleeps and timeouts, which the entity writes into each entry.
+        found_late: open requests that were found only after the replay, as after a forced resume. The entity takes them.
         open: the requests whose operations are stored and have not ended, by number.
         wanted: the requests that are not stored yet.
         cancelled: the open requests that were cancelled since the entity has last cleared this.
@@ -164,6 +166,8 @@ class Execution:
         self.journal: Journal = journal
         self.phase: ExecutionPhase = REPLAYING
         self.loop: WorkflowLoop = WorkflowLoop(journal.entries[0].at, crc32(journal.run_id.encode()), refuse_unordered_tasks)
+        self.waits: StoredWaits = StoredWaits(self.loop.timers)
+        self.found_late: list[Request] = []
         self.open: dict[int, Request] = {}
         self.wanted: dict[Request, None] = {}
         self.cancelled: dict[Request, None] = {}
@@ -183,10 +187,10 @@ class Execution:
         self._patches: dict[str, bool] = {}
         self._new_patches: list[str] = []
         self._in_doubt: dict[tuple[str, bytes], list[int]] = {}  # steps that have ended with an unknown outcome
-        self._applied = self._missed_timers = 0
+        self._applied = 0
         self._seen = 0  # the number of entries that an earlier execution has applied
-        self._skipped: set[float] = set()  # the times of the timers that were fired early
-        self._has_changed_wait = self._has_repeated = self._is_finishing = self._is_forced = False
+        self._has_skipped = False
+        self._has_repeated = self._is_finishing = self._is_forced = False
         self._may_skip = True
         self._is_trial = False
         self._checked_failures = 0
@@ -217,7 +221,9 @@ class Execution:
 
     # --- The replay ---------------------------------------------------------------------------------------------------
 
-    def replay(self, now: float, *, is_new: bool = False, force: bool = False) -> Iterator[None]:
+    def replay(
+        self, now: float, *, is_new: bool = False, force: bool = False, accept_stored: bool = False
+    ) -> Iterator[None]:
         """Pass the stored entries to ``run``, until it is back where it was.
 
         The generator yields after each entry, so that the caller can let other tasks of the node run.
@@ -227,11 +233,13 @@ class Execution:
                 a timeout which starts after them does not expire immediately.
             is_new: whether the journal has only the start, which ``run`` has not seen yet.
             force: continue although the code differs from the journal. `left_over` then lists the unmatched operations.
+            accept_stored: find operations although their arguments differ. `accepted` then lists them.
         """
         entries = list(self.journal.entries)
         opened = 0
         self._seen = max((position for position, entry in enumerate(entries, 1) if entry.timers >= 0), default=0)
         self._is_forced = force
+        self._stored.accepts_all = accept_stored
         self._may_skip = not force
         if is_new:
             self._enter(RUNNING)
@@ -243,7 +251,8 @@ class Execution:
             if entry.kind == "deploy":
                 self._skip_waits(partial(self._misses_one_of, opened))
                 self._repeat_cancelled()
-                self._skipped.clear()  # an earlier replay has accepted them
+                self._has_skipped = False  # an earlier replay has accepted that
+            self.waits.read(entry)
             opened += len(entry.opened)
             if position == len(entries):
                 self._skip_waits(partial(self._misses_one_of, opened))
@@ -269,6 +278,11 @@ class Execution:
         return (*self._stored.missing, *self._unknown_errors)
 
     @property
+    def accepted(self) -> tuple[int, ...]:
+        """The numbers of the operations that only ``accept_stored`` has let the replay find."""
+        return tuple(self._stored.newly_accepted)
+
+    @property
     def moved(self) -> tuple[int, ...] | None:
         """The numbers of the operations that changed code has requested in another order than the journal has.
 
@@ -276,24 +290,22 @@ class Execution:
         that later replays take that path, too. The tuple is empty if the replay has only fired timers early, or requested
         cancelled operations again. None means that the path is unchanged.
         """
-        return tuple(self._stored.moved) if self._stored.moved or self._skipped or self._has_repeated else None
+        return tuple(self._stored.moved) if self._stored.moved or self._has_skipped or self._has_repeated else None
 
     def _misses_one_of(self, count: int) -> bool:
         """Whether the replay has yet to request one of the first ``count`` operations of the journal."""
         return next(iter(self._stored.missing), math.inf) <= count
 
     def _skip_waits(self, is_needed: Callable[[], bool]) -> None:
-        """Fire the timers of ``run`` early during a replay, one by one, while ``is_needed`` returns True.
-
-        This skips a sleep that a deploy has added or lengthened before an operation that is already in the journal.
-        """
+        """End the sleeps that a deploy has added before a stored operation, one by one, while ``is_needed`` is true."""
         for _ in range(MAX_SKIPPED):
-            # The timer might be the timeout of a wanted operation, which would expire before the operation has started.
-            if self.wanted or not (self.phase is REPLAYING and self._may_skip and self.timer < math.inf and is_needed()):
+            if self.wanted or not (self.phase is REPLAYING and self._may_skip and is_needed()):
                 return
-            self._skipped.add(self.timer)
-            self._has_changed_wait = True
-            self._settle(partial(self.loop.fire, self.timer))
+            if (sleep := self.waits.added_sleep()) is None:
+                return
+            self._has_skipped = True
+            self._settle(partial(self.loop.fire, [sleep]))
+            self.waits.match()
 
     def _repeat_cancelled(self) -> bool:
         """Request those operations again that the journal shows as cancelled, but for which the new code still waits.
@@ -317,20 +329,14 @@ class Execution:
 
         ``entry`` is the journal entry that the replay has just applied.
         """
-        self._may_skip, timers = not entry.timers, self.loop.timers
+        self._may_skip = not entry.timers
         if self.phase is not REPLAYING or self._stored.missing or not entry.timers:
             return
-        if timers.count == entry.timers:
-            # Only the start times are compared. So the length of a wait may change, but no wait replaces another one that
-            # started later.
-            is_lost = timers.starts != entry.timer_starts
-        else:  # harmless if a deploy has only added or removed a timeout
-            has_moved_on = timers.count < entry.timers and bool(self.wanted or self._is_finishing)
-            is_lost = has_moved_on or self._has_changed_wait
-        # Without this pause, a step that a deploy has moved behind a running sleep would cut the sleep short, and a removed
-        # sleep would release the next step days early.
-        if is_lost or (entry.next_timer in self._skipped and not self._missed_timers):
-            self._pause_for_difference("waits for a timer")
+        # A deploy may remove a timeout and nothing else. But a removed sleep would release the next step days early, and a
+        # new timer may be the lost one.
+        has_moved_on = bool(self.wanted or self._is_finishing or self.loop.timers.new)
+        if lost := [each for each in self.waits.lost() if has_moved_on or not each.is_timeout]:
+            self._pause_for_difference(f"waits for a timer of {lost[0].length:.10g} s")
 
     def _pause_for_difference(self, stored: str) -> None:
         """Pause because the replay differs from the journal. ``stored`` completes the sentence "its journal ..."."""
@@ -338,7 +344,9 @@ class Execution:
         now = f"wants {wanted}" if wanted else "has ended" if self._is_finishing else "waits elsewhere"
         is_same_name = any(request.name == each.name for request in islice(self.wanted, 4) for each in self._first_missing())
         how = " with other arguments, or at another place," if is_same_name else ","
-        self._set_pause(PauseReason(f"run {now}{how} but its journal {stored}. {REMEDY}"))
+        differences = (self._stored.difference(each.name, each.arguments, each.after) for each in islice(self.wanted, 4))
+        detail = next((f": {each}" for each in differences if each), "")
+        self._set_pause(PauseReason(f"run {now}{how} but its journal {stored}{detail}. {REMEDY}"))
 
     def _first_missing(self) -> list[Operation]:
         return list(islice(self._stored.missing.values(), 4))
@@ -368,17 +376,8 @@ class Execution:
             self._settle(self._next_change())
 
     def _is_behind(self, entry: JournalEntry) -> bool:
-        """Whether a replay has to fire a timer early before ``run`` can take the outcome in ``entry``.
-
-        This happens if a deploy has added a sleep before the operation, or has lengthened the timeout that cancelled it.
-        """
-        if entry.number in self._stored.missing:
-            return not self.open
-        request = self.open.get(entry.number)
-        if entry.kind == "cancelled" and request is not None and not request.cancels and self._missed_timers:
-            self._missed_timers -= 1  # a deploy has lengthened a timeout that has expired
-            return True
-        return False
+        """Whether ``run`` has yet to request the operation that ends with ``entry``, and waits for no other one."""
+        return entry.number in self._stored.missing and not self.open
 
     def _change(self, entry: JournalEntry) -> None:
         """Apply an entry that delivers no outcome: start ``run``, fire a timer, or cancel the tasks."""
@@ -387,13 +386,8 @@ class Execution:
             self._scope = anyio.CancelScope()
             main = run_in_scope(loop, self._scope, self._main(self, entry.value))
             self._task = loop.create_task(main, name="run", context=Context())
-        elif entry.kind == "timer" and entry.due in loop.timers:
-            loop.fire(entry.due)
-        elif entry.kind == "timer":  # a deploy has changed the wait
-            self._has_changed_wait = True
-            self._missed_timers += self.timer > entry.due
-            if self.timer <= entry.due:
-                loop.fire(self.timer)
+        elif entry.kind == "timer":
+            loop.fire(self.waits.take_due(entry.due))
         elif entry.kind == "cancel" and self._scope is not None:
             self._scope.cancel()
 
@@ -460,8 +454,13 @@ class Execution:
         Those that are not found are new. They go to `wanted`, from where the entity stores and starts them.
         """
         fresh, self._fresh = self._fresh, {}
+        if not fresh:
+            return
+        exact = {request: self._stored.take(request.name, request.arguments, request.after) for request in fresh}
         for request in fresh:
-            operation = self._stored.take(request.name, request.arguments, request.after)
+            operation = exact[request]
+            if operation is None and (self._stored.accepted or self._stored.accepts_all):
+                operation = self._stored.take_accepted(request.name, request.after)
             if operation is None:
                 self.wanted[request] = None
                 continue
@@ -469,6 +468,8 @@ class Execution:
             in_doubt = self._in_doubt.get((request.name, request.arguments.key), []) if operation.repeats else []
             if operation.repeats in in_doubt:
                 in_doubt.remove(operation.repeats)
+            if self.phase is RUNNING and operation.number in self.journal.open:
+                self.found_late.append(request)
             self._offer(operation.number)
 
     def _next_change(self) -> Callable[[], object] | None:
@@ -490,6 +491,13 @@ class Execution:
             return partial(cancel_once, tasks)
         elif self._deliverable:
             return partial(self._deliver, heapq.heappop(self._deliverable)[1])
+        elif self.phase is RUNNING and loop.timers.new and (wait := self.waits.repeated()) is not None:
+            self._set_pause(
+                PauseReason(
+                    f"run starts a sleep of {wait.length:.10g} s, which may be over already: a stored sleep of that length "
+                    f"has served one of another length, as if a deploy had put that before it. {REMEDY}"
+                )
+            )
         elif self.phase is RUNNING and self._is_finishing and not loop.tasks:
             self._end()
         elif self.phase is RUNNING and loop.tasks and not (self.open or self.wanted or loop.timers):
@@ -620,7 +628,8 @@ class Execution:
                 request.target[0],
                 request.target[1] or child_id(number, journal.next_call_id(new())),
             )
-            opened.append(new(target, is_compensation=request.is_compensation))
+            upcasters = request.arguments.method.upcaster_counts if request.arguments.method else {}
+            opened.append(new(target, is_compensation=request.is_compensation, upcasters=upcasters))
             journal.add_operation(opened[-1], at)
             request.number, self.open[number] = number, request
             if is_retired(opened[-1], self._retired):

@@ -9,7 +9,7 @@ order. If no encoding is equal, the arguments are compared after decoding, becau
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import lru_cache
 from hashlib import sha256
 from itertools import islice
@@ -19,7 +19,10 @@ import msgspec
 
 from casty_trio._actors.asks.idempotency_keys import DIGEST_BYTES, fingerprint
 from casty_trio._durable.entities.entity_type import Method
+from casty_trio._wire.serialization.protocol_messages import MALFORMED
+from casty_trio._wire.serialization.stored.plain_values import decode_plain
 from casty_trio._wire.serialization.stored.state_codec import encode
+from casty_trio._wire.serialization.types.secret_values import MASK, SECRET_KEY
 from casty_trio._workflows.records import JournalEntry, Operation
 from casty_trio.errors import CastyError
 
@@ -28,6 +31,11 @@ MAX_STORED_BYTES: Final = 8 * 1024
 
 MAX_COMPARED: Final = 100
 """The number of stored operations with the same name whose arguments are decoded for one comparison."""
+
+MAX_SHOWN: Final = 120
+"""The number of characters of an argument that the reason for a pause shows."""
+
+_ABSENT: Final = object()
 
 Identity: TypeAlias = tuple[str, bytes]
 
@@ -79,12 +87,31 @@ class Arguments(NamedTuple):
             if stored.digest:
                 return stored.digest[DIGEST_BYTES:] == digest
             try:
-                earlier = self._decode(stored.arguments)
+                earlier = self._decode(self._upcast(stored))
                 return fingerprint(earlier) == digest or self._only_adds_fields(stored, earlier, values)
             except CastyError:
                 return False
 
         return is_same
+
+    def difference(self, stored: Operation) -> str:
+        """Name the first argument that differs from that of ``stored``, with both values; empty if none does."""
+        if stored.digest:
+            return "" if stored.digest.startswith(self.key) else "its stored arguments are too large to be shown"
+        try:
+            return _difference("", decode_plain(self._upcast(stored) or b"\x80"), decode_plain(self.encoded or b"\x80"))
+        except (CastyError, TypeError, *MALFORMED):  # the text of the error may contain a secret
+            return "its stored arguments cannot be read"
+
+    def _upcast(self, stored: Operation) -> bytes:
+        """Return the arguments of ``stored``, converted by the upcasters that their classes have got since."""
+        method = self.method
+        if method is None or not (method.upcaster_counts and stored.arguments):
+            return stored.arguments
+        parts = _decode_map(stored.arguments).items()
+        return Arguments.of(
+            {name: method.upcast_argument(name, bytes(raw), stored.upcasters.get(name, 0)) for name, raw in parts}
+        ).encoded
 
     def _decode(self, encoded: bytes) -> dict[str, Any]:
         parts = {name: bytes(raw) for name, raw in _decode_map(encoded or b"\x80").items()}
@@ -105,10 +132,40 @@ class Arguments(NamedTuple):
         added = {key for key in self.method.field_keys if _hash_of(key) not in known}
         codecs = self.method.parameters
 
+        # A field that an upcaster has renamed looks like a new one, but its value counts.
+        upcast = {name for name, count in self.method.upcaster_counts.items() if count > stored.upcasters.get(name, 0)}
+
         def plain(name: str, value: object) -> object:
-            return _without(msgspec.msgpack.decode(codecs[name].encode(value)), added)
+            return _without(msgspec.msgpack.decode(codecs[name].encode(value)), set() if name in upcast else added)
 
         return bool(added) and all(plain(name, earlier[name]) == plain(name, values[name]) for name in values)
+
+
+def _difference(path: str, old: object, new: object) -> str:
+    """Describe the first difference between two plain values, which are at ``path`` in the arguments."""
+    if old == new:
+        return ""
+    old_parts = _parts_of(old)
+    new_parts = _parts_of(new)
+    if old_parts is not None and new_parts is not None:
+        found = (
+            _difference(path + key, old_parts.get(key, _ABSENT), new_parts.get(key, _ABSENT))
+            for key in old_parts | new_parts
+        )
+        return next(filter(None, found), "")
+    texts = ["left out" if each is _ABSENT else repr(each) for each in (old, new)]
+    if any(SECRET_KEY in each for each in texts):  # mask both, because the other one may be the same secret without its mark
+        texts = [MASK, MASK]
+    name, before, now = (each if len(each) <= MAX_SHOWN else f"{each[:MAX_SHOWN]}..." for each in (path[1:], *texts))
+    return f"the argument {name} was {before}, and is now {now}"
+
+
+def _parts_of(value: object) -> dict[str, object] | None:
+    if isinstance(value, list):
+        return {f"[{index}]": each for index, each in enumerate(cast("list[object]", value))}
+    if isinstance(value, dict) and SECRET_KEY not in value:
+        return {f".{key}": each for key, each in cast("dict[object, object]", value).items()}
+    return None
 
 
 def _hash_of(key: str) -> bytes:
@@ -143,6 +200,9 @@ class StoredOperations:
         optional: the numbers of the operations that no replay has to find.
         patches: the names for which ``patched`` was true.
         moved: the operations that this replay has found after another operation than before.
+        accepted: the numbers of the operations whose arguments do not count, after a repair.
+        accepts_all: whether this replay is such a repair.
+        newly_accepted: the operations that only this repair has found.
     """
 
     def __init__(self, entries: Sequence[JournalEntry], retired: Collection[str]) -> None:
@@ -150,7 +210,14 @@ class StoredOperations:
         refused = {entry.number for entry in entries if entry.kind == "refused"}
         self.patches: set[str] = {each.name for each in operations if each.kind == "patch"}
         self.optional: set[int] = refused | {each.number for each in operations if is_retired(each, retired)}
-        self.optional.update(number for entry in entries if entry.kind == "resume" for number in entry.numbers)
+        skipped = {number for entry in entries if entry.kind == "resume" for number in entry.numbers}
+        self.optional |= skipped
+        refused |= {
+            each.number for each in operations if each.kind == "receive"
+        } & skipped  # the inbox has got their messages
+        self.accepted: set[int] = {number for entry in entries for number in entry.accepted}
+        self.accepts_all: bool = False
+        self.newly_accepted: list[int] = []
         self.missing: OrderedDict[int, Operation] = OrderedDict()
         self.moved: list[int] = []
         self._movable = {number for entry in entries if entry.kind == "deploy" for number in entry.numbers}
@@ -196,6 +263,26 @@ class StoredOperations:
             del unfound[found.number]
             self.missing.pop(found.number, None)
         return found
+
+    def take_accepted(self, name: str, after: int) -> Operation | None:
+        """Like `take`, for the operations whose arguments do not count. A ``receive`` never gets the message of another."""
+        for each in self._at_place(name, after):
+            if each.number not in self.accepted:
+                if not self.accepts_all or each.kind == "receive" or each.number in self.optional:
+                    continue
+                self.newly_accepted.append(each.number)
+            del self._by_name[name][each.number]
+            self.missing.pop(each.number, None)
+            return each
+        return None
+
+    def difference(self, name: str, arguments: Arguments, after: int) -> str:
+        """Describe how ``arguments`` differ from those of the missing operation at their place; empty without one."""
+        return next((arguments.difference(each) for each in self._at_place(name, after) if each.number in self.missing), "")
+
+    def _at_place(self, name: str, after: int) -> Iterator[Operation]:
+        if name in self._by_name:
+            yield from (each for each in self._by_name[name].values() if self._after[each.number] == after)
 
     def _find(self, identity: Identity, after: int, unfound: dict[int, Operation]) -> Operation | None:
         for place in (after, None):

@@ -264,6 +264,15 @@ async def test_only_force_resumes_a_workflow_whose_code_has_changed(action: str)
         assert await payments(system, "completed") == ["0"]
 
 
+async def test_inspector_resumes_workflows_with_their_stored_results() -> None:
+    async with paused_payments(1) as (system, bank):
+        bank.delay = 0.5
+        await system.inspector.resume("Payment", "0")
+        assert await payments(system, "paused") == ["0"]
+        await system.inspector.resume_all("Payment", accept_stored=True)
+        assert await payments(system, "completed") == ["0"]
+
+
 @pytest.mark.long
 async def test_workflows_are_listed_by_status_in_pages() -> None:
     async with shop(Bank()) as system:

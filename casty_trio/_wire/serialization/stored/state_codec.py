@@ -240,27 +240,7 @@ class StateCodec:
                 "update this node before others store the new version, and never remove an upcaster"
             )
         if version <= len(upcasters):
-            try:
-                fields = decode_plain(body)
-            except (*MALFORMED, TypeError) as error:  # also a map as the key of a map
-                raise DecodeError(f"a stored state is damaged: {error}") from error
-            for number, upcast in enumerate(upcasters[version - 1 :], version):
-                try:
-                    fields = upcast(fields)
-                except Exception as error:
-                    raise DecodeError(
-                        f"{name}: the upcaster from version {number} to {number + 1} failed with {describe_error(error)}"
-                    ) from error
-                if fields is None:
-                    raise DecodeError(
-                        f"{name}: the upcaster from version {number} to {number + 1} returned None: return the fields"
-                    )
-            try:
-                return name, encode_plain(fields)
-            except Exception as error:  # an upcaster may return anything
-                raise DecodeError(
-                    f"{name}: the result of its upcasters cannot be encoded: {describe_error(error)}"
-                ) from error
+            return name, apply_upcasters(name, bytes(body), upcasters, version)
         return name, bytes(body)
 
     def _upcasters(self, name: str) -> tuple[Upcaster, ...]:
@@ -290,3 +270,24 @@ class StateCodec:
                 "singleton, or an id"
             )
         return written
+
+
+def apply_upcasters(name: str, body: bytes, upcasters: tuple[Upcaster, ...], version: int) -> bytes:
+    """Convert the encoded fields of the class ``name`` from ``version`` to the newest. Raises `DecodeError` on failure."""
+    try:
+        fields = decode_plain(body)
+    except (*MALFORMED, TypeError) as error:  # also a map as the key of a map
+        raise DecodeError(f"a stored state is damaged: {error}") from error
+    for number, upcast in enumerate(upcasters[version - 1 :], version):
+        try:
+            fields = upcast(fields)
+        except Exception as error:
+            raise DecodeError(
+                f"{name}: the upcaster from version {number} to {number + 1} failed with {describe_error(error)}"
+            ) from error
+        if fields is None:
+            raise DecodeError(f"{name}: the upcaster from version {number} to {number + 1} returned None: return the fields")
+    try:
+        return encode_plain(fields)
+    except Exception as error:  # an upcaster may return anything
+        raise DecodeError(f"{name}: the result of its upcasters cannot be encoded: {describe_error(error)}") from error
