@@ -10,7 +10,7 @@ from functools import cache
 from typing import Any, ClassVar
 
 from pydantic import ValidationError
-from pydantic_ai import AgentRunResult, AgentStreamEvent, ModelResponse, RunContext
+from pydantic_ai import AgentRunResult, AgentStreamEvent, ModelMessage, ModelResponse, RunContext
 from pydantic_ai.agent import AbstractAgent, EventStreamHandler
 from pydantic_ai.capabilities import AbstractCapability, CombinedCapability, WrapRunHandler
 from pydantic_ai.durable_exec import (
@@ -132,8 +132,11 @@ class CastyDurability(BaseDurabilityCapability[AgentDepsT]):
         if not is_in_run():
             return await handler()
         workflow = current_workflow()
+        started = workflow.now()
         with without_threads(), replay_scope(is_replaying=lambda: workflow.is_replaying):  # so that no span is repeated
-            return await super().wrap_run(ctx, handler=handler)
+            result = await super().wrap_run(ctx, handler=handler)
+        _set_request_times(result.new_messages(), started)
+        return result
 
     async def prepare_model_request(
         self, ctx: RunContext[AgentDepsT], request_context: ModelRequestContext
@@ -141,6 +144,21 @@ class CastyDurability(BaseDurabilityCapability[AgentDepsT]):
         if self._options.history is None or is_in_run():  # there, the step adds the history
             return await super().prepare_model_request(ctx, request_context)
         return replace(request_context, messages=after_history(await self._options.history(ctx), request_context.messages))
+
+
+def _set_request_times(messages: list[ModelMessage], started: datetime) -> None:
+    """Give each request a stored time: that of the preceding response, or ``started`` for the first one.
+
+    pydantic-ai reads the real clock, so the requests would have the time of the latest replay.
+    """
+    time = started
+    for message in messages:
+        if isinstance(message, ModelResponse):
+            time = message.timestamp
+            continue
+        stamped: list[Any] = [each for each in (message, *message.parts) if hasattr(each, "timestamp")]
+        for each in stamped:
+            each.timestamp = time
 
 
 @cache

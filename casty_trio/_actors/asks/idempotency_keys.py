@@ -31,6 +31,7 @@ from casty_trio._base.refs.entity import ShardEnvelope
 from casty_trio._base.refs.keyed_message import AskKey, KeyedMessage
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._base.validation import check_text
+from casty_trio._wire.serialization.types.agent_messages import compared_fields, is_agent_message
 from casty_trio._wire.serialization.types.field_defaults import FieldDefault, defaults_of
 from casty_trio._wire.serialization.types.pydantic_models import is_model
 from casty_trio._wire.serialization.types.type_inspection import class_of
@@ -182,6 +183,8 @@ def _fields_of(value: Any) -> Mapping[Any, Any] | None:
     if hasattr(cls, "_asdict") and issubclass(cls, tuple):
         return cast("Mapping[str, object]", value._asdict())
     if dataclasses.is_dataclass(cls):
+        if is_agent_message(cls):
+            return compared_fields(value)
         return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(cls)}
     if attrs.has(cls):
         return {field.name: getattr(value, field.name, None) for field in attrs.fields(cls)}

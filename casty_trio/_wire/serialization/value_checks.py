@@ -18,6 +18,7 @@ import attrs
 import msgspec
 
 from casty_trio._base.refs.ref import ActorRef
+from casty_trio._wire.serialization.types.agent_messages import is_agent_message
 from casty_trio._wire.serialization.types.encoding_errors import container_advice, name_of
 from casty_trio._wire.serialization.types.immutable_collections import as_builtin
 from casty_trio._wire.serialization.types.pydantic_models import UNSET, generic_origin, is_model, model_record
@@ -160,6 +161,8 @@ def _differences(value: object, copy: object) -> Iterator[tuple[tuple[type, str 
             continue
         seen[id(part), id(copied)] = part, copied
         cls = class_of(part)
+        if cls is class_of(copied) and is_agent_message(cls):
+            continue  # pydantic-ai decides what its JSON keeps: a `BinaryContent` may arrive as a `BinaryImage`
         if _fields_getter(cls) is not None and generic_origin(cls) is generic_origin(class_of(copied)):
             fields = named_parts(part)
             copies = named_parts(copied)

@@ -23,6 +23,7 @@ import msgspec
 from casty_trio._base.interfaces.context import ActorContext, Behavior, System
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._base.validation import is_typed_dict
+from casty_trio._wire.serialization.types.agent_messages import is_agent_message
 from casty_trio._wire.serialization.types.encoding_errors import MESSAGE_TYPE, name_of, reason_against, unsupported_type
 from casty_trio._wire.serialization.types.message_types import (
     class_annotation,
@@ -75,7 +76,7 @@ def is_named_tuple(cls: Any) -> bool:
 
 def is_data(cls: Any) -> bool:
     """Whether a class is a dataclass, pydantic model, attrs class, msgspec struct, named tuple or typed dict."""
-    if not inspect.isclass(cls):
+    if not inspect.isclass(cls) or is_agent_message(cls):
         return False
     if issubclass(cls, msgspec.Struct):
         return cls is not msgspec.Struct

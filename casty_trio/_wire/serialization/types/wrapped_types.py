@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Callable
+from functools import partial
 from importlib import import_module
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple, get_args, get_origin
 
 import msgspec
 
+from casty_trio._wire.serialization.types.agent_messages import dump_agent_message, is_agent_message, load_agent_message
 from casty_trio._wire.serialization.types.encoding_errors import name_of
 from casty_trio._wire.serialization.types.pydantic_models import is_from_pydantic
 from casty_trio._wire.serialization.types.secret_values import MarkedSecret, marked_type, unmarked
@@ -39,6 +41,8 @@ def wrapper_of(annotation: Any) -> ValueConversion | None:
     bases: tuple[type, ...] = getattr(cls, "__mro__", ())
     if any(base in _STRING_LIKE for base in bases):
         return _wrapper(cls, str, str, cls)
+    if is_agent_message(cls):
+        return _wrapper(cls, str, _without_value_in_errors(cls, dump_agent_message), partial(load_agent_message, cls))
     return _pydantic_wrapper(cls, annotation) if bases and hasattr(cls, "__get_pydantic_core_schema__") else None
 
 
