@@ -16,7 +16,7 @@ from pathlib import Path
 
 import anyio
 
-from casty_trio import ApplicationError, ClusteredActorSystem, Entity, Workflow, WorkflowCancelled, step
+from casty_trio import ApplicationError, ClusteredActorSystem, Entity, Workflow, step
 
 NEEDS_APPROVAL = 1000
 COURIERS = {"bike": 0, "van": 60}  # the seconds until each one replies
@@ -115,18 +115,14 @@ class Checkout(Workflow[Order, str]):
 
     async def run(self, order: Order) -> str:
         stock = self.ctx.entity(Stock, order.item)
-        await stock.reserve()  # takes effect exactly once
-        payment = None
-        try:
+        async with self.ctx.saga() as saga:  # compensates in reverse order, after an error or a cancellation
+            await stock.reserve()  # takes effect exactly once
+            saga.on_failure(stock.release)
             if order.total >= NEEDS_APPROVAL and await self.ctx.receive(Approval, timeout=timedelta(days=1)) is None:
                 raise NotApproved(self.ctx.id)
             payment = await self.charge(order)
+            saga.on_failure(self.refund, payment)
             return await self.ctx.child(Delivery, order.item)  # a cancellation of the checkout cancels it, too
-        except (ApplicationError, WorkflowCancelled):  # a cancellation does not interrupt this block
-            if payment is not None:
-                await self.refund(payment)
-            await stock.release()
-            raise
 
 
 @asynccontextmanager

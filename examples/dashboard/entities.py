@@ -126,10 +126,14 @@ class Returned:
 
 
 class Refund(Workflow[Complaint, str], num_shards=12, retention=timedelta(minutes=10)):
-    @step
+    @step(shield=True)
     async def print_label(self, product: str) -> str:
         await anyio.sleep(random.uniform(0.1, 1))  # the request to a parcel service
         return f"{product.upper()}-{random.randrange(10_000)}"
+
+    @step
+    async def void_label(self, label: str) -> None:
+        await anyio.sleep(random.uniform(0.1, 1))
 
     @step(shield=True)
     async def pay_back(self, amount: int) -> str:
@@ -139,9 +143,11 @@ class Refund(Workflow[Complaint, str], num_shards=12, retention=timedelta(minute
         return f"paid back {amount}"
 
     async def run(self, complaint: Complaint) -> str:
-        await self.print_label(complaint.product)
-        if await self.ctx.receive(Returned, timeout=timedelta(minutes=2)) is None:
-            return "never returned"
+        async with self.ctx.saga() as saga:  # cancel a waiting refund on the dashboard to see its compensation
+            label = await self.print_label(complaint.product)
+            saga.on_failure(self.void_label, label)
+            if await self.ctx.receive(Returned, timeout=timedelta(minutes=2)) is None:
+                return "never returned"
         price = PRICES[complaint.product]  # a bug: an unknown product pauses the workflow
         _, receipt = await self.ctx.gather(self.ctx.entity(Stock, complaint.product).restock(1), self.pay_back(price))
         return receipt

@@ -31,7 +31,7 @@ def add_workflow_arguments(
     resume.add_argument("--accept-stored", action="store_true", help="keep the stored results although arguments differ")
     resume.add_argument("--force", action="store_true", help="continue although the replay misses stored operations")
     cancel.add_argument("entity", metavar="TYPE/ID", help="the type and the id of the workflow")
-    cancel.add_argument("--force", action="store_true", help="end it immediately, without its compensation")
+    cancel.add_argument("--force", action="store_true", help="end it immediately, without its compensations")
 
 
 async def list_workflows(options: argparse.Namespace, env: Env) -> None:
