@@ -94,6 +94,7 @@ def _workflow_facts(entity: EntityDetail, workflow: WorkflowDetail) -> Iterator[
         yield "waits for", ", ".join(summary.waits_for)
     details = ("reason", summary.reason), ("remedy", summary.remedy), ("failure", workflow.last_failure)
     yield from ((label, text) for label, text in details if text)
+    yield from (("warning", text) for text in workflow.warnings)
     yield "started", time_text(summary.started)
     yield "changed", time_text(summary.changed)
     if workflow.usage:
@@ -117,6 +118,7 @@ def _operation_table(operations: Sequence[OperationDetail]) -> tuple[list[str], 
 
 def _operation_row(each: OperationDetail, counted: list[str]) -> list[str]:
     name = f"child {'/'.join(each.child)}" if each.child else each.name
+    name = f"compensation {name}" if each.is_compensation else name  # in front, because the table may cut the name
     name += f", attempt {each.attempt}" if each.attempt > 1 else ""
     text = f"due at {time_text(each.until)}" if each.until else _value(each.value).strip() if each.value else each.error
     text = text or " ".join(each.summary.split())

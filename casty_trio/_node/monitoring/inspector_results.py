@@ -349,7 +349,8 @@ class Triggered(msgspec.Struct, frozen=True):
 class OperationDetail(msgspec.Struct, frozen=True):
     """A step, a call, a child or a wait of a workflow, or an event such as its start.
 
-    In a long journal, only the operations that have started near its start or its end have arguments and a child.
+    In a long journal, only the operations that have started near its start or its end have arguments, a child and
+    ``is_compensation``.
 
     Attributes:
         key: identifies it within its workflow.
@@ -369,6 +370,7 @@ class OperationDetail(msgspec.Struct, frozen=True):
         usage: the counts that the ended attempts of a step have recorded, such as tokens.
         summary: for the step of an agent, its result in words, in place of ``value``.
         model: for the request of an agent, the name of the model that has replied.
+        is_compensation: whether a saga has run it.
     """
 
     key: str
@@ -386,6 +388,7 @@ class OperationDetail(msgspec.Struct, frozen=True):
     usage: dict[str, int] = {}
     summary: str = ""
     model: str = ""
+    is_compensation: bool = False
 
 
 class WorkflowDetail(msgspec.Struct, frozen=True):
@@ -402,6 +405,7 @@ class WorkflowDetail(msgspec.Struct, frozen=True):
         last_failure: the last failure of a step that is still open; empty if the reason contains it.
         inbox: the first messages that it has not received yet.
         usage: the sums of the counts that its steps have recorded, also those that are not shown.
+        warnings: its latest warnings, such as a handler that a cancellation has cut short.
     """
 
     summary: WorkflowRow
@@ -414,6 +418,7 @@ class WorkflowDetail(msgspec.Struct, frozen=True):
     last_failure: str = ""
     inbox: tuple[Value, ...] = ()
     usage: dict[str, int] = {}
+    warnings: tuple[str, ...] = ()
 
 
 class EntityDetail(msgspec.Struct, frozen=True):

@@ -145,6 +145,7 @@ class StoredWorkflows:
             last_failure=shortened(state.last_failure, MAX_CHARACTERS) if state.last_failure not in state.reason else "",
             inbox=tuple(bounded_value(each.encoded, MAX_MESSAGE_LENGTH) for each in state.inbox[:MAX_OPEN]),
             usage=state.usage,
+            warnings=state.warnings,
         )
 
 
@@ -208,7 +209,14 @@ def _operation_detail(number: int, name: str, status: str, openings: Openings) -
     arguments = _value(operation.arguments, MAX_MESSAGE_LENGTH) if operation.arguments else None
     if operation.digest:
         arguments = Value("", "(large arguments are not stored)", is_cut=True)
-    return replace(detail, kind=operation.kind, started=started, arguments=arguments, child=operation.target)
+    return replace(
+        detail,
+        kind=operation.kind,
+        started=started,
+        arguments=arguments,
+        child=operation.target,
+        is_compensation=operation.is_compensation,
+    )
 
 
 def _open_detail(operation: OpenOperation, state: WorkflowState, openings: Openings) -> OperationDetail:
