@@ -23,7 +23,7 @@ class Trip(Workflow[None, None]):
 
     @step
     async def refund(self, item: str) -> None:
-        await anyio.sleep(100 if item == "flight" else 0)
+        await anyio.sleep(2 if item == "flight" else 0)
 
     async def run(self, _: None) -> None:
         async with self.ctx.saga() as saga:
@@ -49,7 +49,7 @@ async def cancelled_trip(seconds_ago: float) -> AsyncGenerator[TestSystem]:
 
 
 async def test_finished_and_running_compensations_are_marked() -> None:
-    async with cancelled_trip(10) as system, browser(system) as http:
+    async with cancelled_trip(1) as system, browser(system) as http:
         entity = await system.inspector.entity("Trip", "ann")
         page = words(await http.get("entity?type=Trip&id=ann"))
     assert entity.workflow is not None
@@ -60,7 +60,7 @@ async def test_finished_and_running_compensations_are_marked() -> None:
 
 
 async def test_warnings_are_shown() -> None:
-    async with cancelled_trip(200) as system, browser(system) as http:
+    async with cancelled_trip(3) as system, browser(system) as http:
         [warning] = (await system.workflow(Trip, "ann").info()).warnings
         assert f"warning   {warning}" in entity_lines(await system.inspector.entity("Trip", "ann"))
         assert warning in words(await http.get("entity?type=Trip&id=ann"))
