@@ -100,7 +100,7 @@ from casty_trio._workflows.loop.saga import Saga
 from casty_trio._workflows.queues.access import Queues
 from casty_trio._workflows.queues.queue_options import Queue
 from casty_trio._workflows.schedules.access import Schedules
-from casty_trio._workflows.steps.decorator import step
+from casty_trio._workflows.steps.decorator import StepKeywords, step
 from casty_trio._workflows.steps.rate import Rate
 from casty_trio._workflows.workflow import Workflow, WorkflowCancelled
 from casty_trio.errors import (
@@ -220,6 +220,7 @@ __all__ = [
     "Stash",
     "StaticQuorum",
     "StepFailedError",
+    "StepKeywords",
     "Subscribe",
     "SupervisionStrategy",
     "SyncClient",

@@ -27,8 +27,7 @@ from pydantic_ai.models.test import TestModel
 from pydantic_ai.providers import infer_provider_class
 from pydantic_ai.tools import AgentDepsT
 
-from casty_trio import current_workflow, step
-from casty_trio._workflows.steps.decorator import StepKeywords
+from casty_trio import StepKeywords, current_workflow, step
 from casty_trio.pydantic_ai._approvals import AnswerWaiter, PendingCalls
 from casty_trio.pydantic_ai._codec import CODEC
 from casty_trio.pydantic_ai._fallback import UnhandledErrors, is_in_run

@@ -38,9 +38,8 @@ from pydantic_ai.durable_exec import (
 )
 from pydantic_core import to_json
 
-from casty_trio import NonRetryableError, RetryAfter, WorkflowContext, current_workflow
+from casty_trio import NonRetryableError, RetryAfter, StepKeywords, WorkflowContext, current_workflow
 from casty_trio._base.event_loop.loop_thread import await_on_asyncio
-from casty_trio._workflows.steps.decorator import StepKeywords
 from casty_trio.pydantic_ai._drafts import Draft, DraftPublisher
 from casty_trio.pydantic_ai._fallback import offers_errors
 from casty_trio.pydantic_ai._history import LoadHistory, after_history
