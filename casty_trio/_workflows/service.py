@@ -17,6 +17,7 @@ from casty_trio._durable.entities.serving.service import EntityService, construc
 from casty_trio._workflows.execution_factory import ExecutionFactory
 from casty_trio._workflows.handle import ProxyHandle, hosted_type
 from casty_trio._workflows.loop.blocking_detection import EndlessCodeDetector
+from casty_trio._workflows.loop.startup_check import check_loop
 from casty_trio._workflows.queue_place import QueuePlaces, uses_ticket
 from casty_trio._workflows.queues.queue_entity import MAX_REVIEW_DELAY, QueueDependencies, QueueEntity
 from casty_trio._workflows.queues.records import QUEUE_TYPE, Limits
@@ -72,6 +73,8 @@ class WorkflowService:
         name = workflow_type.options.name
         if self._calls is None:
             raise UsageError(f"{cls.__name__} stores its journal: give the system a store, such as store='state.db'")
+        if not self.served:
+            check_loop()
         for step, rate in workflow_type.rates.items():
             self.limits.rates.define(rate, f"{name}.{step}")
             self.limits.rates.serve()

@@ -100,6 +100,7 @@ class RunRecord:
         attempts: counts the attempts that have started, by the title of the step and its call id.
         step_errors: the failures of attempts.
         drawing_steps: the call ids of the steps that have drawn random values.
+        warnings: the warnings that the workflows have stored.
         states: the stored states of the workflows at the last point, by type and id.
         cancelled: the types and ids of the workflows that the check cancels.
         is_over: whether the scenario has ended, so that there are no more points.
@@ -115,6 +116,7 @@ class RunRecord:
         self.attempts: Counter[tuple[str, str]] = Counter()
         self.step_errors: list[BaseException] = []
         self.drawing_steps: set[str] = set()
+        self.warnings: set[str] = set()
         self.states: dict[tuple[str, str], WorkflowState] = {}
         self.cancelled: list[tuple[str, str]] = []
         self.is_over: bool = False
@@ -324,6 +326,9 @@ class CrashingNode(TestSystem):
             self._cancellation.set()
 
     def _on_commit(self, when: str, commits: Sequence[StateCommit]) -> None:
+        for commit in commits if when == "after" and not self._record.has_crashed else ():
+            if commit.claim.kind in self._cluster.workflows.served and commit.state is not None:
+                self._record.warnings.update(self._decode_state(commit.state).warnings)
         if not self._record.takes_points:
             return
         names = list[str]()

@@ -15,6 +15,7 @@ import logging
 import math
 import re
 import sys
+import warnings
 from collections import deque
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import contextmanager
@@ -26,6 +27,7 @@ import anyio
 from casty_trio._base.env import RealEnv
 from casty_trio._base.failures import describe_error, leaf_errors
 from casty_trio._base.validation import check_callable, check_choice, check_count, check_flag
+from casty_trio._workflows.loop.cancellation import CUT_SHORT
 from casty_trio.errors import UsageError
 from casty_trio.testing._crashing_node import CrashingNode, RunPlan, RunRecord
 from casty_trio.testing._crashing_system import CrashingSystem, Process
@@ -68,8 +70,8 @@ NEW_VERSION_FAILS: Final = "the new version fails in this scenario, also without
 ORDER: Final = ". Or a fake depends on the order in which concurrent steps call it"
 OTHER_ORDER: Final = "run, or an assertion of the scenario, relies on the order in which concurrent steps end"
 NO_CLEAN_UP: Final = (
-    "run does not undo its work after a cancellation. A cancelled step may have had its effect: call it inside the try "
-    "block, or give it shield=True"
+    "run does not undo its work after a cancellation: declare that in self.ctx.saga(). A cancelled step may have had its "
+    "effect: declare its compensation before it, or give it shield=True"
 )
 
 
@@ -88,7 +90,8 @@ def check_workflow(
     return the same value, apart from the order in lists. No workflow may pause, and no method of an entity may fail.
 
     Further runs cancel the workflows before or after each step, and at each wait. The scenario stops there. The workflows
-    have to end, and the functions of `CrashingSystem.check_at_end` have to pass.
+    have to end, and the functions of `CrashingSystem.check_at_end` have to pass. If a cancellation cuts an ``except`` or
+    ``finally`` block short, the check gives a `UserWarning`. It does not fail, because the block may be a mere fallback.
 
     All this is repeated with other orders in which concurrent steps end. Another order may return another value.
 
@@ -138,7 +141,10 @@ def check_workflow(
     if not first.record.points:
         raise UsageError("the scenario has stored nothing, so there is nothing to check: let it start a workflow")
     with _without_logs():
-        _check_all(_in_other_orders(first, orders), cancel, PROGRESS_INTERVAL if progress else math.inf)
+        seen = _check_all(_in_other_orders(first, orders), cancel, PROGRESS_INTERVAL if progress else math.inf)
+    for warning in sorted(seen):
+        if warning.startswith(CUT_SHORT):
+            warnings.warn(warning, stacklevel=2)
 
 
 def _refuse_running_loop() -> None:
@@ -167,8 +173,10 @@ def _in_other_orders(first: _Run, limit: int) -> list[_Run]:
     return runs
 
 
-def _check_all(undisturbed: Sequence[_Run], cancel: bool, progress_interval: float) -> None:
+def _check_all(undisturbed: Sequence[_Run], cancel: bool, progress_interval: float) -> set[str]:
+    """Make the runs with a crash or a cancellation, and return the warnings of their workflows."""
     __tracebackhide__ = True
+    seen = {warning for run in undisturbed for warning in run.record.warnings}
     crashes = {run: range(run.record.order.first_new_point, len(run.record.points)) for run in undisturbed}
     cancels = {run: run.record.cancel_points() if cancel else [] for run in undisturbed}
     progress = _Progress(sum(map(len, [*crashes.values(), *cancels.values()])), progress_interval)
@@ -189,7 +197,12 @@ def _check_all(undisturbed: Sequence[_Run], cancel: bool, progress_interval: flo
             run = base.in_same_order(cancel_at=number)
             if run.error is not None:
                 cause = NO_CLEAN_UP if run.has_failed_check else ""
-                raise _error(f"a cancellation {point.text} fails", run.problems([]), cause, base) from run.error
+                error = _error(f"a cancellation {point.text} fails", run.problems([]), cause, base)
+                for warning in sorted(run.record.warnings):
+                    error.add_note(f"Warning: {warning}")
+                raise error from run.error
+            seen.update(run.record.warnings)
+    return seen
 
 
 class _Progress:

@@ -315,7 +315,25 @@ MUTANTS = [
         "F6",
         "the steps of a compensation are cancelled, too",
         "workflows/test_clean_up.py::test_clean_up_ignores_the_scope_that_has_caused_it",
-        ("WorkflowTask.clean_up", "self._inherited if handled is None else handled", "None"),
+        ("Saga.__aexit__", "lambda: None", "task.cancel"),
+    ),
+    _mutant(
+        "F6",
+        "a saga compensates for a bug",
+        "workflows/test_sagas.py::test_bug_compensates_nothing",
+        ("Saga.__aexit__", "_is_failure(error)", "True"),
+    ),
+    _mutant(
+        "F6",
+        "a result swallows the cancellation",
+        "workflows/test_sagas.py::test_result_wins_and_is_compensated",
+        ("OperationWait._cancel_again", "self._task.cancel(self.message)", "False"),
+    ),
+    _mutant(
+        "F6",
+        "each handler ignores the cancellation",
+        "workflows/test_handlers.py::test_handler_of_a_late_error_starts_no_step",
+        ("Execution._on_task_cancelled", "CancelledError", "BaseException"),
     ),
     _mutant(
         "F7",

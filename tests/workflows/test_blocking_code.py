@@ -65,12 +65,12 @@ class InOrder(Workflow[None, list[int]]):
         async def work(number: int) -> None:
             started.append(number)
 
-        for each in asyncio.as_completed([work(number) for number in range(20)]):
+        for each in asyncio.as_completed([asyncio.create_task(work(number)) for number in range(20)]):
             await each
         return started
 
 
-async def test_as_completed_starts_coroutines_in_the_order_of_their_list() -> None:
+async def test_as_completed_starts_tasks_in_the_order_of_their_list() -> None:
     """F4."""
     async with TestSystem() as system:
         system.serve(InOrder)

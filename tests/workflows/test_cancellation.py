@@ -41,7 +41,7 @@ pytestmark = pytest.mark.anyio
     ),
     ids=["receive", "sleep", "step", "delay"],
 )
-async def test_cancellation_is_raised_once_where_run_waits(office: Office, wait: Script) -> None:
+async def test_cancellation_is_raised_where_run_waits(office: Office, wait: Script) -> None:
     """F6."""
 
     async def script(job: Job) -> None:
@@ -49,7 +49,6 @@ async def test_cancellation_is_raised_once_where_run_waits(office: Office, wait:
             await wait(job)
         except WorkflowCancelled:
             await job.act("compensate")
-            await job.ctx.sleep(1)
             raise
         finally:
             await job.ledger.add("finally")
@@ -69,7 +68,8 @@ async def test_replay_raises_the_cancellation_at_the_same_place(office: Office) 
         first = await job.act("a")
         with pytest.raises(WorkflowCancelled):
             await wait_for_approval(job)
-        return [first, await job.act("b"), await wait_for_approval(job)]
+        with anyio.CancelScope(shield=True):
+            return [first, await job.act("b"), await wait_for_approval(job)]
 
     await office.start(script)
     await office.job.cancel()
@@ -78,7 +78,7 @@ async def test_replay_raises_the_cancellation_at_the_same_place(office: Office) 
 
 
 @long_on_asyncio
-async def test_second_cancel_reaches_a_run_that_has_swallowed_the_first(office: Office) -> None:
+async def test_swallowed_cancellation_comes_again(office: Office) -> None:
     """F6."""
 
     async def script(job: Job) -> Any:
@@ -87,11 +87,9 @@ async def test_second_cancel_reaches_a_run_that_has_swallowed_the_first(office: 
         return await job.act("slow")
 
     await office.start(script, slow=take_a_while)
-    for _ in range(2):
-        await office.job.cancel()
-        await anyio.sleep(1)
+    await office.job.cancel()
     await office.wait_until_cancelled()
-    assert office.plan.attempts == ["slow"]
+    assert office.plan.attempts == []
 
 
 @long_on_asyncio
@@ -111,7 +109,7 @@ async def test_cancellation_reaches_a_workflow_that_has_left_the_memory(office: 
 
 
 @long_on_asyncio
-async def test_cancellation_is_raised_once_in_each_branch(office: Office) -> None:
+async def test_cancellation_is_raised_in_each_branch(office: Office) -> None:
     """F6."""
 
     async def branch(job: Job, name: str) -> None:
@@ -123,7 +121,8 @@ async def test_cancellation_is_raised_once_in_each_branch(office: Office) -> Non
     async def script(job: Job) -> Any:
         with pytest.raises(WorkflowCancelled):
             await job.ctx.gather(branch(job, "a"), branch(job, "b"))
-        return await job.ctx.gather(job.act("c"), job.act("d"))
+        with anyio.CancelScope(shield=True):
+            return await job.ctx.gather(job.act("c"), job.act("d"))
 
     await office.start(script)
     await office.job.cancel()
@@ -159,8 +158,9 @@ async def test_running_step_is_cancelled_before_the_compensation_starts(office: 
 
     async def script(job: Job) -> None:
         with suppress(WorkflowCancelled):
-            await job.act("hang")
-        await job.act("compensate")
+            async with job.ctx.saga() as saga:
+                saga.on_failure(job.act, "compensate")
+                await job.act("hang")
 
     await office.start(script, hang=hang)
     await office.job.cancel()
@@ -211,7 +211,7 @@ async def test_cancel_after_the_end_changes_nothing(office: Office, force: bool)
 
 @long_on_asyncio
 async def test_paused_workflow_keeps_only_one_cancellation(office: Office) -> None:
-    """F6: the second one does not interrupt a clean-up that has not even started."""
+    """F6."""
 
     async def script(job: Job) -> None:
         try:

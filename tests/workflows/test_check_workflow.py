@@ -125,6 +125,24 @@ def test_real_time_in_the_result_is_found() -> None:
     assert "run uses datetime.now()" in cause
 
 
+class Fallback(Workflow[None, None]):
+    async def run(self, _: None) -> None:
+        try:
+            raise TimeoutError
+        except TimeoutError:
+            await self.ctx.sleep(3600)
+
+
+def test_check_workflow_reports_a_handler_that_is_cut_short() -> None:
+    async def scenario(system: CrashingSystem) -> None:
+        system.serve(Fallback)
+        await system.workflow(Fallback, "1").start()
+        await system.workflow(Fallback, "1").result()
+
+    with pytest.warns(UserWarning, match="handler of TimeoutError"):
+        check_workflow(scenario)
+
+
 def test_io_outside_a_step_is_found() -> None:
     class Direct(Payment):
         async def run(self, amount: int) -> str:

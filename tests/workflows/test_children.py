@@ -29,12 +29,10 @@ pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 
 async def ship(job: Job) -> str:
-    try:
+    async with job.ctx.saga() as saga:
+        saga.on_failure(job.act, "recall")
+        saga.on_failure(anyio.sleep, 2)
         return await wait_for_approval(job)
-    except WorkflowCancelled:
-        await anyio.sleep(2)
-        await job.act("recall")
-        raise
 
 
 async def order(job: Job) -> Any:

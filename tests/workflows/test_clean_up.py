@@ -1,4 +1,4 @@
-"""A clean-up is not cancelled, except by its own scopes and by a second cancellation."""
+"""A clean-up in a saga is not cancelled, except by its own scopes."""
 
 from __future__ import annotations
 
@@ -19,11 +19,10 @@ pytestmark = [pytest.mark.anyio, long_on_asyncio, pytest.mark.extended]
 
 def with_clean_up(clean_up: Script, work: Script = wait_for_approval) -> Script:
     async def script(job: Job) -> None:
-        try:
+        async with job.ctx.saga() as saga:
+            saga.always(job.act, "end")
+            saga.always(clean_up, job)
             await work(job)
-        finally:
-            await clean_up(job)
-            await job.act("end")
 
     return script
 
@@ -71,7 +70,7 @@ async def test_clean_up_ignores_the_scope_that_has_caused_it(office: Office, kin
 
 
 @pytest.mark.parametrize("kind", CLEAN_UPS)
-async def test_first_cancellation_does_not_interrupt_the_clean_up_of_an_error(office: Office, kind: str) -> None:
+async def test_cancellation_does_not_interrupt_the_clean_up_of_an_error(office: Office, kind: str) -> None:
     """F6."""
     office.plan.scripts["child"] = CLEAN_UPS["step"]
     await office.start(with_clean_up(CLEAN_UPS[kind], decline), slow=take_a_while)
@@ -172,28 +171,24 @@ async def test_timeout_inside_a_clean_up_works_after_an_outer_one_has_expired(
     assert office.plan.attempts == ["end"]
 
 
-@pytest.mark.parametrize(
-    "clean_up",
-    [lambda job: job.act("hang"), lambda job: anyio.sleep(DAY), wait_for_approval, lambda job: job.ctx.child(Job, "child")],
-    ids=["step", "sleep", "receive", "child"],
-)
-async def test_second_cancellation_interrupts_the_clean_up(office: Office, clean_up: Script) -> None:
+@pytest.mark.parametrize("kind", ["step", "sleep", "child"])
+async def test_second_cancellation_changes_nothing(office: Office, kind: str) -> None:
     """F6."""
-    office.plan.scripts["child"] = wait_for_approval
-    await office.start(with_clean_up(clean_up), hang=hang)
+    office.plan.scripts["child"] = CLEAN_UPS["step"]
+    await office.start(with_clean_up(CLEAN_UPS[kind]), slow=take_a_while)
     await office.job.cancel()
     await anyio.sleep(2)
+    await office.job.cancel()
     assert await office.job.status() == "running"
-    await office.job.cancel()
     await office.wait_until_cancelled()
-    assert "end" not in office.plan.attempts
+    assert office.plan.attempts[-1] == "end"
 
 
-async def test_cancellation_ends_a_receive_in_the_handler_of_an_error(office: Office) -> None:
-    """F6: the message may never come."""
+async def test_forced_cancellation_ends_a_clean_up_that_waits_for_ever(office: Office) -> None:
     await office.start(with_clean_up(wait_for_approval, decline))
-    await office.job.cancel()
+    await office.job.cancel(force=True)
     await office.wait_until_cancelled()
+    assert office.plan.attempts == []
 
 
 async def test_shielded_scope_puts_the_cancellation_off(office: Office) -> None:
@@ -268,7 +263,7 @@ async def test_timeout_that_has_expired_does_not_swallow_the_cancellation(office
 
 
 async def test_error_of_a_task_group_does_not_swallow_the_cancellation(office: Office) -> None:
-    """F6: the group raises the error in its place, so the cancellation comes after the handler."""
+    """F6: the group raises the error in its place, so the cancellation comes at the next wait."""
 
     async def decline_late(job: Job) -> None:
         await anyio.sleep(3)
@@ -286,10 +281,10 @@ async def test_error_of_a_task_group_does_not_swallow_the_cancellation(office: O
     await anyio.sleep(1)
     await office.job.cancel()
     await office.wait_until_cancelled()
-    assert office.plan.attempts == ["card", "apologize"]
+    assert office.plan.attempts == ["card"]
 
 
-async def test_wait_for_a_memory_stream_is_no_clean_up(office: Office) -> None:
+async def test_wait_for_a_memory_stream_is_cancelled_without_a_warning(office: Office) -> None:
     """anyio waits in ``except WouldBlock``."""
 
     async def script(job: Job) -> None:
@@ -303,3 +298,4 @@ async def test_wait_for_a_memory_stream_is_no_clean_up(office: Office) -> None:
     await office.job.cancel()
     await office.node.settle()
     assert await office.job.status() == "cancelled"
+    assert (await office.job.info()).warnings == ()

@@ -148,14 +148,14 @@ async def test_as_completed_gives_equal_steps_the_same_results_in_a_replay(stage
 
 
 @pytest.mark.usefixtures("pauses")
-async def test_as_completed_with_a_set_of_coroutines_pauses_before_any_step(stage: Stage) -> None:
+async def test_as_completed_with_coroutines_pauses_before_any_step(stage: Stage) -> None:
     """F8: it starts them in the order of their addresses, so equal steps would swap their results in a replay."""
 
     async def script(play: Play) -> list[str]:
-        return [await each for each in asyncio.as_completed({play.act("a"), play.act("b")})]
+        return [await each for each in asyncio.as_completed([play.act("a"), play.act("b")])]
 
     await stage.start(script)
-    with pytest.raises(WorkflowPausedError, match="pass it a list"):
+    with pytest.raises(WorkflowPausedError, match="pass it tasks"):
         await stage.result()
     assert stage.effects == []
 

@@ -1,4 +1,4 @@
 """The private event loop on which ``run`` executes.
 
-Start with `workflow_loop`.
+Start with `workflow_loop`. `cancellation` stands on it, and `saga` on both.
 """

@@ -7,7 +7,7 @@ Tasks are cancelled as on any loop. Two habits of anyio's scopes need care. They
 addresses, so the loop sorts the wake-ups. And they repeat a cancellation without a pause, so the loop *parks* them to rest.
 
 The private names here are the four functions that asyncio exports for other event loops, and the variable with Trio's run,
-which has to be hidden from the workflow. `self_test` checks them before a node serves a workflow.
+which has to be hidden from the workflow. `startup_check` tests them before a node serves a workflow.
 """
 
 # pyright: reportPrivateUsage=false

@@ -60,9 +60,7 @@ def test_only_the_simulator_and_the_loop_of_workflows_use_private_names() -> Non
     assert found == {
         "testing/_virtual_clock.py": {"trio._core._run"},
         "_workflows/loop/workflow_loop.py": {
-            *("_enter_task", "_leave_task", "_get_running_loop", "_set_running_loop", "_parent_scope"),
-            *("anyio._backends._asyncio.CancelScope", "anyio._backends._asyncio._task_states"),
-            *("_fut_waiter", "_cancelling_at_enter"),
+            *("_enter_task", "_leave_task", "_get_running_loop", "_set_running_loop"),
             "trio._core._run.GLOBAL_RUN_CONTEXT",
         },
     }

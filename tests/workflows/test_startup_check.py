@@ -1,0 +1,23 @@
+"""A node refuses workflows if a library does not behave as their loop expects."""
+
+import pytest
+
+from casty_trio import UsageError
+from casty_trio.testing import TestSystem
+from tests.workflows.jobs import Job, Plan
+
+pytestmark = pytest.mark.anyio
+
+
+async def test_library_that_behaves_differently_is_refused(entity_system: TestSystem) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("anyio._backends._asyncio.CancelScope.cancel", lambda *_: None)
+        with pytest.raises(UsageError, match=r"has seen .* instead of .* anyio \d"):
+            entity_system.serve(Job, Plan())
+
+
+async def test_library_that_lacks_a_function_is_refused(entity_system: TestSystem) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delattr("anyio.current_effective_deadline")
+        with pytest.raises(UsageError, match="workflows cannot run in this process"):
+            entity_system.serve(Job, Plan())
