@@ -65,7 +65,7 @@ class _Program:
             for _ in EXPECTED:
                 if loop.timers and loop.mistake is None:
                     loop.now = loop.timers.earliest
-                    loop.run(lambda: loop.fire(loop.now))
+                    loop.run(lambda: loop.fire(loop.timers.at(loop.now)))
             for error in filter(None, [loop.mistake, *(task.failure() for task in loop.failed_tasks)]):
                 raise error
             return self._events.copy()
