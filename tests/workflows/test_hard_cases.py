@@ -384,9 +384,7 @@ async def test_timeout_in_a_compensation_raises_timeout_error(stage: Stage, limi
     """F6."""
 
     async def script(play: Play) -> None:
-        try:
-            await play.note()
-        except asyncio.CancelledError:
+        async def compensate() -> None:
             try:
                 if limit is asyncio.timeout:
                     async with limit(HOUR):
@@ -396,7 +394,10 @@ async def test_timeout_in_a_compensation_raises_timeout_error(stage: Stage, limi
                         await play.note()
             except TimeoutError:
                 await play.act("escalate")
-            raise
+
+        async with play.ctx.saga() as saga:
+            saga.on_failure(compensate)
+            await play.note()
 
     await stage.start(script)
     await stage.cancel()
@@ -410,11 +411,10 @@ async def test_cancelled_workflow_waits_for_the_compensation_of_all_asyncio_task
 
     async def script(play: Play) -> None:
         async def slow() -> None:
-            try:
+            async with play.ctx.saga() as saga:
+                saga.always(play.act, "release b")
+                saga.always(asyncio.sleep, HOUR)
                 await play.note()
-            finally:
-                await asyncio.sleep(HOUR)
-                await play.act("release b")
 
         if kind == "task group":
             async with asyncio.TaskGroup() as group:
@@ -429,7 +429,7 @@ async def test_cancelled_workflow_waits_for_the_compensation_of_all_asyncio_task
     assert (await stage.play.status(), stage.effects) == ("cancelled", ["release a", "release b"])
 
 
-async def test_asyncio_shield_lets_a_block_end_before_its_workflow_is_cancelled(stage: Stage) -> None:
+async def test_asyncio_shield_ends_with_run_and_gives_a_warning(stage: Stage) -> None:
     async def script(play: Play) -> None:
         async def transfer() -> None:
             await play.act("withdraw")
@@ -441,7 +441,8 @@ async def test_asyncio_shield_lets_a_block_end_before_its_workflow_is_cancelled(
     await stage.start(script)
     await stage.cancel()
     await stage.advance(2 * HOUR)
-    assert (await stage.play.status(), stage.effects) == ("cancelled", ["withdraw", "deposit"])
+    assert (await stage.play.status(), stage.effects) == ("cancelled", ["withdraw"])
+    assert "some of its tasks still ran" in (await stage.play.info()).warnings[0]
 
 
 async def test_timeout_does_not_swallow_a_cancellation_during_its_clean_up(stage: Stage) -> None:
@@ -449,12 +450,10 @@ async def test_timeout_does_not_swallow_a_cancellation_during_its_clean_up(stage
 
     async def script(play: Play) -> None:
         with suppress(TimeoutError):
-            async with asyncio.timeout(HOUR):
-                try:
-                    await play.note()
-                finally:
-                    await asyncio.sleep(2 * HOUR)
-                    await play.act("release")
+            async with asyncio.timeout(HOUR), play.ctx.saga() as saga:
+                saga.always(play.act, "release")
+                saga.always(asyncio.sleep, 2 * HOUR)
+                await play.note()
         await play.act("go on")
 
     await stage.start(script)

@@ -54,13 +54,14 @@ class OperationWait:
     _is_over = _is_aborted = _is_cancelled = _is_forwarded = _is_direct = _is_in_cancelled_scope = False
 
     def __init__(self, loop: WorkflowLoop) -> None:
-        if loop.running_task is None or loop.running_task is not asyncio.current_task():
+        task = asyncio.current_task()
+        if not isinstance(task, WorkflowTask):
             loop.refuse(
                 "run waits in a task from asyncio.Task() or asyncio.eager_task_factory(), which its loop cannot control: "
                 "use asyncio.create_task"
             )
         self._loop = loop
-        self._task = loop.running_task
+        self._task: WorkflowTask[Any] = task
         self._level = self._task.cancelling() + 1  # below this count, the cancellation has been withdrawn
         self._wakeup = _Wakeup(loop=loop)
 
@@ -130,15 +131,19 @@ async def run_in_scope(loop: WorkflowLoop, scope: anyio.CancelScope, awaitable: 
         try:
             return await awaitable
         except CancelledError as error:
-            # The streams and limiters of anyio do their normal waiting inside `except WouldBlock`.
-            if error.__context__ is not loop.host_exception and not isinstance(error.__context__, anyio.WouldBlock | None):
-                warn_of_handler(loop, error.__context__)
+            warn_of_handler(loop, error)
             raise
     raise CancelledError
 
 
-def warn_of_handler(loop: WorkflowLoop, handled: BaseException) -> None:
+def warn_of_handler(loop: WorkflowLoop, error: BaseException | None) -> bool:
+    """Warn if ``error`` is a cancellation that was raised in the handler of an exception. Returns whether it is."""
+    handled = error.__context__ if isinstance(error, CancelledError) else None
+    # The streams and limiters of anyio do their normal waiting inside `except WouldBlock`.
+    if handled is loop.host_exception or isinstance(handled, anyio.WouldBlock | None):
+        return False
     loop.warn(f"{CUT_SHORT} {type(handled).__name__}. {USE_A_SAGA}")
+    return True
 
 
 async def wait_for_all(awaitables: Iterable[Awaitable[T]]) -> list[WorkflowTask[T]]:
@@ -182,9 +187,12 @@ def left_behind(loop: WorkflowLoop) -> list[WorkflowTask[Any]]:
     return [task for task in loop.tasks if not (task.ends_by_itself or _has_running_creator(task))]
 
 
-def cancel_once(tasks: Iterable[WorkflowTask[Any]]) -> None:
+def cancel_once(loop: WorkflowLoop, tasks: Iterable[WorkflowTask[Any]]) -> None:
     for task in tasks:
+        if not task.cancelling():
+            loop.warn("run has ended while some of its tasks still ran, so they are cancelled: await them")
         task.ends_by_itself = True
+        task.add_done_callback(lambda ended: warn_of_handler(loop, ended.failure()))
         task.cancel(LEFT_BEHIND)
 
 

@@ -486,9 +486,7 @@ class Execution:
             self._is_finishing = True
             return self._finish(task)
         elif self._is_finishing and loop.tasks and (tasks := left_behind(loop)):
-            if not all(each.cancelling() for each in tasks):
-                loop.warn("run has ended while some of its tasks still ran, so they are cancelled: await them")
-            return partial(cancel_once, tasks)
+            return partial(cancel_once, loop, tasks)
         elif self._deliverable:
             return partial(self._deliver, heapq.heappop(self._deliverable)[1])
         elif self.phase is RUNNING and loop.timers.new and (wait := self.waits.repeated()) is not None:
@@ -676,9 +674,9 @@ class Execution:
         try:
             entry: JournalEntry | None = await request.outcome.wait(partial(self._on_task_cancelled, request))
         except CancelledError as cancellation:
-            if cancellation.__context__ is not None and cancellation.__context__ is not self.loop.host_exception:
-                warn_of_handler(self.loop, cancellation.__context__)
-            elif not (request.number or in_saga.get() or request.kind == "receive"):  # it may be in a `finally` block
+            # A `finally` block without an exception cannot be seen, so any skipped operation may be a clean-up.
+            is_skipped = not (request.number or in_saga.get() or request.kind == "receive")
+            if not warn_of_handler(self.loop, cancellation) and is_skipped:
                 self.loop.warn(f"a cancellation has skipped {request.name}. {USE_A_SAGA}")
             raise
         finally:
