@@ -248,14 +248,10 @@ class Trip(Workflow[str, str], num_shards=6):
         self._known_before: dict[str, int] = {}  # the number of observations at the call of each step
 
     async def run(self, by: str) -> str:
-        self._by, last = by, Action(f"{self.ctx.id}:end", "step")
-        try:
-            outcome = await self._observe(script_of(self.ctx.id))
-        except (WorkflowCancelled, StepFailedError):
-            await self._take_step(last)
-            raise
-        await self._take_step(last)
-        return outcome
+        self._by = by
+        async with self.ctx.saga() as saga:
+            saga.always(self._take_step, Action(f"{self.ctx.id}:end", "step"))  # confirms the last observations
+            return await self._observe(script_of(self.ctx.id))
 
     async def _follow(self, actions: Sequence[Action]) -> str:
         return f"[{', '.join([await self._observe(action) for action in actions])}]"
@@ -279,11 +275,10 @@ class Trip(Workflow[str, str], num_shards=6):
         first = action.branches[0]
         match action.kind:
             case "saga":
-                try:
+                async with self.ctx.saga() as saga:
+                    for each in reversed(action.branches[1]):
+                        saga.on_failure(self._observe, each)
                     return await self._follow(first)
-                except (WorkflowCancelled, StepFailedError):
-                    await self._follow(action.branches[1])
-                    raise
             case "timeout":
                 with anyio.move_on_after(action.seconds):
                     return await self._follow(first)

@@ -152,7 +152,7 @@ class Steps(Invariant):
 
 
 class Cancellations(Invariant):
-    """Only `cancel` or a scope cancels an action, and only a second `cancel` a compensation. No cancellation gets lost.
+    """Only `cancel` or a scope cancels an action, and only ``force=True`` a compensation. No cancellation gets lost.
 
     Attributes:
         requests: the number of calls of `cancel` for each trip.
@@ -170,7 +170,7 @@ class Cancellations(Invariant):
 
     def is_interrupted(self, trip: str) -> bool:
         """Whether the clean-up of a trip may be cancelled."""
-        return self.requests[root_of(trip)] > 1 or root_of(trip) in self.forced
+        return root_of(trip) in self.forced
 
     def may_cancel(self, place: str) -> bool:
         trip = trip_of(place)
@@ -186,11 +186,13 @@ class Cancellations(Invariant):
                 self.fail(f"{action} has started after the cancellation, and has got {outcome}")
         elif not self.may_cancel(action.place):
             self.fail(f"{action} is cancelled after {self.requests[root_of(action.trip)]} requests")
-        elif not self.is_interrupted(action.trip):
-            if action.kind == "shielded step" and self._steps.runs[action.place]:
-                self.fail(f"{action} has run, and is cancelled")
-            if action.kind == "saga" and any(each.place not in self._replays.outcomes for each in action.branches[1]):
-                self.fail(f"{action} has skipped its compensation")
+        elif action.kind == "shielded step" and self._steps.runs[action.place] and not self.is_interrupted(action.trip):
+            self.fail(f"{action} has run, and is cancelled")
+        if action.kind == "saga":
+            declared = [each.place for each in action.branches[1]]
+            done = [place for place in self._replays.outcomes if place in declared]
+            if done != (declared if outcome in (CANCELLED, FAILED) else []):
+                self.fail(f"{action} has got {outcome}, and has run the compensations {done} of {declared}")
 
 
 class Endings(Invariant):
@@ -226,8 +228,6 @@ class Endings(Invariant):
 
     def _may_end(self, trip: str, status: str) -> bool:
         outcome = self._replays.outcomes.get(f"{trip}:")
-        if status == CANCELLED and outcome not in (CANCELLED, FAILED):  # its last step may never have started
-            return self._cancellations.may_cancel(f"{trip}:")
         if status == CANCELLED:
             return outcome == CANCELLED or self._cancellations.is_interrupted(trip)
         return outcome == FAILED if status == FAILED else outcome not in (None, CANCELLED, FAILED)

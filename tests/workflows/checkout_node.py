@@ -20,7 +20,6 @@ from casty_trio import (
     ClusteredActorSystem,
     Entity,
     Workflow,
-    WorkflowCancelled,
     current_workflow,
     step,
 )
@@ -122,16 +121,14 @@ class Shipment(Workflow[Parcel, str], num_shards=12):
         return await self.services.call("unpack")
 
     async def run(self, parcel: Parcel) -> str:
-        try:
+        async with self.ctx.saga() as saga:
+            saga.on_failure(self.unpack)  # a cancelled `pack` may have had its effect
             async with anyio.create_task_group() as group:
                 group.start_soon(self.label, parcel.courier)
                 group.start_soon(self.pack)
             await anyio.sleep(86_400 if parcel.plan == "cancelled" else 1)
             if parcel.plan == "undeliverable":
                 raise RefusedError("not delivered")
-        except (RefusedError, WorkflowCancelled):
-            await self.unpack()
-            raise
         return parcel.courier
 
 
@@ -158,12 +155,10 @@ class Checkout(Workflow[Order, str], num_shards=12):
 
     async def run(self, order: Order) -> str:
         stock = self.ctx.entity(Stock, order.item)
-        await stock.take(order.count)
-        try:
+        async with self.ctx.saga() as saga:
+            await stock.take(order.count)
+            saga.on_failure(stock.take, -order.count)
             return await self._sell(order)
-        except (RefusedError, WorkflowCancelled):
-            await stock.take(-order.count)
-            raise
 
     async def _sell(self, order: Order) -> str:
         if order.plan == "preordered":
@@ -175,13 +170,11 @@ class Checkout(Workflow[Order, str], num_shards=12):
                 await self.ctx.receive(Approval)
             if timeout.cancelled_caught:
                 raise RefusedError("not approved")
-        await self.charge(order, courier)
-        try:
+        async with self.ctx.saga() as saga:
+            await self.charge(order, courier)
+            saga.on_failure(self.ctx.entity(Till, order.item).book, -order.total)
+            saga.on_failure(self.refund, order)
             return await self.ctx.child(Shipment, Parcel(courier, order.plan), id=f"{self.ctx.id}/shipment")
-        except (RefusedError, WorkflowCancelled):
-            await self.refund(order)
-            await self.ctx.entity(Till, order.item).book(-order.total)
-            raise
 
     async def before_quotes(self) -> None:
         """The place where the next release adds a step."""
@@ -220,20 +213,11 @@ class PatchedCheckout(UnpatchedCheckout, name="Checkout", num_shards=12):
             await self.screen()
 
 
-class Desk(Entity[Count], num_shards=12):
-    """Cancels the checkout with its id once, however often a caller repeats it: a second `cancel` would end the clean-up."""
-
-    async def cancel(self) -> None:
-        if not self.state.value:
-            self.state.value = 1
-            self.ctx.tell(self.ctx.workflow(Checkout, self.ctx.id).cancel)
-
-
 async def run_node(store: str, path: Path, release: type[Checkout]) -> None:
     services = Services(path)
     with anyio.open_signal_receiver(signal.SIGTERM) as signals:
         async with ClusteredActorSystem("shop", store=store) as system:
-            for entity in (Stock, Till, Desk):
+            for entity in (Stock, Till):
                 system.serve(entity)
             system.serve(Shipment, services)
             system.serve(release, services)

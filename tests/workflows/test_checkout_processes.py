@@ -28,7 +28,6 @@ from tests.workflows.checkout_node import (
     Approval,
     Attempt,
     Checkout,
-    Desk,
     Order,
     PatchedCheckout,
     Plan,
@@ -200,7 +199,10 @@ async def follow_up(client: ClusterClient, order_id: str, order: Order, may_appr
     checkout = client.workflow(Checkout, order_id)
     await trio.sleep(random.uniform(0, 5))
     if order.plan == "cancelled":
-        await until_replied(client.entity(Desk, order_id).cancel)
+        for _ in range(2):  # the second call often meets the compensations, and must not change them
+            with suppress(WorkflowEndedError):
+                await until_replied(checkout.cancel)
+            await trio.sleep(random.uniform(0, 1))
     elif order.plan in ("preordered", "approved"):
         if may_approve is not None:
             await may_approve.wait()
