@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -11,6 +12,7 @@ from typing import Any, Final, Literal, NamedTuple
 import pytest
 from hypothesis import strategies as st
 
+from casty_trio import Saga
 from casty_trio._durable.entities.application_errors import ErrorCodec
 from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.stored.state_codec import StateCodec, encode
@@ -19,7 +21,7 @@ from casty_trio._workflows.loop.cancellation import wait_for_all
 from casty_trio._workflows.records import EntryKind, JournalEntry, OperationKind
 from casty_trio._workflows.replay.execution import RUNNING, Execution, Request
 from casty_trio._workflows.replay.matching import Arguments
-from tests.workflows.programs import Block, Interpreter, RefusedError
+from tests.workflows.programs import Block, Interpreter, RefusedError, statements
 
 ERRORS: Final = ErrorCodec(StateCodec(Codec(), lambda _: None, lambda *_: pytest.fail("there is no ref")))
 
@@ -58,6 +60,9 @@ class DirectOperations:
         result: str | None = await self._execution.perform(request, name, bytes.decode, self._execution.loop.now + timeout)
         return result
 
+    def saga(self) -> Saga:
+        return Saga(self._execution.loop)
+
     async def gather(self, *awaitables: Awaitable[None]) -> None:
         if failures := [failure for task in await wait_for_all(awaitables) if (failure := task.failure()) is not None]:
             raise min(failures, key=lambda failure: isinstance(failure, Exception))
@@ -87,12 +92,14 @@ class Driver:
         if hasattr(self, "execution"):
             self.execution.close()
 
-        async def main(_: Execution, __: bytes) -> bytes:
+        async def main(execution: Execution, _: bytes) -> bytes:
+            is_dry_run = execution is not self.execution
+            interpreter = Interpreter(DirectOperations(execution)) if is_dry_run else self.interpreter
             return (await interpreter.run(program)).encode()
 
         self.execution = Execution(Journal("run", self.entries), main, ERRORS)
         self.operations = DirectOperations(self.execution)
-        self.interpreter = interpreter = Interpreter(self.operations)
+        self.interpreter = Interpreter(self.operations)
         for _ in self.execution.replay(self.now, is_new=is_new):
             pass
 
@@ -114,6 +121,21 @@ class Driver:
     @property
     def is_running(self) -> bool:
         return self.execution.phase is RUNNING
+
+    def has_stray_cancellation(self, program: Block) -> bool:
+        """Whether the workflow is paused by a known limit: a scope or a timeout has not recognized its cancellation."""
+        if self.execution.pause is None or "CancelledError" not in self.execution.pause.reason:
+            return False
+        ends = {each.label: each.value for each in self.interpreter.events if each.what == "ended"}
+        for outer in statements(program):
+            # The race uses `gather` with `return_exceptions=True`.
+            if outer.kind in ("anyio timeout", "anyio race") and ends.get(outer.label) == "CancelledError":
+                if any(inner.kind in ("asyncio race", "asyncio timeout") for inner in statements((outer,))):
+                    return True
+            # Before Python 3.13, a failed `TaskGroup` does not withdraw the cancellation of its host.
+            elif outer.kind == "asyncio group" and ends.get(outer.label) == "RefusedError" and sys.version_info < (3, 13):
+                return True
+        return False
 
     def take(self, happening: Input) -> None:
         """Turn an input into an entry."""
@@ -152,6 +174,8 @@ class Driver:
     def commit(self) -> None:
         """Complete the last entry with what ``run`` has done in response."""
         execution, entry = self.execution, self.entries[-1]
+        if self.is_running:
+            execution.pause_if_bug_escapes()
         if execution.pause is not None:
             entry.timers = -1
             return

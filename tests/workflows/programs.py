@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable, Generator, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import count
 from typing import Final, Literal, NamedTuple, Protocol, TypeAlias
@@ -12,25 +13,33 @@ from typing import Final, Literal, NamedTuple, Protocol, TypeAlias
 import anyio
 from hypothesis import strategies as st
 
-from casty_trio import ApplicationError
+from casty_trio import ApplicationError, Saga
+from casty_trio._base.failures import leaf_errors
 from casty_trio._workflows.records import OperationKind
 
 Kind: TypeAlias = Literal[
     "step", "poll", "report", "locked", "ask", "receive", "timed receive", "child", "sleep", "note", "checkpoint", "fail",
     "anyio group", "asyncio group", "gather", "ctx gather", "anyio race", "asyncio race", "anyio timeout", "asyncio timeout",
-    "shield", "task", "finally", "compensate", "recover",
+    "shield", "task", "finally", "compensate", "recover", "fallback", "saga", "on failure", "always", "bug",
 ]  # fmt: skip
 
 STEPS: Final[tuple[Kind, ...]] = ("step", "step", "step", "poll", "report", "locked")
 OTHER_LEAVES: Final[tuple[Kind, ...]] = ("ask", "receive", "timed receive", "child", "note", "checkpoint", "fail")
 BRANCHING: Final[tuple[Kind, ...]] = ("anyio group", "asyncio group", "gather", "ctx gather", "anyio race", "asyncio race")
 TIMEOUTS: Final[tuple[Kind, ...]] = ("anyio timeout", "asyncio timeout")
-WRAPPERS: Final[tuple[Kind, ...]] = (*TIMEOUTS, *TIMEOUTS, "shield", "task")
+WRAPPERS: Final[tuple[Kind, ...]] = (*TIMEOUTS, *TIMEOUTS, "shield", "task", "fallback", "saga")
 HANDLERS: Final[tuple[Kind, ...]] = ("finally", "compensate", "recover")
+DECLARATIONS: Final[tuple[Kind, ...]] = ("on failure", "on failure", "always")
+
+What: TypeAlias = Literal["started", "got", "expired", "ended", "left the body", "declared", "compensating", "compensated"]
 
 
 class RefusedError(ApplicationError):
     pass
+
+
+class BugError(Exception):
+    """No statement recovers from it."""
 
 
 @dataclass(frozen=True)
@@ -38,7 +47,7 @@ class Statement:
     """A node of the tree. `Interpreter.statement` gives each kind its meaning.
 
     Attributes:
-        blocks: the branches of a group or a race; else the body, and then the handler.
+        blocks: the branches of a group or a race; else the body, and then the handler or the compensation.
         seconds: the length of a sleep or a timeout.
         label: unique in its program. A deploy keeps the labels of the statements that it does not change.
     """
@@ -60,7 +69,7 @@ class Event(NamedTuple):
     """Something that a statement has seen, at a time of the workflow's clock."""
 
     label: int
-    what: Literal["started", "got", "expired", "ended"]
+    what: What
     at: float
     value: str = ""
 
@@ -71,6 +80,8 @@ class Operations(Protocol):
 
     async def gather(self, *awaitables: Awaitable[None]) -> object: ...
 
+    def saga(self) -> Saga: ...
+
 
 class Interpreter:
     """One pass through a program."""
@@ -79,6 +90,7 @@ class Interpreter:
         self.events: list[Event] = []
         self._operations = operations
         self._shared: list[str] = []
+        self._sagas: dict[int, Saga] = {}  # by the labels of their declarations
 
     async def run(self, program: Block) -> str:
         self._lock = anyio.Lock()
@@ -88,12 +100,8 @@ class Interpreter:
     async def block(self, block: Block) -> None:
         for each in block:
             self._record(each, "started")
-            try:  # no await in the handler, so this is no clean-up
+            with self._recording(each, "ended"):
                 await self.statement(each)
-            except BaseException as error:
-                self._record(each, "ended", type(error).__name__)
-                raise
-            self._record(each, "ended")
 
     async def statement(self, node: Statement) -> None:
         if node.kind in BRANCHING:
@@ -102,6 +110,8 @@ class Interpreter:
             await self._wrap(node, *node.blocks)
         elif node.kind in HANDLERS:
             await self._handle(node, *node.blocks)
+        elif node.kind in DECLARATIONS:
+            await self._declare(node, *node.blocks)
         else:
             await self._leaf(node)
 
@@ -129,7 +139,7 @@ class Interpreter:
             case "checkpoint":
                 await anyio.lowlevel.checkpoint()
             case _:
-                raise RefusedError(node.label)
+                raise (BugError if node.kind == "bug" else RefusedError)(node.label)
 
     async def _branch(self, node: Statement) -> None:
         if node.kind == "asyncio group":
@@ -175,18 +185,30 @@ class Interpreter:
         elif node.kind == "shield":
             with anyio.CancelScope(shield=True):
                 await self.block(body)
+        elif node.kind == "fallback":
+            try:
+                raise KeyError(node.label)
+            except KeyError:
+                await self.block(body)
+        elif node.kind == "saga":
+            async with self._operations.saga() as saga:
+                self._sagas |= {each.label: saga for each in declarations(body)}
+                with self._recording(node, "left the body"):
+                    await self.block(body)
         else:
             await asyncio.create_task(self.block(body))
 
     async def _handle(self, node: Statement, body: Block, handler: Block) -> None:
         if node.kind == "finally":
             try:
-                await self.block(body)
+                with self._recording(node, "left the body"):
+                    await self.block(body)
             finally:
                 await self.block(handler)
         elif node.kind == "compensate":
             try:
-                await self.block(body)
+                with self._recording(node, "left the body"):
+                    await self.block(body)
             except BaseException:
                 await self.block(handler)
                 raise
@@ -196,13 +218,43 @@ class Interpreter:
             except* RefusedError:
                 await self.block(handler)
 
+    async def _declare(self, node: Statement, body: Block, compensation: Block) -> None:
+        await self.block(body)
+        saga = self._sagas[node.label]
+        self._record(node, "declared")
+        (saga.always if node.kind == "always" else saga.on_failure)(self._compensate, node, compensation)
+
+    async def _compensate(self, node: Statement, compensation: Block) -> None:
+        self._record(node, "compensating")
+        with self._recording(node, "compensated"):
+            await self._operation(node, "step", "undo", str(node.label))
+            await self.block(compensation)
+
     async def _operation(self, node: Statement, kind: OperationKind, name: str, argument: str = "") -> None:
         value = await self._operations.perform(kind, name, argument, node.seconds or math.inf)
         self._shared.append(str(value))
         self._record(node, "expired" if value is None else "got", value or "")
 
-    def _record(self, node: Statement, what: Literal["started", "got", "expired", "ended"], value: str = "") -> None:
+    @contextmanager
+    def _recording(self, node: Statement, what: What) -> Generator[None]:
+        """Record the end of the block, with the classes of its errors."""
+        try:
+            yield
+        except BaseException as error:
+            self._record(node, what, " ".join(sorted({type(each).__name__ for each in leaf_errors(error)})))
+            raise
+        self._record(node, what)
+
+    def _record(self, node: Statement, what: What, value: str = "") -> None:
         self.events.append(Event(node.label, what, asyncio.get_running_loop().time(), value))
+
+
+def node(kind: Kind, *blocks: Sequence[Statement], seconds: int = 0) -> Statement:
+    return Statement(kind, tuple(map(tuple, blocks)), seconds)
+
+
+def sleep(seconds: int, label: int = 0) -> Statement:
+    return Statement("sleep", seconds=seconds, label=label)
 
 
 def statements(block: Block) -> Iterator[Statement]:
@@ -212,12 +264,13 @@ def statements(block: Block) -> Iterator[Statement]:
             yield from statements(inner)
 
 
-def unprotected(block: Block) -> Iterator[Statement]:
-    """The statements outside shields and handlers."""
-    for each in block:
-        yield each
-        for inner in () if each.kind == "shield" else each.blocks[:1] if each.kind in HANDLERS else each.blocks:
-            yield from unprotected(inner)
+def declarations(body: Block) -> Iterator[Statement]:
+    """The statements that declare a compensation in the saga with this body."""
+    for each in body:
+        if each.kind in DECLARATIONS:
+            yield each
+        for inner in () if each.kind == "saga" else each.blocks:
+            yield from declarations(inner)
 
 
 def labelled(block: Block, labels: Iterator[int]) -> Block:
@@ -250,6 +303,33 @@ def _blocks(draw: st.DrawFn, depth: int, min_size: int = 1) -> Block:
 def programs(draw: st.DrawFn) -> Block:
     depth = draw(st.sampled_from([0, 1, 1, 2, 2, 3]))
     return labelled(draw(_blocks(depth, draw(st.integers(1, 4 - depth)))), count(1))
+
+
+@st.composite
+def _saga_bodies(draw: st.DrawFn, depth: int, leaves: tuple[Kind, ...]) -> Block:
+    families = [DECLARATIONS, DECLARATIONS, leaves]
+    families += [("saga",), BRANCHING, BRANCHING, WRAPPERS, WRAPPERS, HANDLERS] if depth else []
+    block: list[Statement] = []
+    for _ in range(draw(st.integers(1, 2))):
+        kind: Kind = draw(st.sampled_from(draw(st.sampled_from(families))))
+        blocks: tuple[Block, ...]
+        if kind in DECLARATIONS:
+            action: Block = draw(st.sampled_from([(), (Statement("step"),), (Statement("child"),)]))
+            is_nested = depth > 0 and draw(st.booleans())
+            blocks = (action, (Statement("saga", (draw(_saga_bodies(depth - 1, leaves)),)),) if is_nested else ())
+        else:
+            width = 2 if kind in (*BRANCHING, *HANDLERS) else kind in WRAPPERS
+            blocks = tuple(draw(_saga_bodies(depth - 1, leaves)) for _ in range(width))
+        block.append(Statement(kind, blocks, draw(seconds) if kind in ("sleep", *TIMEOUTS) else 0))
+    return tuple(block)
+
+
+@st.composite
+def sagas(draw: st.DrawFn, *errors: Kind) -> Block:
+    """A saga with many compensations. Its branches and its compensations contain further sagas, and may raise ``errors``."""
+    body = draw(_saga_bodies(draw(st.sampled_from([1, 2, 2, 3])), ("step", "child", "sleep", "receive", *errors)))
+    last = Statement(draw(st.sampled_from(("step", *errors))))
+    return labelled((Statement("saga", ((*body, last),)),), count(1))
 
 
 def _edits(block: Block, new: Statement, labels: Iterator[int]) -> Iterator[Block]:

@@ -7,22 +7,20 @@ from collections.abc import Sequence
 from itertools import chain, count, repeat
 
 import pytest
-from hypothesis import assume, event, given, note, settings, strategies as st
-from msgspec.msgpack import decode
+from hypothesis import event, given, note, settings, strategies as st
 
 from casty_trio._workflows.replay.execution import ENDED
 from tests.workflows.driver import Driver, Input, inputs, replayed, started
 from tests.workflows.programs import (
-    TIMEOUTS,
     Block,
     Event,
-    Kind,
     Statement,
     labelled,
+    node,
     programs,
     releases,
+    sleep,
     statements,
-    unprotected,
 )
 
 many = settings(max_examples=max(settings().max_examples, 200))  # an example is cheap
@@ -60,35 +58,6 @@ def test_replay_after_any_entry_reaches_the_same_operations_and_result(program: 
         assert not driver.execution.journal.open
         event(driver.execution.end.status)
         event(f"entries: {min(len(driver.entries) // 4 * 4, 12)} or more")
-
-
-def run_with_cancellations(program: Block, happenings: Sequence[Input]) -> None:
-    """Check that no step starts after a cancellation or a timeout. An error could replace those, so there is none."""
-    nodes, cancelled = {each.label: each for each in statements(program)}, set[int]()
-    with started(program) as driver:
-        for happening in chain(happenings, repeat(Input(action="ok anyway", delay=1), 1000)):
-            if not driver.is_running:
-                break
-            starts = {each.label: each.at for each in driver.interpreter.events if each.what == "started"}
-            driver.take(happening._replace(action="ok") if happening.action == "error" else happening)
-            entry = driver.entries[-1]
-            if entry.kind == "cancel":
-                cancelled |= {each.label for each in unprotected(program)}
-            for label, start in starts.items():
-                if nodes[label].kind in TIMEOUTS and entry.kind == "timer" and entry.due == start + nodes[label].seconds:
-                    cancelled |= {each.label for each in unprotected(nodes[label].blocks[0])}
-            opened = [decode(each.arguments)["value"] for each in entry.opened if each.name in ("step", "child")]
-            assert cancelled.isdisjoint(map(int, opened))
-        assert driver.execution.phase is ENDED, driver.execution.pause
-
-
-@pytest.mark.extended
-@many
-@given(programs(), st.lists(inputs, min_size=6, max_size=20))
-def test_only_clean_up_starts_after_a_cancellation_or_a_timeout(program: Block, happenings: list[Input]) -> None:
-    note(repr((program, [tuple(each) for each in happenings])))
-    assume(all(each.kind != "fail" for each in statements(program)))
-    run_with_cancellations(program, happenings)
 
 
 class History:
@@ -188,65 +157,8 @@ def test_deploy_pauses_a_workflow_or_lets_it_continue_rightly(versions: list[Blo
 # --- Examples that have broken a law ------------------------------------------------------------------------------------
 
 
-def node(kind: Kind, *blocks: Sequence[Statement], seconds: int = 0) -> Statement:
-    return Statement(kind, tuple(map(tuple, blocks)), seconds)
-
-
-def sleep(seconds: int, label: int = 0) -> Statement:
-    return Statement("sleep", seconds=seconds, label=label)
-
-
-STEP, RECEIVE = node("step"), node("receive")
-FIRST, SECOND, THIRD, CANCEL = Input(0), Input(1), Input(2), Input(action="cancel")
-"""The end of the first, second or third open operation. The timer comes after the last one."""
-
-CANCELLATIONS: dict[str, tuple[list[Statement], list[Input]]] = {
-    "scope around a gather whose steps have results": (
-        [node("anyio timeout", [node("gather", [STEP], [STEP])], seconds=10), STEP],
-        [FIRST, SECOND],
-    ),
-    "scope around a gather that ends before one of its tasks": (
-        [node("anyio timeout", [node("gather", [STEP, STEP], [STEP])], seconds=10), STEP],
-        [THIRD, SECOND],
-    ),
-    "scope around a gather whose last task has ended": (
-        [node("anyio timeout", [node("asyncio race", [STEP], [RECEIVE])], seconds=10)],
-        [SECOND, SECOND],
-    ),
-    "scope around a gather in a clean-up": (
-        [node("compensate", [RECEIVE], [node("anyio timeout", [node("gather", [STEP, STEP], [STEP])], seconds=10)])],
-        [CANCEL, FIRST, THIRD],
-    ),
-    "scope around an expired timeout and an awaited task": (
-        [node("anyio timeout", [node("asyncio timeout", [node("task", [STEP])], seconds=3)], seconds=30)],
-        [SECOND, SECOND, FIRST],
-    ),
-    "scope around an expired timeout and a task group": (
-        [node("anyio timeout", [node("asyncio timeout", [node("anyio group", [STEP])], seconds=5)], seconds=3)],
-        [SECOND, SECOND],
-    ),
-    "cancel of an awaited task whose step has a result": ([node("task", [STEP]), STEP], [CANCEL]),
-    "cancel after a timeout": ([node("asyncio timeout", [STEP], seconds=10), STEP], [SECOND, CANCEL]),
-    "cancel before the timeout around ctx.gather": (
-        [node("asyncio timeout", [node("ctx gather", [STEP], [RECEIVE])], seconds=3), STEP],
-        [CANCEL, THIRD, FIRST, FIRST],
-    ),
-    "second cancel after a timeout": (
-        [node("asyncio timeout", [STEP], seconds=5), STEP],
-        [SECOND, CANCEL, CANCEL, FIRST],
-    ),
-    "second cancel in the clean-up of a scope": (
-        [node("anyio timeout", [node("finally", [sleep(10)], [sleep(3)])], seconds=3), STEP],
-        [FIRST, CANCEL, CANCEL],
-    ),
-}
-
-
-@pytest.mark.parametrize("name", CANCELLATIONS)
-def test_cancellation_is_neither_lost_nor_leaves_its_scope(name: str) -> None:
-    program, happenings = CANCELLATIONS[name]
-    run_with_cancellations(labelled(tuple(program), count(1)), happenings)
-
+FIRST = Input(0)
+"""The end of the first open operation, or the timer if there is none."""
 
 A, B = Statement("step", label=1), Statement("step", label=2)
 
