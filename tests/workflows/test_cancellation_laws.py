@@ -17,6 +17,7 @@ from casty_trio._workflows.replay.execution import ENDED
 from tests.workflows.driver import Driver, Input, inputs, replayed, started
 from tests.workflows.programs import (
     DECLARATIONS,
+    HANDLERS,
     TIMEOUTS,
     Block,
     Statement,
@@ -154,32 +155,42 @@ def test_bug_starts_no_compensation(program: Block, happenings: list[Input]) -> 
 # --- Steps after a cancellation -----------------------------------------------------------------------------------------
 
 
-def unprotected(block: Block, handling: Collection[int]) -> Iterator[int]:
-    """The labels outside shields, compensations, and the handlers of the statements in ``handling``."""
+def unprotected(block: Sequence[Statement]) -> Iterator[int]:
+    """The labels outside shields and compensations."""
     for each in block:
         yield each.label
-        if each.kind != "shield":
-            for inner in each.blocks[:1] if each.kind in DECLARATIONS or each.label in handling else each.blocks:
-                yield from unprotected(inner, handling)
+        for inner in () if each.kind == "shield" else each.blocks[:1] if each.kind in DECLARATIONS else each.blocks:
+            yield from unprotected(inner)
+
+
+def excused(driver: Driver, program: Block) -> Iterator[int]:
+    """The labels in the handlers of a cancellation, and those to which a known limit applies."""
+    handled = values_of(driver, "left the body")
+    ended = values_of(driver, "ended")
+    for each in statements(program):
+        if each.kind in HANDLERS and handled.get(each.label) == "CancelledError":  # even a timeout in it stops no step
+            yield from (inner.label for inner in statements(each.blocks[1]))
+        elif each.kind == "gather" and ended.get(each.label) == "RefusedError":  # its other branches are in no scope now
+            yield from (inner.label for inner in statements((each,)))
 
 
 def run_with_cancellations(program: Block, happenings: Sequence[Input]) -> None:
     """Check that no step or child starts in a block after its cancellation or its timeout."""
-    timeouts = {each.label: each for each in statements(program) if each.kind in TIMEOUTS}
+    nodes = {each.label: each for each in statements(program)}
     cancelled: list[Statement] = []
     with started(program) as driver:
         for happening in until_the_end(driver, happenings):
-            starts = {each.label: each.at for each in driver.interpreter.events if each.what == "started"}
+            running = [each for each in driver.interpreter.events if each.what == "started"]
             driver.take(happening)
             entry = driver.entries[-1]
             if entry.kind == "cancel":
                 cancelled += program
-            for label, timeout in timeouts.items():
-                if label in starts and entry.kind == "timer" and entry.due == starts[label] + timeout.seconds:
-                    cancelled += timeout.blocks[0]
-            handling = [label for label, error in values_of(driver, "left the body").items() if error == "CancelledError"]
+            for start in running if entry.kind == "timer" else ():
+                if nodes[start.label].kind in TIMEOUTS and entry.due == start.at + nodes[start.label].seconds:
+                    cancelled += nodes[start.label].blocks[0]
             opened = {int(decode(each.arguments)["value"]) for each in entry.opened if each.name in ("step", "child")}
-            assert not opened.intersection(unprotected(tuple(cancelled), handling)), "a step starts after its cancellation"
+            late = opened.intersection(unprotected(cancelled)).difference(excused(driver, program))
+            assert not late, "a step starts after its cancellation"
         assert driver.execution.phase is ENDED, driver.execution.pause
 
 
@@ -196,6 +207,10 @@ def test_only_clean_up_starts_after_a_cancellation_or_a_timeout(program: Block, 
 # --- Examples that have broken a law ------------------------------------------------------------------------------------
 
 CANCELLATIONS: dict[str, tuple[list[Statement], list[Input]]] = {
+    "cancel in a TaskGroup that a result and then a saga postpone": (
+        [node("asyncio group", [node("saga", [node("always", [], []), STEP]), STEP])],
+        [CANCEL],
+    ),
     "scope around a gather whose steps have results": (
         [node("anyio timeout", [node("gather", [STEP], [STEP])], seconds=10), STEP],
         [FIRST, SECOND],

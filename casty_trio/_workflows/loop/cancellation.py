@@ -121,8 +121,9 @@ class OperationWait:
         self.message = self.message or message
 
     def _cancel_again(self) -> None:
-        if self._task.cancelling() >= self._level and self._task.cancel(self.message):
-            self._task.uncancel()  # it is the same request, so it must not count twice
+        if self._task.cancelling() >= max(self._level, 1):
+            self._task.uncancel()  # it is the same request, so the next wait must not count it twice
+            self._task.cancel(self.message)
 
 
 async def run_in_scope(loop: WorkflowLoop, scope: anyio.CancelScope, awaitable: Awaitable[T]) -> T:
