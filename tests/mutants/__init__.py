@@ -1324,6 +1324,60 @@ MUTANTS += [
     if mutant.name in ("E1", "E1-shared", "E2", "E3-arguments", "E5-late")
 ]
 
+SAGA_LAW = "workflows/test_cancellation_laws.py::test_each_compensation_takes_effect_once_and_in_order"
+CANCELLATION_LAW = "workflows/test_cancellation_laws.py::test_only_clean_up_starts_after_a_cancellation_or_a_timeout"
+
+MUTANTS += [
+    _mutant(
+        "F5-generated",
+        "a passivation starts the compensations",
+        SAGA_LAW,
+        ("Saga.__aexit__", "self._loop.is_closing", "False"),
+    ),
+    _mutant(
+        "F6-order-generated",
+        "the oldest compensation runs first",
+        SAGA_LAW,
+        ("Saga._take_due", "reversed(self._declared)", "self._declared"),
+    ),
+    _mutant(
+        "F6-twice-generated",
+        "a late declaration repeats the other compensations",
+        SAGA_LAW,
+        ("Saga._take_due", "self._declared.clear()", "None"),
+    ),
+    _mutant(
+        "F6-cut-generated",
+        "a cancellation reaches the compensations",
+        SAGA_LAW,
+        ("Saga.__aexit__", "lambda: None", "task.cancel"),
+    ),
+    _mutant(
+        "F6-result-generated",
+        "a cancellation wins against a result",
+        SAGA_LAW,
+        ("Execution._deliver", "is_cancelled and request.is_interrupted", "request.is_interrupted"),
+    ),
+    _mutant(
+        "F6-fallback-generated",
+        "a fallback starts steps after a cancellation",
+        CANCELLATION_LAW,
+        ("Execution._on_task_cancelled", "CancelledError", "BaseException"),
+    ),
+    _mutant(
+        "F6-lost-generated",
+        "a result swallows a cancellation of asyncio",
+        CANCELLATION_LAW,
+        ("OperationWait._cancel_again", "self._task.cancel(self.message)", "None"),
+    ),
+    _mutant(
+        "F7-generated",
+        "a saga compensates for a bug",
+        "workflows/test_cancellation_laws.py::test_bug_starts_no_compensation",
+        ("Saga.__aexit__", "_is_failure(error)", "True"),
+    ),
+]
+
 SIMULATED_WORKFLOWS = "sim/test_workflows.py::test_workflows_keep_their_guarantees_under_faults"
 
 MUTANTS += [

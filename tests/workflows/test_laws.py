@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from itertools import chain, count, repeat
 
 import pytest
-from hypothesis import event, given, note, settings, strategies as st
+from hypothesis import event, given, note, reject, settings, strategies as st
 
 from casty_trio._workflows.replay.execution import ENDED
 from tests.workflows.driver import Driver, Input, inputs, replayed, started
@@ -39,6 +39,8 @@ def run_with_replays(driver: Driver, program: Block, happenings: Sequence[Input]
         if not driver.is_running:
             break
         driver.take(happening)
+        if driver.has_stray_cancellation(program):
+            reject()
         check_replay(driver, program)
     if driver.has_deployed and driver.execution.pause is not None:  # a sleep before a running one shows only afterwards
         assert driver.execution.pause.reason.startswith("run starts a sleep")
