@@ -215,7 +215,7 @@ class WorkflowTransaction:
     def _is_full(self) -> bool:
         """Pause the workflow if its journal has reached ``journal_limit``. Returns whether it has to pause."""
         limit = self._effects.journal_limit
-        if len(self.run.journal.entries) >= (2 * limit if self.state.cancels else limit):  # leave room for the clean-up
+        if len(self.run.journal.entries) >= (2 * limit if self.state.cancels else limit):  # leave room to compensate
             self.run.pause = PauseReason(
                 f"its journal is full with {limit} entries: raise journal_limit= in the keywords of the class, and move "
                 "endless work into an entity with a timer"

@@ -181,7 +181,7 @@ class WorkflowEntity(Entity[WorkflowState], index=["status"]):
     async def cancel(self, force: bool = False) -> None:
         """Cancel the tasks of ``run``.
 
-        With ``force``, or before ``run`` has started, end the workflow without a clean-up.
+        With ``force``, or before ``run`` has started, end the workflow without its compensations.
         """
         state = self._started_state()
         if state.has_ended:

@@ -131,7 +131,7 @@ class RunRecord:
 
     def cancellable(self) -> list[tuple[str, str]]:
         """Return type and id of the workflows that the check may cancel: unfinished, not cancelled, and without a parent."""
-        # A child is cancelled by its parent, and a second `cancel()` would interrupt a clean-up.
+        # A child is cancelled by its parent, and a second `cancel()` would change nothing.
         return [key for key, state in self.states.items() if not (state.has_ended or state.parent or state.cancels)]
 
     def cancel_points(self) -> list[int]:
