@@ -43,6 +43,7 @@ from casty_trio._workflows.steps.decorator import (
     StepDefinition,
     StepKeywords,
     StepOptions,
+    call_nested,
     is_async,
     step_caller,
 )
@@ -405,6 +406,11 @@ class WorkflowContext:
     def _call_step(
         self, step: StepDefinition, args: tuple[object, ...], kwargs: dict[str, object]
     ) -> Coroutine[Any, Any, Any]:
+        if (caller := current_step.get()) is not None:
+            if step.options.has_limits:
+                self._refuse(f"the step {caller.title} calls the step {step.name}, and would bypass its limit: do it in run")
+            nested: Coroutine[Any, Any, Any] = call_nested(step, args, kwargs)
+            return nested
         with self._in_run(f"the step {step.name}"):
             method, own = self._node.steps.method_of(step), args[: bool(step.owner)]
             if not own and self._functions.setdefault(step.name, method) is not method:

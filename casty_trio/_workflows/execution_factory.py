@@ -12,6 +12,7 @@ from casty_trio._base.interfaces.workflow_handle import WorkflowHandle
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._workflows.context import ContextDependencies, WorkflowContext
 from casty_trio._workflows.journal import Journal
+from casty_trio._workflows.loop.blocking_detection import refuse_blocking_io
 from casty_trio._workflows.replay.execution import Execution
 from casty_trio._workflows.steps.decorator import encode_result
 from casty_trio._workflows.workflow import Workflow
@@ -37,7 +38,12 @@ class ExecutionFactory(NamedTuple):
     ) -> Execution:
         options = self.type.options
         node = ContextDependencies(options.name, workflow_id, self.gateway, self.type.steps, log, system, self.handle)
-        return Execution(journal, partial(self._run, node), self.gateway.errors, options.retired)
+        if self.gateway.runtime.all_settings.workflows.audit_hook:
+            refuse_blocking_io()
+        execution = Execution(journal, partial(self._run, node), self.gateway.errors, options.retired)
+        if self.type.observer is not None:
+            self.type.observer.on_execution(execution)
+        return execution
 
     async def _run(self, node: ContextDependencies, execution: Execution, encoded: bytes) -> bytes:
         cls = self.type.cls
@@ -48,5 +54,7 @@ class ExecutionFactory(NamedTuple):
             execution.refuse(f"its argument cannot be read, so let the annotation allow the stored value: {error}", error)
         instance = cls.__new__(cls)
         instance.ctx = WorkflowContext(execution, node)
+        if self.type.observer is not None:
+            self.type.observer.on_workflow(execution, instance)
         self.construct(instance)
         return encode_result(run.title, run.result, await instance.run(argument))

@@ -40,6 +40,11 @@ class WorkflowFailureReporter:
             text = "attempt %d of the step %s has failed, and %s"
             self._cell.context.log.warning(text, attempt.attempt, attempt.title, then, exc_info=error)
 
+    def report_unread_at_end(self, counts: dict[str, int]) -> None:
+        if self._cell.runtime.repeat_log.allows(f"unread messages of {self._type_name}"):
+            text = "the workflow has ended without receiving the messages %s: send the classes that run passes to receive"
+            self._cell.context.log.warning(text, str(counts))
+
     def report_unreceived(self, encoded: bytes) -> None:
         message: object = encoded
         with suppress(CastyError):

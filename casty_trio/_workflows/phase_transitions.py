@@ -115,6 +115,8 @@ class PhaseTransitions:
         state.result, state.error = (end.outcome, None) if isinstance(end.outcome, Returned) else (None, end.outcome)
         for caller in filter(None, [state.parent, *state.watchers]):
             self._messenger.reply(caller, end.outcome)
+        if state.inbox:
+            hold(self._reporter.report_unread_at_end, state.unread_messages)
         for message in state.inbox:
             hold(self._reporter.report_unreceived, message.encoded)
         state.watchers = []

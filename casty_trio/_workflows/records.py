@@ -6,6 +6,7 @@ opened in response. An operation is open until a later entry has its number.
 
 from __future__ import annotations
 
+from collections import Counter
 from datetime import UTC, datetime
 from enum import Enum
 from typing import Final, Literal, TypeAlias
@@ -16,6 +17,7 @@ from casty_trio._base.interfaces.workflow_handle import WorkflowInfo, WorkflowSt
 from casty_trio._base.refs.traced_message import TraceContext
 from casty_trio._durable.entities.application_errors import ErrorCodec
 from casty_trio._durable.entities.messages import Raised, Returned
+from casty_trio._wire.serialization.stored.state_codec import stored_name
 from casty_trio._wire.serialization.types.secret_values import WithEncodedValues
 from casty_trio._wire.serialization.types.type_names import message
 from casty_trio._workflows.loop.timers import length_of
@@ -386,6 +388,11 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
         """The queues in which the workflow or one of its ancestors has a place."""
         return (*(self.parent.queues if self.parent else ()), *((self.place.ticket.queue,) if self.place else ()))
 
+    @property
+    def unread_messages(self) -> dict[str, int]:
+        """The number of messages in the inbox, by the name of their class."""
+        return dict(Counter(stored_name(each.encoded).rpartition(":")[2] for each in self.inbox))
+
     def info(self) -> WorkflowInfo:
         started = datetime.fromtimestamp(self.started, UTC)
         changed = datetime.fromtimestamp(self.changed, UTC)
@@ -402,7 +409,15 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
         ended = changed if self.has_ended else None
         reason = "" if self.status == "queued" else self.reason
         return WorkflowInfo(
-            self.status, started, ended, reason, tuple(waits_for), parent, dict(self.usage), warnings=self.warnings
+            self.status,
+            started,
+            ended,
+            reason,
+            tuple(waits_for),
+            parent,
+            dict(self.usage),
+            self.warnings,
+            self.unread_messages,
         )
 
 

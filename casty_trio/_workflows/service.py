@@ -21,6 +21,7 @@ from casty_trio._workflows.loop.startup_check import check_loop
 from casty_trio._workflows.queue_place import QueuePlaces, uses_ticket
 from casty_trio._workflows.queues.queue_entity import MAX_REVIEW_DELAY, QueueDependencies, QueueEntity
 from casty_trio._workflows.queues.records import QUEUE_TYPE, Limits
+from casty_trio._workflows.replay.nondeterminism import find_nondeterministic_calls
 from casty_trio._workflows.result_queries import ReadWorkflow, WorkflowResults
 from casty_trio._workflows.served_type import ServedType
 from casty_trio._workflows.set_aside_calls import SetAsideCalls
@@ -75,6 +76,8 @@ class WorkflowService:
             raise UsageError(f"{cls.__name__} stores its journal: give the system a store, such as store='state.db'")
         if not self.served:
             check_loop()
+        for warning in find_nondeterministic_calls(cls):
+            gateway.runtime.log.warning("%s.%s", cls.__name__, warning)
         for step, rate in workflow_type.rates.items():
             self.limits.rates.define(rate, f"{name}.{step}")
             self.limits.rates.serve()

@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from datetime import timedelta
 from functools import cached_property
-from typing import Any, Final, Generic, TypeAlias, TypedDict, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypedDict, TypeVar, Unpack, cast
 from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
@@ -15,9 +15,10 @@ from msgspec.structs import replace
 from casty_trio._base.recurrence import Cron, Every
 from casty_trio._base.validation import refuse
 from casty_trio._durable.entities.class_options import inherit_options
-from casty_trio._workflows.context import WorkflowContext
-from casty_trio._workflows.loop.workflow_loop import CancelledError
+from casty_trio._workflows.context import WorkflowContext, current_context
+from casty_trio._workflows.loop.workflow_loop import CancelledError, LoopMistake
 from casty_trio._workflows.queues.queue_options import Queue
+from casty_trio._workflows.steps.attempts import current_step
 from casty_trio._workflows.steps.decorator import as_seconds
 from casty_trio._workflows.workflow_options import WorkflowOptions
 from casty_trio.errors import UsageError
@@ -96,6 +97,17 @@ class Workflow(ABC, Generic[A, R]):
         options.check()
         _options[cls] = replace(options, name=options.name or cls.__name__)
 
+    if not TYPE_CHECKING:  # type checkers would accept every name
+
+        def __setattr__(self, name: str, value: object) -> None:
+            if name not in vars(self) or vars(self)[name] is not value:  # `self.fake += [call]` assigns the same list
+                refuse_in_step(self, "assigns", name)
+            super().__setattr__(name, value)
+
+        def __delattr__(self, name: str) -> None:
+            refuse_in_step(self, "deletes", name)
+            super().__delattr__(name)
+
     @cached_property
     def ctx(self) -> WorkflowContext:
         """The id of the workflow, and its stored operations: calls, waits, the time and random values.
@@ -112,6 +124,15 @@ class Workflow(ABC, Generic[A, R]):
 
         An `ApplicationError` ends the workflow as failed. Any other exception is a bug, and pauses it.
         """
+
+
+def refuse_in_step(workflow: object, verb: str, name: str) -> None:
+    """Pause the running step if it is about to change the attribute ``name`` of its own workflow."""
+    if (step := current_step.get()) is not None and vars(workflow).get("ctx") is current_context.get():
+        raise LoopMistake(
+            f"the step {step.title} {verb} self.{name}, and a replay would lose that: return the value, and let run keep "
+            "it. If it is a client or a cache, pass it to serve"
+        )
 
 
 def is_workflow(cls: object) -> bool:

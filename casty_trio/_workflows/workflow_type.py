@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from datetime import datetime
-from typing import Any
+from typing import Any, Protocol
 
 from casty_trio._base.recurrence import local_time
 from casty_trio._durable.entities.entity_type import Method
@@ -13,12 +13,20 @@ from casty_trio._wire.serialization.stored.state_codec import StateCodec
 from casty_trio._wire.serialization.types.message_types import union_members
 from casty_trio._wire.serialization.types.type_inspection import runtime_class
 from casty_trio._workflows.records import ScheduledStart
+from casty_trio._workflows.replay.execution import Execution
 from casty_trio._workflows.steps.attempts import RunStep
 from casty_trio._workflows.steps.decorator import StepCodecs, check_size, is_async, step_of
 from casty_trio._workflows.steps.rate import Rate
 from casty_trio._workflows.workflow import Workflow, options_of
 from casty_trio._workflows.workflow_options import WorkflowOptions
 from casty_trio.errors import EncodeError, InvalidCallError, UsageError
+
+
+class ExecutionObserver(Protocol):
+    """Gets each new execution of a workflow class, and later the object whose ``run`` it calls."""
+
+    def on_execution(self, execution: Execution) -> None: ...
+    def on_workflow(self, execution: Execution, workflow: object) -> None: ...
 
 
 class WorkflowType:
@@ -33,6 +41,7 @@ class WorkflowType:
         step_names: the names of the steps that are its methods.
         rates: the rates of these steps, by their names.
         run_step: performs an attempt of a step. ``check_workflow`` replaces it, to crash before and after the attempt.
+        observer: None, except in ``check_workflow``.
 
     Raises:
         UsageError: the class cannot be served; the error message has the reason.
@@ -45,6 +54,7 @@ class WorkflowType:
         self.argument: AnnotationCodec = next(iter(self.run.parameters.values()))
         self.steps: StepCodecs = StepCodecs(codec)
         self.run_step: RunStep = lambda _, perform: perform()
+        self.observer: ExecutionObserver | None = None
         self.rates: dict[str, Rate] = {}
         owners: dict[str, str] = {}
         for attribute, member in (item for base in cls.__mro__ for item in vars(base).items()):

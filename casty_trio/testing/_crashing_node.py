@@ -33,6 +33,7 @@ from casty_trio._workflows.steps.attempts import Attempt, Failed, current_step
 from casty_trio._workflows.stored_timers import REVIEW
 from casty_trio.errors import CastyError
 from casty_trio.testing._event_loops import wait_all_tasks_blocked
+from casty_trio.testing._mistake_finder import MistakeFinder
 from casty_trio.testing._step_order import SLOW_AFTER, RunningAttempts, StepOrder, TrackedAttempt
 from casty_trio.testing._system import OfflineEnv, TestSystem
 
@@ -112,6 +113,9 @@ class RunRecord:
     def __init__(self, plan: RunPlan) -> None:
         self.plan: RunPlan = plan
         self.order: StepOrder = StepOrder(plan.picks, plan.follows)
+        # Watching the calls is slow, so code that an undisturbed run has covered is left out. After a crash at point 0, a
+        # new version runs from its start.
+        self.finder: MistakeFinder = MistakeFinder(watches_calls=plan.crash_at in (None, 0) and plan.cancel_at is None)
         self.points: list[FaultPoint] = []
         self.attempts: Counter[tuple[str, str]] = Counter()
         self.step_errors: list[BaseException] = []
@@ -189,6 +193,7 @@ class CrashingNode(TestSystem):
         super().serve(cls, *args, **kwargs)
         for served in self._cluster.workflows.served.values():
             served.type.run_step = self._run_step
+            served.type.observer = self._record.finder
 
     def _serve_schedule(self, cls: object) -> None:
         """Ignore the schedule of a class, because a check runs only the workflows that its scenario starts."""
@@ -311,6 +316,7 @@ class CrashingNode(TestSystem):
             self.crash()
         elif point.may_cancel and record.plan.cancel_at is not None and len(record.points) > record.plan.cancel_at:
             record.cancelled = record.cancellable()
+            record.finder.watches_calls = True
             self._cancellation = anyio.Event()
             record.scenario_scope.cancel()
 

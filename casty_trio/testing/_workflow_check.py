@@ -93,6 +93,9 @@ def check_workflow(
     have to end, and the functions of `CrashingSystem.check_at_end` have to pass. If a cancellation cuts an ``except`` or
     ``finally`` block short, the check gives a `UserWarning`. It does not fail, because the block may be a mere fallback.
 
+    The check also fails if ``run`` calls ``datetime.now``, ``time.time``, ``uuid4`` or a function of ``random``, and if a
+    step changes a list, dict or set of ``self`` that a replay creates anew.
+
     All this is repeated with other orders in which concurrent steps end. Another order may return another value.
 
     With `CrashingSystem.serve_after_crash`, each crash is a deploy. Then each item of the returned value has to agree with
@@ -233,7 +236,7 @@ def _without_logs() -> Generator[None]:
 
 
 class _Run:
-    """Runs a scenario once.
+    """Runs a scenario once. Raises a `WorkflowCheckError` for the mistakes that `MistakeFinder` sees.
 
     Attributes:
         observation: the value that it has returned.
@@ -257,6 +260,8 @@ class _Run:
             elif record.cancelled:
                 error.add_note(f"The workflow was cancelled {record.points[-1].text}")
             raise
+        if record.finder.mistakes:
+            raise WorkflowCheckError("\n".join(record.finder.mistakes)) from self.error
 
     def again(self, **changes: Any) -> _Run:
         return _Run(self.scenario, replace(self.record.plan, **changes))

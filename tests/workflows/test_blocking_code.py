@@ -43,6 +43,54 @@ async def test_blocking_io_pauses_the_workflow_although_run_catches_the_error(
             await system.workflow(Blocking, "1").result()
 
 
+class Metric(Workflow[int, None]):
+    async def run(self, port: int) -> None:
+        [(family, kind, _, _, address)] = socket.getaddrinfo("127.0.0.1", port, socket.AF_INET, socket.SOCK_DGRAM)
+        with socket.socket(family, kind) as client:
+            client.sendto(b"orders:1|c", address)
+            client.connect(address)
+            client.send(b"items:2|c")
+
+
+async def test_run_may_send_datagrams(entity_system: TestSystem) -> None:
+    """F11."""
+    with socket.socket(type=socket.SOCK_DGRAM) as server:
+        server.bind(("127.0.0.1", 0))
+        server.settimeout(5)
+        entity_system.serve(Metric)
+        await entity_system.workflow(Metric, "1").start(server.getsockname()[1])
+        await entity_system.workflow(Metric, "1").result()
+        assert [server.recv(99), server.recv(99)] == [b"orders:1|c", b"items:2|c"]
+
+
+WITHOUT_HOOK = """
+import sys, anyio
+sys.addaudithook(lambda event, _: event == "sys.addaudithook" and print("a hook"))
+from casty_trio import Workflow
+from casty_trio.settings import WorkflowSettings
+from casty_trio.testing import TestSystem
+
+class Job(Workflow[None, str]):
+    async def run(self, _: None) -> str:
+        return "done"
+
+async def main(audit_hook):
+    async with TestSystem(settings=WorkflowSettings(audit_hook=audit_hook)) as system:
+        system.serve(Job)
+        await system.workflow(Job, "1").start()
+        print(await system.workflow(Job, "1").result())
+
+anyio.run(main, False)
+anyio.run(main, True)
+"""
+
+
+@pytest.mark.slow
+def test_audit_hook_can_be_switched_off() -> None:
+    output = subprocess.check_output([sys.executable, "-c", WITHOUT_HOOK], text=True, timeout=60)
+    assert output.splitlines() == ["done", "a hook", "done"]
+
+
 @pytest.mark.slow
 async def test_loop_without_await_pauses_only_its_workflow(
     tmp_path: Path, actor_failures: ActorFailures, monkeypatch: pytest.MonkeyPatch

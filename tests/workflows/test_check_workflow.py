@@ -20,6 +20,10 @@ from casty_trio.testing import CrashingSystem, ScenarioSystem, TestSystem, Workf
 Scenario = Callable[[CrashingSystem], Awaitable[object]]
 
 
+hidden_now = partial(datetime.now, UTC)
+"""Reads the clock as a library in C does: the check cannot see the call, but only its consequences."""
+
+
 class Bank:
     """A fake service, which ignores a second booking with the same key."""
 
@@ -104,7 +108,7 @@ def test_real_time_in_the_arguments_of_a_step_is_found() -> None:
         async def stamp(self, at: datetime) -> None: ...
 
         async def run(self, amount: int) -> str:
-            await self.stamp(datetime.now(UTC))
+            await self.stamp(hidden_now())
             return "done"
 
     point, difference, cause = report_of(paying(Stamped))
@@ -117,7 +121,7 @@ def test_real_time_in_the_arguments_of_a_step_is_found() -> None:
 def test_real_time_in_the_result_is_found() -> None:
     class Stamped(Payment):
         async def run(self, amount: int) -> str:
-            return str(datetime.now(UTC))
+            return str(hidden_now())
 
     point, difference, cause = report_of(paying(Stamped))
     assert point == "two runs without a crash differ"

@@ -37,9 +37,13 @@ async def return_too_much(job: Job) -> bytes:
     return bytes(3_000_000)
 
 
+@step(limit_per_node=1)
+async def limited() -> None: ...
+
+
 async def use_a_task_group(job: Job) -> None:
     async with anyio.create_task_group() as tasks:
-        tasks.start_soon(job.act, "a")
+        tasks.start_soon(limited)
 
 
 async def forget_a_step(job: Job) -> None:
@@ -83,8 +87,8 @@ MISTAKES_OF_STEPS: dict[str, tuple[Script, str]] = {
     "size": (return_too_much, "store it elsewhere, and pass its key"),
     "sleep": (lambda job: job.ctx.sleep(1), r"the step Job\.act uses self\.ctx\.sleep.*do it in run"),
     "receive": (wait_for_approval, r"the step Job\.act uses self\.ctx\.receive.*do it in run"),
-    "step": (lambda job: job.pay("a"), r"the step Job\.act uses the step pay.*do it in run"),
-    "step in a task": (use_a_task_group, r"the step Job\.act uses the step act.*do it in run"),
+    "step": (lambda job: limited(), r"the step Job\.act calls the step limited.*do it in run"),
+    "step in a task": (use_a_task_group, r"the step Job\.act calls the step limited.*do it in run"),
     "await": (forget_a_call, "never awaited"),
     "emit": (lambda job: cast("Any", job.ctx).emit(1), r"only entities have self\.ctx\.emit: call an entity"),
 }

@@ -40,6 +40,8 @@ class WorkflowInfo:
         usage: the sums of `WorkflowContext.record_usage` in its steps, such as ``{"input_tokens": 812}``. Each child has
             its own.
         warnings: its last ten warnings, such as a handler that a cancellation has cut short. The log has them, too.
+        unread_messages: the number of messages that ``run`` has not received yet, by the name of their class, such as
+            ``{"Approval": 1}``. At the end of the workflow, they are logged and become dead letters.
     """
 
     status: WorkflowStatus
@@ -50,6 +52,7 @@ class WorkflowInfo:
     parent: str | None = None
     usage: dict[str, int] = field(default_factory=dict[str, int], hash=False)
     warnings: tuple[str, ...] = ()
+    unread_messages: dict[str, int] = field(default_factory=dict[str, int], hash=False)
 
 
 class StartKeywords(TypedDict, total=False):

@@ -10,6 +10,7 @@ import ctypes
 import sys
 from collections.abc import Iterator
 from functools import cache
+from socket import SOCK_DGRAM
 from types import FrameType
 from typing import Final
 
@@ -44,11 +45,20 @@ def refuse_blocking_io() -> None:
     sys.addaudithook(_audit)
 
 
-def _audit(event: str, arguments: object) -> None:
-    if event in EVENTS and (loop := running_workflow_loop()) is not None and not _is_exempt(sys._getframe(1)):  # pyright: ignore[reportPrivateUsage] # it is documented
+def _audit(event: str, arguments: tuple[object, ...]) -> None:
+    if event not in EVENTS or (loop := running_workflow_loop()) is None:
+        return
+    if not _is_for_datagrams(event, arguments) and not is_exempt(sys._getframe(1)):  # pyright: ignore[reportPrivateUsage] # it is documented
         reason = f"run uses {EVENTS[event]}: {USE_A_STEP}"
         loop.mistake = loop.mistake or LoopMistake(reason)
         raise RuntimeError(reason)  # an `Exception`, so that the library cleans up; the loop runs nothing after this task
+
+
+def _is_for_datagrams(event: str, arguments: tuple[object, ...]) -> bool:
+    # Clients of statsd send metrics as datagrams. They wait for no reply, so they cannot change a replay.
+    if event == "socket.getaddrinfo":
+        return arguments[3] == SOCK_DGRAM
+    return event.startswith("socket.") and getattr(arguments[0], "type", None) == SOCK_DGRAM
 
 
 def _frames_on_loop(frame: FrameType | None) -> Iterator[FrameType]:
@@ -58,7 +68,8 @@ def _frames_on_loop(frame: FrameType | None) -> Iterator[FrameType]:
         frame = None if frame.f_code is WorkflowLoop.run.__code__ else frame.f_back
 
 
-def _is_exempt(frame: FrameType | None) -> bool:
+def is_exempt(frame: FrameType | None) -> bool:
+    """Whether one of the modules in `EXEMPT` has called the code of this frame."""
     return any(str(each.f_globals.get("__name__")).lstrip("_").startswith(EXEMPT) for each in _frames_on_loop(frame))
 
 
@@ -91,7 +102,7 @@ class EndlessCodeDetector:
         """
         frames = list(_frames_on_loop(frame))
         loop = frames[-1].f_locals.get("self") if frames and frames[-1].f_code is WorkflowLoop.run.__code__ else None
-        if not isinstance(loop, WorkflowLoop) or _is_exempt(frame):
+        if not isinstance(loop, WorkflowLoop) or is_exempt(frame):
             self._progress = None
             return
         progress = id(loop), loop.progress

@@ -37,7 +37,7 @@ from casty_trio._durable.entities.application_errors import ErrorCodec, applicat
 from casty_trio._durable.entities.messages import Raised, Returned
 from casty_trio._wire.serialization.types.type_names import wire_name
 from casty_trio._workflows.journal import Journal
-from casty_trio._workflows.loop.blocking_detection import refuse_blocking_io, refuse_unordered_tasks
+from casty_trio._workflows.loop.blocking_detection import refuse_unordered_tasks
 from casty_trio._workflows.loop.cancellation import (
     LEFT_BEHIND,
     USE_A_SAGA,
@@ -162,12 +162,12 @@ class Execution:
         errors: ErrorCodec,
         retired: Collection[str] = (),
     ) -> None:
-        refuse_blocking_io()
         self.journal: Journal = journal
         self.phase: ExecutionPhase = REPLAYING
         self.loop: WorkflowLoop = WorkflowLoop(journal.entries[0].at, crc32(journal.run_id.encode()), refuse_unordered_tasks)
         self.waits: StoredWaits = StoredWaits(self.loop.timers)
         self.found_late: list[Request] = []
+        self.run_loop: Callable[[Callable[[], object]], object] = self.loop.run  # ``check_workflow`` wraps it
         self.open: dict[int, Request] = {}
         self.wanted: dict[Request, None] = {}
         self.cancelled: dict[Request, None] = {}
@@ -430,7 +430,7 @@ class Execution:
         ``change`` is called first, on the workflow's event loop, for example to fire a timer. With None, nothing happens.
         """
         while change is not None and self.phase in (REPLAYING, RUNNING):
-            self.loop.run(change)
+            self.run_loop(change)
             self._find_fresh()
             change = self._next_change()
             if self.loop.warnings or self.loop.failed_tasks:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import inspect
 import math
+import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import ContextVar
 from datetime import timedelta
 from functools import partial, wraps
 from typing import Any, Final, Literal, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
 
+import anyio
 import msgspec
 
 from casty_trio._base.env import default_env
@@ -136,6 +138,10 @@ def step(
     stored like a result, and other failures are retried. A plain ``def`` runs in a thread, and is awaited like any other
     step. Outside a workflow, a step is an ordinary async function.
 
+    A step that another step calls is a part of the caller: it has the caller's options and ``call_id``, and its result is
+    not stored. Only ``run`` may call a step with ``rate`` or ``limit_per_node``. A step must not assign attributes of the
+    workflow, because a replay would lose them.
+
     Parameters:
         function: the function, if the decorator has no parentheses. Its parameters and its result need annotations.
         name: the name in the journal. By default, the name of the function.
@@ -178,16 +184,40 @@ def step(
         def call(*args: object, **kwargs: object) -> Coroutine[Any, Any, Any]:
             if (caller := step_caller.get()) is not None:
                 return caller(definition, args, kwargs)
-            return (
-                function(*args, **kwargs)
-                if is_async(function)
-                else default_env.get()().run_sync(partial(function, *args, **kwargs))
-            )
+            return call_directly(function, args, kwargs)
 
+        # It is no `async def`, because the call itself copies the arguments, and lets `run` notice a forgotten `await`.
+        _mark_as_coroutine_function(call)
         vars(call)["_casty_step"] = definition
         return call
 
     return decorate if function is None else decorate(function)
+
+
+def _mark_as_coroutine_function(function: Callable[..., object]) -> None:
+    if sys.version_info >= (3, 12):
+        inspect.markcoroutinefunction(function)
+    else:  # `inspect` reads this flag, and the interpreter does not: it creates coroutines with an instruction
+        function.__code__ = function.__code__.replace(co_flags=function.__code__.co_flags | inspect.CO_COROUTINE)
+
+
+def call_directly(
+    function: Callable[..., Any], args: tuple[object, ...], kwargs: Mapping[str, object]
+) -> Coroutine[Any, Any, Any]:
+    """Call the function of a step without its options, and without a journal. A plain ``def`` runs in a thread."""
+    call = partial(function, *args, **kwargs)
+    return call() if is_async(function) else default_env.get()().run_sync(call)
+
+
+def call_nested(step: StepDefinition, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Any:
+    """Call a step as a part of another one. A thread cannot await, so it gets the result of a plain ``def`` itself."""
+    try:
+        anyio.get_cancelled_exc_class()
+    except RuntimeError:  # this thread has no event loop
+        pass
+    else:
+        return call_directly(step.function, args, kwargs)
+    return step.function(*args, **kwargs)
 
 
 def step_of(member: object) -> StepDefinition | None:
