@@ -134,14 +134,16 @@ class LimitedCleanUp(Workflow[None, list[str]]):
     async def run(self, _: None) -> list[str]:
         log: list[str] = []
 
+        async def clean_up() -> None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(5):
+                    await anyio.sleep(60)
+            log.append(await self.release())
+
         async def work() -> None:
-            try:
+            async with self.ctx.saga() as saga:
+                saga.always(clean_up)
                 await anyio.sleep_forever()
-            finally:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(5):
-                        await anyio.sleep(60)
-                log.append(await self.release())
 
         async with anyio.create_task_group() as group:
             group.start_soon(work)

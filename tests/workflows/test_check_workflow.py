@@ -137,6 +137,7 @@ class Fallback(Workflow[None, None]):
             await self.ctx.sleep(3600)
 
 
+@pytest.mark.long
 def test_check_workflow_reports_a_handler_that_is_cut_short() -> None:
     async def scenario(system: CrashingSystem) -> None:
         system.serve(Fallback)
@@ -555,11 +556,9 @@ def test_bug_in_the_clean_up_after_a_cancelled_sleep_is_found() -> None:
 def test_workflow_that_survives_its_cancellation_is_found_unless_cancellations_are_off() -> None:
     class Stubborn(Payment):
         async def run(self, amount: int) -> str:
-            try:
+            async with self.ctx.saga() as saga:
+                saga.on_failure(lambda: self.ctx.receive(Approval))
                 return await self.book("pay")
-            except WorkflowCancelled:
-                pass
-            return (await self.ctx.receive(Approval)).by
 
     assert "waits for receive Approval after its cancellation" in report_of(paying(Stubborn))[1]
     check_workflow(paying(Stubborn), cancel=False)

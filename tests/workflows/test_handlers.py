@@ -23,7 +23,7 @@ from tests.workflows.jobs import (
     wait_for_approval,
 )
 
-pytestmark = [pytest.mark.anyio, long_on_asyncio]
+pytestmark = [pytest.mark.anyio, long_on_asyncio, pytest.mark.extended]
 
 
 def with_fallback(fallback: Script, work: Script = decline) -> Script:
@@ -48,6 +48,21 @@ async def test_cancel_ends_a_fallback_with_a_warning(office: Office, wait: Scrip
     assert "handler of DeclinedError. If that is a clean-up, declare it in self.ctx.saga()" in warning
     assert caplog.text.count(warning) == 1
     assert "fee" not in office.plan.attempts
+
+
+async def test_handler_of_the_cancellation_runs_steps_but_waits_for_no_message(office: Office) -> None:
+    async def script(job: Job) -> None:
+        try:
+            await anyio.sleep(DAY)
+        except WorkflowCancelled:
+            await job.act("refund")
+            await wait_for_approval(job)
+
+    await office.start(script)
+    await office.job.cancel()
+    await office.wait_until_cancelled()
+    assert office.plan.attempts == ["refund"]
+    assert "handler of CancelledError" in (await office.job.info()).warnings[0]
 
 
 async def test_timeout_ends_a_fallback(office: Office) -> None:

@@ -18,6 +18,6 @@ async def test_library_that_behaves_differently_is_refused(entity_system: TestSy
 
 async def test_library_that_lacks_a_function_is_refused(entity_system: TestSystem) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.delattr("anyio.current_effective_deadline")
+        patch.setattr("anyio.current_effective_deadline", None)
         with pytest.raises(UsageError, match="workflows cannot run in this process"):
             entity_system.serve(Job, Plan())

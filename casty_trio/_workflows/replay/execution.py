@@ -709,7 +709,8 @@ class Execution:
     def _on_task_cancelled(self, request: Request) -> None:
         """Cancel an operation, unless its task has started it to handle that cancellation. It is called in that task."""
         is_repetition = request in self._fresh or request.outcome.message == LEFT_BEHIND
-        if not (is_repetition and isinstance(self.loop.handled_exception(), CancelledError)):
+        may_never_end = request.kind in ("receive", "result")
+        if may_never_end or not (is_repetition and isinstance(self.loop.handled_exception(), CancelledError)):
             request.is_interrupted = True
             self._cancel(request)
 
