@@ -448,7 +448,7 @@ class ActorCell(Generic[R]):
             self.meter.end()
         return pending
 
-    def _apply(self, result: object) -> Pending:
+    def _apply(self, result: Any) -> Pending:
         """Apply the result of a handler. Returns what the loop has to await, `STOPPED`, or None for the next message."""
         if type(result) is CoroutineType:
             return result  # pyright: ignore[reportUnknownVariableType] # a handler may return anything

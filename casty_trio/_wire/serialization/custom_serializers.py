@@ -27,7 +27,7 @@ class Serializer(Protocol):
         """The classes that the serializer encodes, without their subclasses."""
         ...
 
-    def encode(self, value: object) -> bytes:
+    def encode(self, value: Any) -> bytes:
         """Encode a value of one of the classes."""
         ...
 

@@ -283,7 +283,7 @@ def test_settings_are_checked(name: str, bad: object) -> None:
 def test_settings_out_of_range_are_refused(name: str, bad: float) -> None:
     """L14: the error contains the name."""
     with pytest.raises(SettingsError, match=rf"DetectorSettings\.{name}"):
-        DetectorSettings(**{name: bad})  # type: ignore[arg-type]
+        DetectorSettings(**{name: bad})
 
 
 def test_no_node_is_suspected_in_ten_minutes_without_faults() -> None:
