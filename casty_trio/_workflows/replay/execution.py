@@ -335,7 +335,9 @@ class Execution:
         # A deploy may remove a timeout and nothing else. But a removed sleep would release the next step days early, and a
         # new timer may be the lost one.
         has_moved_on = bool(self.wanted or self._is_finishing or self.loop.timers.new)
-        if lost := [each for each in self.waits.lost() if has_moved_on or not each.is_timeout]:
+        # If the end of a sleep has led to the pause, that sleep is over, and the correction may remove it.
+        over = {each.due for each in self.journal.entries[self._seen :] if each.kind == "timer"}
+        if lost := [each for each in self.waits.lost() if has_moved_on or not (each.is_timeout or each.end in over)]:
             self._pause_for_difference(f"waits for a timer of {lost[0].length:.10g} s")
 
     def _pause_for_difference(self, stored: str) -> None:
