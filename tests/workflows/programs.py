@@ -327,9 +327,22 @@ def _saga_bodies(draw: st.DrawFn, depth: int, leaves: tuple[Kind, ...]) -> Block
 @st.composite
 def sagas(draw: st.DrawFn, *errors: Kind) -> Block:
     """A saga with many compensations. Its branches and its compensations contain further sagas, and may raise ``errors``."""
-    body = draw(_saga_bodies(draw(st.sampled_from([1, 2, 2, 3])), ("step", "child", "sleep", "receive", *errors)))
+    body = draw(_saga_bodies(draw(st.integers(1, 2)), ("step", "child", "sleep", "receive", *errors)))
     last = Statement(draw(st.sampled_from(("step", *errors))))
     return labelled((Statement("saga", ((*body, last),)),), count(1))
+
+
+@st.composite
+def nests(draw: st.DrawFn) -> Block:
+    """Two steps with compensations inside several blocks, so that each cancellation has to pass through all of them."""
+    booking = node("on failure", [node("step")], [])
+    block = [booking, booking]
+    for kind in draw(st.lists(st.sampled_from((*BRANCHING, *WRAPPERS, *HANDLERS)), min_size=2, max_size=4)):
+        other = [draw(st.sampled_from([booking, sleep(5), node("child"), node("fail")]))]
+        blocks = [block] if kind in WRAPPERS else draw(st.permutations([block, other]))
+        block = [node(kind, *blocks, seconds=draw(seconds) if kind in TIMEOUTS else 0)]
+        block += [booking] if draw(st.booleans()) else []
+    return labelled((node("saga", [node("always", [], []), *block]),), count(1))
 
 
 def _edits(block: Block, new: Statement, labels: Iterator[int]) -> Iterator[Block]:

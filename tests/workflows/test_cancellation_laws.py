@@ -1,6 +1,6 @@
 """Laws of cancellation and compensation that hold for all generated workflows (F5, F6, F7, F10).
 
-Each example runs once with its inputs, and then once for each entry of its journal, with a ``cancel()`` after that entry.
+Each example runs once with its inputs, and then again for each entry of its journal, with a ``cancel()`` after that entry.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from tests.workflows.programs import (
     What,
     declarations,
     labelled,
+    nests,
     node,
     programs,
     sagas,
@@ -31,7 +32,8 @@ from tests.workflows.programs import (
     statements,
 )
 
-many = settings(max_examples=max(settings().max_examples, 200))
+many = settings(max_examples=max(settings().max_examples, 200), report_multiple_bugs=False)
+some = settings(many, max_examples=many.max_examples // 4)
 outcomes = st.lists(inputs.filter(lambda each: each.action != "cancel"), min_size=6, max_size=12)
 
 STEP, RECEIVE = node("step"), node("receive")
@@ -56,6 +58,7 @@ def with_cancel_at_each_point(program: Block, happenings: Sequence[Input]) -> It
     yield taken
     for point in range(len(taken)):
         yield [*taken[:point], CANCEL, *happenings]
+        yield [*taken[:point], CANCEL]  # each cancelled operation has a result after all
 
 
 def values_of(driver: Driver, what: What) -> dict[int, str]:
@@ -101,6 +104,11 @@ def check_effects(driver: Driver) -> None:
     assert not driver.execution.journal.open, "a step or a child outlives the workflow"
 
 
+def is_small(program: Block) -> bool:
+    """The time for all cancellations and crashes grows with the third power of the size."""
+    return len(list(statements(program))) <= 25
+
+
 def run_with_crashes(program: Block, happenings: Sequence[Input]) -> None:
     # The run without a cancellation has the crashes before it.
     first = happenings.index(CANCEL) if CANCEL in happenings else 0
@@ -121,8 +129,8 @@ def run_with_crashes(program: Block, happenings: Sequence[Input]) -> None:
 
 
 @pytest.mark.extended
-@many
-@given(sagas("fail"), outcomes)
+@some
+@given((nests() | sagas("fail")).filter(is_small), outcomes)
 def test_each_compensation_takes_effect_once_and_in_order(program: Block, happenings: list[Input]) -> None:
     """F5, F6, F10."""
     for variant in with_cancel_at_each_point(program, happenings):
@@ -145,7 +153,7 @@ def run_with_bugs(program: Block, happenings: Sequence[Input]) -> None:
 
 
 @pytest.mark.extended
-@many
+@some
 @given(sagas("bug"), outcomes)
 def test_bug_starts_no_compensation(program: Block, happenings: list[Input]) -> None:
     """F7."""
@@ -202,7 +210,7 @@ def run_with_cancellations(program: Block, happenings: Sequence[Input]) -> None:
 
 @pytest.mark.extended
 @many
-@given(sagas() | sagas("fail") | programs(), outcomes)
+@given(nests() | sagas("fail") | programs(), outcomes)
 def test_only_clean_up_starts_after_a_cancellation_or_a_timeout(program: Block, happenings: list[Input]) -> None:
     """F6."""
     for variant in with_cancel_at_each_point(program, happenings):
