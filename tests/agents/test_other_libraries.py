@@ -5,7 +5,7 @@ They take seconds to import, so only the tests import them, and the modules that
 
 import json
 import sqlite3
-from contextlib import closing
+from contextlib import closing, nullcontext
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -91,7 +91,10 @@ def test_agent_survives_each_crash_and_cancellation_in_each_order(library: Any, 
         assert await support.result() == "lost 17; lost 18"
         return sorted(name for name, _ in set(shop.runs))  # only an interrupted step runs again, with its `call_id`
 
-    check_workflow(scenario, backend="asyncio", progress=False)
+    # The SDK does not wait for the tools that it cancels, so the end of `run` interrupts their handlers.
+    leaves_tasks = library.__name__.endswith("openai_agents")
+    with pytest.warns(UserWarning, match="handler of CancelledError") if leaves_tasks else nullcontext():
+        check_workflow(scenario, backend="asyncio", progress=False)
 
 
 @pytest.mark.long
