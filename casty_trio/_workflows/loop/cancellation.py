@@ -155,6 +155,7 @@ async def wait_for_all(awaitables: Iterable[Awaitable[T]]) -> list[WorkflowTask[
     loop = cast("WorkflowLoop", asyncio.get_running_loop())
     outcome = OperationWait(loop)
     running: dict[WorkflowTask[T], anyio.CancelScope] = {}
+    is_cancelled = False
 
     def pass_on() -> None:
         for scope in running.values():
@@ -172,7 +173,6 @@ async def wait_for_all(awaitables: Iterable[Awaitable[T]]) -> list[WorkflowTask[
         else:
             outcome.set(None)
 
-    is_cancelled = False
     for awaitable in awaitables:
         scope = anyio.CancelScope()
         task = loop.create_task(run_in_scope(loop, scope, awaitable))

@@ -27,7 +27,7 @@ from contextvars import Context
 from functools import cache, partial
 from itertools import groupby
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 import anyio
 import sniffio
@@ -303,7 +303,7 @@ class WorkflowLoop(EventLoop):
 
     def _call(self, handle: Handle) -> None:
         owner = handle.owner
-        task = self.running_task = cast("WorkflowTask[Any]", owner) if isinstance(owner, WorkflowTask) else None
+        task = self.running_task = handle.owner if isinstance(owner, WorkflowTask) else None
         if task is not None:
             task.last_context = handle.context
             self._steps += 1
