@@ -69,8 +69,8 @@ async def test_replay_raises_the_cancellation_at_the_same_place(office: Office) 
         with pytest.raises(WorkflowCancelled):
             await wait_for_approval(job)
         with anyio.CancelScope(shield=True):
-            results = [first, await job.act("b"), await wait_for_approval(job)]
-        return results
+            later = [await job.act("b"), await wait_for_approval(job)]
+        return [first, *later]
 
     await office.start(script)
     await office.job.cancel()
