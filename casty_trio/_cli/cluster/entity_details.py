@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
+from typing import Final
 
 import msgspec
 
@@ -21,6 +22,9 @@ from casty_trio._cli.output import (
 )
 from casty_trio._node.monitoring.formatting import number, usage_text
 from casty_trio._node.monitoring.inspector_results import EntityDetail, MessageDetail, OperationDetail, Value, WorkflowDetail
+
+LAST_SECOND: Final = datetime.max.replace(microsecond=0, tzinfo=UTC).timestamp()
+"""The latest time that has a date. A wait may end later, as with ``timeout=timedelta.max``."""
 
 
 async def inspect_entity(options: argparse.Namespace, env: Env) -> None:
@@ -134,7 +138,7 @@ def _value(value: Value) -> str:
 
 
 def time_text(seconds: float) -> str:
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%SZ}"
+    return f"{datetime.fromtimestamp(min(seconds, LAST_SECOND), UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
 def _due(message: MessageDetail) -> str:
