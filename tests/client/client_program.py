@@ -63,7 +63,7 @@ async def report_concurrent_asks(client: ClusterClient, carts: Carts, prefix: st
     order = list[int]()
 
     async def ask(number: int) -> None:
-        order.append(await client.ask(carts, entity_request(f"{prefix}-{number}", Late, number, 0.4 - number / 25)))
+        order.append(await client.ask(carts, entity_request(f"{prefix}-{number}", Late, number, 1 - number / 10)))
 
     async with anyio.create_task_group() as tasks:
         for number in range(10):

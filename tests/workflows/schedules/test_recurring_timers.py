@@ -171,7 +171,7 @@ def test_method_that_ends_its_node_does_not_end_its_timer() -> None:
             async with ClusterClient(system_name=NAME, store=store, env=sim.env("client")) as client:
                 await client.entity(Sweeper, "a").plan(Every(minutes=2))
                 await anyio.sleep(235)
-                assert (len(calls.planned), len(await store.set_aside(0, 10))) == (3, 1)
+                assert (len(calls.planned), len(await store.set_aside(0, 10))) == (4, 1)  # D9
                 await anyio.sleep(10)
                 assert await client.entity(Sweeper, "a").count() == 1
             tasks.cancel_scope.cancel()
