@@ -155,6 +155,7 @@ def run_system(results: Any, loop_name: str) -> None:
     anyio.run(main, backend=loop_name)
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")  # the threads of pytest
 def test_process_forked_outside_of_an_event_loop_can_run_a_system(loop_name: str) -> None:
     """L4: also if its parent process has run a system before."""
     context = multiprocessing.get_context("fork")
