@@ -19,10 +19,11 @@ import os, signal
 
 def setup(system):
     signal.signal(signal.SIGUSR2, fork)
+    print("handles the signal", flush=True)
 
 def fork(*_):
     if os.fork() == 0:
-        print("forked", os.getpid(), flush=True)
+        os.write(1, f"forked {os.getpid()}\\n".encode())  # the signal may have interrupted a print
         signal.pause()
 """
 
@@ -36,10 +37,11 @@ def test_orphan_keeps_nothing_that_the_next_node_needs(loop: str, tmp_path: Path
         try:
             assert node.stdout is not None
             ports: list[str] = []
-            for line in node.stdout:
+            missing = {"log in", "handles the signal"}  # the server and the program start in any order
+            while missing:
+                line = next(node.stdout)
                 ports += re.findall(r"127\.0\.0\.1:(\d+)", line)
-                if line.startswith("log in"):
-                    break
+                missing = {each for each in missing if not line.startswith(each)}
             assert len(set(ports)) == 2
             node.send_signal(signal.SIGUSR2)
             orphan = next(line.split()[1] for line in node.stdout if line.startswith("forked"))
