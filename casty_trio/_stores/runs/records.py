@@ -1,0 +1,363 @@
+"""The records that a `RunStore` takes and returns. All times are seconds since 1970, by the clock of the store."""
+
+from __future__ import annotations
+
+from typing import Final, Literal, TypeAlias
+
+import msgspec
+
+from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
+from casty_trio._stores.records import StoredMessage
+
+MAX_UNREAD: Final = 1_000
+"""The maximum number of messages that one run has not received."""
+
+MAX_UNREAD_BYTES: Final = 2 * 1024 * 1024
+
+MAX_WAITERS: Final = 1_000
+"""The maximum number of runs that wait for the outcome of one run."""
+
+MAX_WOKEN: Final = 100
+"""The maximum number of runs that one exchange takes only because they have mail."""
+
+Action: TypeAlias = Literal["start", "send", "cancel", "resume", "reply", "watch", "delete"]
+"""The changes of a run that need no claim.
+
+| Action | Effect |
+| --- | --- |
+| ``start`` | adds a run; ``body`` is its `RunRow.start` |
+| ``send`` | adds mail, within `MAX_UNREAD` and `MAX_UNREAD_BYTES` |
+| ``cancel`` | adds mail; a run without a state and an owner ends as cancelled instead, without an outcome |
+| ``resume``, ``reply`` | adds mail, unless the run has never been taken |
+| ``watch`` | lets the sender wait for the outcome; only in a commit |
+| ``delete`` | removes the run with its journal and its mail, and frees its place; its waiters get ``unknown`` |
+"""
+
+Verdict: TypeAlias = Literal["done", "exists", "unknown", "ended", "full", "blocked", "mismatch", "skipped"]
+"""The result of a command. Only ``done`` has an effect.
+
+| Verdict | Meaning |
+| --- | --- |
+| ``exists`` | another run has the id of the start |
+| ``unknown`` | there is no such run |
+| ``ended`` | the run has ended |
+| ``full`` | the run has too many unread messages, or too many waiters |
+| ``blocked`` | the watched run has not ended, and belongs to one of `RunCommand.held_queues` |
+| ``mismatch`` | the token was used with another fingerprint |
+| ``skipped`` | another process has taken the command from the outbox |
+"""
+
+
+class RunCommand(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A request of a handle, an entity, the outbox or another run.
+
+    Attributes:
+        kind: the name of the workflow type.
+        run_id: for a start, the random id of the new run; if the run exists with this id, the verdict is ``done`` again.
+            Otherwise, it restricts the command to that run; empty for any.
+        call_id: for ``reply``, the call that it ends. In a commit, the sender gets the verdict as a reply with this id.
+        waits: whether the sender of a start gets the outcome of the run instead of ``done``, as with ``watch``.
+        held_queues: the queues of the sender of ``watch``, and of its ancestors.
+        queue: the queue of a start; empty for none. So is ``key``.
+        delay: seconds from now before which the new run is not due.
+        not_before: the same, as a time.
+        retention: seconds for which the run is kept if the store itself cancels it.
+        reuse_id: whether the start replaces an ended run.
+        token: makes the command safe to repeat. After ``done`` or ``exists``, a repetition only gets the same verdict.
+        fingerprint: a hash of the request, which a repetition must have, too.
+        keep: the lifetime of the token; see `StoredReply.keep`. So is ``message``.
+        position: the row of the outbox that has brought the command, and is deleted with it; 0 for none.
+    """
+
+    action: Action
+    kind: str
+    id: str
+    body: bytes = b""
+    run_id: str = ""
+    call_id: str = ""
+    waits: bool = False
+    held_queues: tuple[str, ...] = ()
+    queue: str = ""
+    key: str = ""
+    priority: int = 0
+    delay: float = 0.0
+    not_before: float = 0.0
+    retention: float = 0.0
+    reuse_id: bool = False
+    token: str = ""
+    fingerprint: bytes = b""
+    keep: int = 0
+    message: int = 0
+    position: int = 0
+
+
+class CommandResult(msgspec.Struct, frozen=True):
+    """The verdict of a command, and the uid of the node that has the run; 0 for none."""
+
+    verdict: Verdict
+    owner: int = 0
+
+
+class Mail(msgspec.Struct, frozen=True):
+    """A message, a cancellation, a resume or a reply that waits for the worker of a run.
+
+    Attributes:
+        number: counts the mail of the run, from 1.
+        at: the time at which it was stored.
+        body: that of the command; or the `RunRow.outcome` of the awaited run, which is empty if there is none.
+        verdict: for a reply of the store itself, the verdict of the command; ``ended`` with an outcome. Otherwise None.
+    """
+
+    number: int
+    at: float
+    action: Action
+    body: bytes = b""
+    call_id: str = ""
+    verdict: Verdict | None = None
+
+
+class RunRow(msgspec.Struct, kw_only=True):
+    """One run of a workflow. `RunCommit` describes the fields that its worker writes.
+
+    Attributes:
+        number: identifies the run in this store, and is never used again. Later starts have greater numbers.
+        started: the time of the start.
+        changed: the time of the last commit, or of the end.
+        due: the end of its delay, or the time at which it wakes; None for none.
+        start: the encoded argument, with its origin.
+        state: None before the first commit.
+        owner: the uid of the node that has taken it; 0 for none.
+        last_commit: the `RunCommit.token` of its last commit; 0 before the first.
+        has_place: whether it counts towards the limit of its queue. Always true for a taken run without a queue.
+        mail_count: the number of its newest mail, read or not.
+        mail: the mail that no commit has consumed, in order.
+        crashes: how often its node was lost while it was busy, since its last progress.
+        crowd: the number of busy runs in the last of these crashes. From its second crash on, only those count that have
+            been in an earlier crash, too.
+        lone_crashes: the crashes in which ``crowd`` was 1.
+    """
+
+    number: int
+    kind: str
+    id: str
+    run_id: str
+    queue: str = ""
+    key: str = ""
+    priority: int = 0
+    status: WorkflowStatus = "queued"
+    reason: str = ""
+    started: float = 0.0
+    changed: float = 0.0
+    due: float | None = None
+    start: bytes = b""
+    state: bytes | None = None
+    outcome: bytes | None = None
+    entries: int = 0
+    owner: int = 0
+    last_commit: int = 0
+    has_place: bool = False
+    needs: str = ""
+    failing_since: float | None = None
+    is_hung: bool = False
+    tried_by: tuple[int, ...] = ()
+    mail_count: int = 0
+    mail: list[Mail] = []
+    crashes: int = 0
+    crowd: int = 0
+    lone_crashes: int = 0
+
+
+class RunCommit(msgspec.Struct, kw_only=True):
+    """The changes of one run that are stored together. Its owner and ``last_commit`` are the claim.
+
+    Attributes:
+        number: the `RunRow.number`.
+        last_commit: the token of the previous commit.
+        token: a random number. If the row has it already, the commit counts as accepted, and changes nothing.
+        reason: why the run is paused or has failed.
+        state: None keeps the state, the mail and the counts of unread messages as they are.
+        entries: the new entries of the journal.
+        mail_seen: the mail up to this number is consumed. Newer mail wakes a released run.
+        checks_mail: whether newer mail refuses the commit.
+        unread: the number of messages in the state that ``run`` has not received; ``unread_bytes`` is their size.
+        commands: for other runs, or this one; they are applied in order, after the changes of this row.
+        messages: for entities.
+        outcome: ends the run. It loses its owner and its place, and its waiters get this value.
+        retention: seconds after the end at which the run is deleted; may be infinite.
+        releases: whether the run gives up its owner.
+        due: the time from which a released run is taken again; None if only mail wakes it. A time that has passed stays
+            due, even if the clock jumps back.
+        needs: the name of the slot for which a released run waits; see `Take.slots`.
+        keeps_place: False gives up the place in the queue, with or without a release. True never gains one.
+        moves_to: a queue and a key. A run without a state is released, and waits there like a new one.
+        is_busy: whether the loss of the node would count as a crash of this run. A take sets it, too.
+        has_progress: whether the crashes of the run are forgotten.
+        failing_since: the time of the first failure of a step that is being retried.
+        is_hung: whether a step has outlived its time limit. The loss of the node resets it.
+        tried_by: the nodes whose code could not continue the run. If there are any, others try; see `Take.paused`.
+    """
+
+    number: int
+    last_commit: int
+    token: int
+    status: WorkflowStatus
+    reason: str = ""
+    state: bytes | None = None
+    entries: list[bytes] = []
+    mail_seen: int = 0
+    checks_mail: bool = False
+    unread: int = 0
+    unread_bytes: int = 0
+    commands: list[RunCommand] = []
+    messages: list[StoredMessage] = []
+    outcome: bytes | None = None
+    retention: float = 0.0
+    releases: bool = False
+    due: float | None = None
+    needs: str = ""
+    keeps_place: bool = True
+    moves_to: tuple[str, str] | None = None
+    is_busy: bool = False
+    has_progress: bool = False
+    failing_since: float | None = None
+    is_hung: bool = False
+    tried_by: tuple[int, ...] = ()
+
+
+CommitVerdict: TypeAlias = Literal["accepted", "lost", "mail"]
+"""``lost`` means that the claim is not valid, and ``mail`` refers to `RunCommit.checks_mail`. Both have no effect."""
+
+
+class Take(msgspec.Struct, frozen=True):
+    """The room that a worker has for further runs.
+
+    Attributes:
+        limit: the maximum number of due and new runs. Up to `MAX_WOKEN` runs with mail come in addition.
+        kinds: the types that the worker serves, each with the maximum number of its new runs.
+        slots: the maximum number of due runs for each value of `RunCommit.needs`. Other values have no limit.
+        paused: whether to take also the runs whose `RunCommit.tried_by` lacks this worker. They count towards ``limit``,
+            go last, and get no place.
+    """
+
+    limit: int
+    kinds: dict[str, int]
+    slots: dict[str, int] = {}
+    paused: bool = False
+
+
+class ExchangeResult(msgspec.Struct, kw_only=True):
+    """The reply of the store to a worker.
+
+    Attributes:
+        now: a time during the call. ``mail`` contains all mail that was confirmed before it.
+        is_member: False if the node is not in the table of members. Then all commits are lost, and nothing is taken.
+        verdicts: one for each commit.
+        taken: the runs that the worker has now, too, in the order of their admission.
+        journals: the entries of taken runs, by their numbers. The worker reads those that are missing or incomplete.
+        mail: the unconsumed mail of the worker's other runs, and of those that it has just ended, by their numbers.
+        lost: the runs in ``held`` that did not belong to the worker before this call.
+        owners: the other nodes whose runs have got mail.
+        has_woken: whether a run without an owner has got mail.
+        next_due: the earliest time after ``now`` at which a run becomes due; None if there is none, or no take.
+    """
+
+    now: float
+    is_member: bool = True
+    verdicts: list[CommitVerdict] = []
+    taken: list[RunRow] = []
+    journals: dict[int, list[bytes]] = {}
+    mail: dict[int, list[Mail]] = {}
+    lost: list[int] = []
+    owners: list[int] = []
+    has_woken: bool = False
+    next_due: float | None = None
+
+
+class QueueLimits(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The limits of a queue; None is no limit."""
+
+    limit: int | None = None
+    limit_per_key: int | None = None
+
+    def __str__(self) -> str:
+        return f"limit={self.limit}, limit_per_key={self.limit_per_key}"
+
+
+class WorkerRow(msgspec.Struct, frozen=True):
+    """A member that serves workflows. If it ``is_stopping``, its loss is no crash."""
+
+    uid: int
+    kinds: tuple[str, ...]
+    is_stopping: bool = False
+
+
+class QueueChange(msgspec.Struct, frozen=True, omit_defaults=True):
+    """An operator's change of a queue.
+
+    Attributes:
+        default: the limits with which an unknown queue is added.
+        is_paused: None keeps the value.
+        overrides: fields of `QueueLimits` with the values that replace the declared ones.
+        resets: whether all previous overrides are removed.
+    """
+
+    name: str
+    default: QueueLimits | None = None
+    is_paused: bool | None = None
+    overrides: dict[str, int | None] = {}
+    resets: bool = False
+
+
+class QueueRow(msgspec.Struct, frozen=True, kw_only=True):
+    """The limits in effect and the counts of a queue; see `QueueInfo`.
+
+    Attributes:
+        retrying: the runs that have given up their place, and are neither paused nor due.
+        blocked_keys: up to ten keys whose runs wait behind one that is paused, backs off, or has no worker.
+    """
+
+    name: str
+    limits: QueueLimits
+    is_overridden: bool = False
+    is_paused: bool = False
+    queued: int = 0
+    running: int = 0
+    paused: int = 0
+    retrying: int = 0
+    oldest: float | None = None
+    last_admitted: float | None = None
+    admitted: int = 0
+    blocked_keys: tuple[str, ...] = ()
+
+
+class RunQuery(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A search for runs. An empty field matches all.
+
+    Attributes:
+        prefix: the start of the id.
+        since: the earliest time of the start; ``until`` is the first time that is too late.
+        failing_for: the minimum number of seconds since `RunCommit.failing_since`.
+        after: if it is not None, the runs of ``kind`` with greater ids are returned, in the order of the ids.
+        before: otherwise, the runs with lower numbers are returned, the newest first.
+    """
+
+    kind: str = ""
+    statuses: tuple[WorkflowStatus, ...] = ()
+    queue: str = ""
+    key: str = ""
+    prefix: str = ""
+    since: float | None = None
+    until: float | None = None
+    failing_for: float | None = None
+    is_hung: bool = False
+    after: str | None = None
+    before: int = 0
+    limit: int = 100
+
+
+class RunLookup(msgspec.Struct, frozen=True):
+    """The run with an id, if any, whether commands for that id wait in the outbox, and the time; all from one moment."""
+
+    row: RunRow | None
+    has_commands: bool
+    now: float
