@@ -7,9 +7,11 @@ opened in response. An operation is open until a later entry has its number.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
+from contextlib import suppress
 from datetime import UTC, datetime
 from enum import Enum
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal, TypeAlias, TypeVar
 
 import msgspec
 
@@ -17,12 +19,12 @@ from casty_trio._base.interfaces.workflow_handle import WorkflowInfo, WorkflowSt
 from casty_trio._base.refs.traced_message import TraceContext
 from casty_trio._durable.entities.application_errors import ErrorCodec
 from casty_trio._durable.entities.messages import Raised, Returned
+from casty_trio._stores.runs.records import RunRow
+from casty_trio._wire.serialization.protocol_messages import MALFORMED
 from casty_trio._wire.serialization.stored.state_codec import stored_name
 from casty_trio._wire.serialization.types.secret_values import WithEncodedValues
-from casty_trio._wire.serialization.types.type_names import message
 from casty_trio._workflows.loop.timers import length_of
-from casty_trio._workflows.queues.records import Ticket
-from casty_trio.errors import AwaitedWorkflowCancelledError
+from casty_trio.errors import AwaitedWorkflowCancelledError, DecodeError
 
 MAX_BYTES: Final = 2 * 1024 * 1024
 """The maximum size of one value in the journal, and of a workflow's whole inbox: half the default limit for a message."""
@@ -94,9 +96,8 @@ class Wait(msgspec.Struct, frozen=True, array_like=True):
         return length_of(self.start, self.end)
 
 
-@message("casty_trio.WorkflowEntry")
 class JournalEntry(msgspec.Struct, omit_defaults=True):
-    """One event of the workflow's entity. `EntryKind` describes the fields of each kind.
+    """One row of the journal. `EntryKind` describes the fields of each kind.
 
     Attributes:
         at: seconds since 1970; never less than in the previous entry.
@@ -132,35 +133,20 @@ class JournalEntry(msgspec.Struct, omit_defaults=True):
 
 
 class Phase(Enum):
-    """The phases of a workflow. `NEXT_PHASES` has the transitions.
+    """The phases of a workflow whose ``run`` has started. Each may follow each other, but none follows `ENDED`.
 
-    | Phase | Meaning | The timer ``review`` |
-    | --- | --- | --- |
-    | `NEW` | not started | none |
-    | `QUEUED` | waits for the end of its delay, or for its first place; has no journal yet | none |
-    | `WORKING` | steps run, or have to start | starts them again after a crash or a move |
-    | `WAITING` | only stored messages and timers can wake ``run`` | looks at open calls and paused steps, if there are any |
-    | `PAUSED` | ``run`` cannot continue | tries again if another process has the workflow by then |
-    | `ENDED` | has an outcome | deletes it after the retention |
+    | Phase | Meaning |
+    | --- | --- |
+    | `WORKING` | steps run, or have to start |
+    | `WAITING` | only mail and timers can wake ``run`` |
+    | `PAUSED` | ``run`` cannot continue |
+    | `ENDED` | it has an outcome |
     """
 
-    NEW = "new"
-    QUEUED = "queued"
     WORKING = "working"
     WAITING = "waiting"
     PAUSED = "paused"
     ENDED = "ended"
-
-
-_STARTED: Final = frozenset({Phase.WORKING, Phase.WAITING, Phase.PAUSED, Phase.ENDED})
-NEXT_PHASES: Final = {
-    Phase.NEW: _STARTED | {Phase.QUEUED},
-    Phase.QUEUED: _STARTED | {Phase.QUEUED},
-    Phase.WORKING: _STARTED,
-    Phase.WAITING: _STARTED,
-    Phase.PAUSED: _STARTED,
-    Phase.ENDED: frozenset[Phase](),
-}
 
 
 class StepFailure(msgspec.Struct, omit_defaults=True):
@@ -172,6 +158,7 @@ class StepFailure(msgspec.Struct, omit_defaults=True):
         reason: why the step is paused; empty while it has attempts left.
         calls: the entity calls that these attempts have made, encoded, so that the next one does not repeat their effects.
         usage: the usage of these attempts, and of those that were postponed or cancelled.
+        since: the time of the first failure; 0 for none.
     """
 
     attempts: int = 0
@@ -179,6 +166,7 @@ class StepFailure(msgspec.Struct, omit_defaults=True):
     reason: str = ""
     calls: bytes = b""
     usage: dict[str, int] = {}
+    since: float = 0.0
 
 
 class OpenOperation(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -207,219 +195,154 @@ class Message(msgspec.Struct, frozen=True, array_like=True):
     after: float = 0.0
 
 
-class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The queue key, the priority and the delay with which a workflow is started.
-
-    Attributes:
-        delay: seconds.
-        not_before: the end of the delay, if it was given as a point in time.
-        ticket: the request for a place that the sender has sent to the queue itself, if any. Stored starts reach their
-            workflows in any order, so only the sender can keep their order in the queue (J2).
-    """
-
-    key: str = ""
-    priority: int = 0
-    delay: float = 0.0
-    not_before: float = 0.0
-    ticket: Ticket | None = None
-
-
-PLAIN_START: Final = StartOptions()
-
-
-class PendingStart(WithEncodedValues, frozen=True, omit_defaults=True):
-    """The argument and the options of a start, which are kept while the workflow waits for its queue or its delay.
-
-    If a schedule has started it, ``planned`` is the planned time, and ``zone`` the name of its time zone.
-    """
-
-    argument: bytes
-    options: StartOptions
-    planned: float = 0.0
-    zone: str = ""
-
-    def entry(self, now: float) -> JournalEntry:
-        return JournalEntry("start", now, name=self.zone, value=self.argument, due=self.planned)
-
-
-class PlaceStatus(Enum):
-    """Whether a workflow has a place in its queue.
-
-    The transitions are `REQUESTED` -> `HELD` -> `GIVEN_UP` -> `REQUESTED`. Steps start only while it is `HELD`.
-    """
-
-    REQUESTED = "requested"
-    HELD = "held"
-    GIVEN_UP = "given up"
-
-
-class Place(msgspec.Struct, omit_defaults=True):
-    """A workflow's own record of the place that it has requested, holds or has given up in its queue.
-
-    Attributes:
-        resumes: whether it was resumed while it had no place. That takes effect with the admission.
-        force: the ``force=`` of this resume.
-        accept_stored: its ``accept_stored=``.
-    """
-
-    ticket: Ticket
-    status: PlaceStatus = PlaceStatus.REQUESTED
-    resumes: bool = False
-    force: bool = False
-    accept_stored: bool = False
-
-
-class Caller(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Another workflow that waits for this one's outcome. ``queues`` are those in which it or an ancestor has a place."""
+class Parent(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The workflow that has started a child. ``queues`` are its queue and those of its ancestors."""
 
     type_name: str
     workflow_id: str
-    call_id: str
     queues: tuple[str, ...] = ()
 
 
-class ScheduledStart(WithEncodedValues, frozen=True, omit_defaults=True):
-    """The request of a schedule to start a workflow.
+class RunStart(WithEncodedValues, frozen=True, omit_defaults=True):
+    """The content of `RunRow.start`, which never changes.
 
     Attributes:
-        schedule: the name of the schedule.
-        planned: the planned time, in seconds since 1970.
+        argument: the encoded argument. A schedule may leave it empty; see `WorkflowType.scheduled_argument`.
+        trace: the span of the start; None outside a trace.
+        schedule: the name of the schedule that has started it, if any.
+        planned: the planned time of that schedule.
         zone: the name of the time zone in which ``run`` gets that time.
-        argument: the encoded argument; empty for that of `WorkflowType.scheduled_argument`.
     """
 
-    schedule: str
-    planned: float
-    zone: str
     argument: bytes = b""
-    key: str | None = None
-    priority: int = 0
+    parent: Parent | None = None
+    trace: TraceContext | None = None
+    schedule: str = ""
+    planned: float = 0.0
+    zone: str = ""
 
 
-@message("casty_trio.WorkflowState")
-class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack the status "running"
-    """The state of a workflow's entity. Times are seconds since 1970.
+class Order(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The body of the commands ``cancel`` and ``resume``: the options of these methods of `WorkflowHandle`.
 
     Attributes:
-        run_id: a random id, because the id of the workflow may be used again.
-        status: the phase for users. It is also ``paused`` while only one step or call cannot continue.
-        reason: why it is paused or has failed.
-        changed: the time of the last entry, or change of the status.
-        entries: the length of the journal.
-        turn: counts the transactions that have changed the run in memory. If `RunLoader.turn` differs, it is loaded again.
+        is_from_parent: a parent repeats its cancellation after each replay, which must not resume a paused child.
+    """
+
+    force: bool = False
+    accept_stored: bool = False
+    is_from_parent: bool = False
+
+
+class RunOutcome(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The content of `RunRow.outcome`: either the result or the error."""
+
+    result: Returned | None = None
+    error: Raised | None = None
+
+
+class WorkflowState(msgspec.Struct, omit_defaults=True):
+    """The content of `RunRow.state`. Times are seconds since 1970.
+
+    Attributes:
+        pause: why ``run`` cannot continue, in `Phase.PAUSED`.
+        changed: the time of the last entry.
         open: the oldest open operations.
         open_count: the number of all open operations.
         calls: the number of open calls.
         timer: the time of the next timer of ``run``; 0 for none.
-        alarm: the time for which the stored timer is set: for ``timer``, or for the next attempt of a step.
         failures: by the number of the step.
         last_failure: the last failure of one of these steps.
+        single_attempts: the steps with ``attempts=1`` that may be running.
+        unstarted: the open steps with ``shield=True`` that had certainly never run when the workflow was released.
         set_aside: whether the message of a call is set aside.
         inbox: the messages that were not received yet.
-        watchers: the workflows that wait for its result.
-        parent: the workflow that has started it as a child.
         cancels: 1 after ``cancel`` was called.
+        resume: a resume that takes effect when the workflow has a place in its queue again.
         warnings: the newest `MAX_WARNINGS` different warnings.
-        has_attempts: whether steps may run now.
-        crashes: how often steps were interrupted since the last progress.
-        paused_on: the uid of the node that has paused it, or one of its steps. Another node tries again, unless it is 0.
-        result: the result, after a successful end.
-        error: the error, after any other end. One field for both would be a union, which makes each commit slower.
-        trace: the span of the start; None outside a trace.
-        pending: its start, in `Phase.QUEUED`. Then ``timer`` is the end of its delay.
-        place: its place in its queue; None without a queue, and after the end.
         usage: the sums of ``ctx.record_usage`` in all attempts that have ended.
     """
 
-    run_id: str = ""
-    phase: Phase = Phase.NEW
-    status: WorkflowStatus = "running"
-    reason: str = ""
-    started: float = 0.0
+    phase: Phase = Phase.WORKING
+    pause: str = ""
     changed: float = 0.0
-    entries: int = 0
-    turn: int = 0
     open: list[OpenOperation] = []
     open_count: int = 0
     calls: int = 0
     timer: float = 0.0
-    alarm: float = 0.0
     failures: dict[int, StepFailure] = {}
     last_failure: str = ""
+    single_attempts: list[int] = []
+    unstarted: list[int] = []
     set_aside: bool = False
     inbox: list[Message] = []
-    watchers: list[Caller] = []
-    parent: Caller | None = None
     cancels: int = 0
+    resume: Order | None = None
     warnings: tuple[str, ...] = ()
-    has_attempts: bool = False
-    crashes: int = 0
-    paused_on: int = 0
-    result: Returned | None = None
-    error: Raised | None = None
-    trace: TraceContext | None = None
-    pending: PendingStart | None = None
-    place: Place | None = None
     usage: dict[str, int] = {}
 
-    def enter(self, phase: Phase) -> None:
-        assert phase in NEXT_PHASES[self.phase], (self.phase, phase)
-        self.phase = phase
-
-    @property
-    def outcome(self) -> Returned | Raised | None:
-        return self.result or self.error
-
-    @property
-    def has_ended(self) -> bool:
-        return self.phase is Phase.ENDED
-
-    @property
-    def has_run(self) -> bool:
-        """Whether ``run`` has started, and has not ended. It is also False after an operator has deleted the workflow."""
-        return self.phase in (Phase.WORKING, Phase.WAITING, Phase.PAUSED)
-
-    @property
-    def lacks_place(self) -> bool:
-        return self.place is not None and self.place.status is not PlaceStatus.HELD
-
-    @property
-    def held_queues(self) -> tuple[str, ...]:
-        """The queues in which the workflow or one of its ancestors has a place."""
-        return (*(self.parent.queues if self.parent else ()), *((self.place.ticket.queue,) if self.place else ()))
-
-    @property
-    def unread_messages(self) -> dict[str, int]:
-        """The number of messages in the inbox, by the name of their class."""
-        return dict(Counter(stored_name(each.encoded).rpartition(":")[2] for each in self.inbox))
-
-    def info(self) -> WorkflowInfo:
-        started = datetime.fromtimestamp(self.started, UTC)
-        changed = datetime.fromtimestamp(self.changed, UTC)
-        waits_for = [each.name for each in self.open if each.kind != "step"]
-        waits_for += dict.fromkeys(each.limit for each in self.open if each.limit)
+    def waits_for(self) -> list[str]:
+        """Describe the open operations and timers, for `WorkflowInfo`."""
+        waits = [each.name for each in self.open if each.kind != "step"]
+        waits += dict.fromkeys(each.limit for each in self.open if each.limit)
         delayed = [(each.name, self.failures[each.number]) for each in self.open if each.number in self.failures]
-        waits_for += [f"attempt {failure.attempts + 1} of {name}" for name, failure in delayed if failure.due]
+        waits += [f"attempt {failure.attempts + 1} of {name}" for name, failure in delayed if failure.due]
         if self.timer and all(each.kind in ("step", "call", "child") for each in self.open):
-            waits_for.append("sleep" if not self.open else "timer")
-        if self.status == "queued":
-            place = None if self.pending is not None and self.timer else self.place
-            waits_for = ["the end of its delay" if place is None else f"a place in the queue {place.ticket.queue}"]
-        parent = None if self.parent is None else f"{self.parent.type_name}/{self.parent.workflow_id}"
-        ended = changed if self.has_ended else None
-        reason = "" if self.status == "queued" else self.reason
-        return WorkflowInfo(
-            self.status,
-            started,
-            ended,
-            reason,
-            tuple(waits_for),
-            parent,
-            dict(self.usage),
-            self.warnings,
-            self.unread_messages,
-        )
+            waits.append("sleep" if not self.open else "timer")
+        return waits
 
+
+Record = TypeVar("Record", JournalEntry, RunStart, Order, RunOutcome, WorkflowState)
+
+encode_record: Final = msgspec.msgpack.encode
+
+
+def decode_record(cls: type[Record], encoded: bytes) -> Record:
+    """Decode a record of this module, or raise a `DecodeError`."""
+    try:
+        return msgspec.msgpack.decode(encoded, type=cls)
+    except MALFORMED as error:
+        raise DecodeError(f"its {cls.__name__} cannot be read: {error}") from error
+
+
+def decode_outcome(type_name: str, encoded: bytes | None) -> Returned | Raised:
+    """Decode the outcome of an ended run. It has none if it was cancelled before a node took it."""
+    outcome = decode_record(RunOutcome, encoded) if encoded else RunOutcome()
+    return outcome.result or outcome.error or cancelled(f"{type_name} was cancelled before it ran")
+
+
+def count_by_class(messages: Iterable[bytes]) -> dict[str, int]:
+    return dict(Counter(stored_name(each).rpartition(":")[2] for each in messages))
+
+
+def info_of(row: RunRow, now: float) -> WorkflowInfo:
+    """Describe a run for users. ``now`` is the time of the store. Parts that cannot be decoded are left out."""
+    state = WorkflowState()
+    parent = None
+    with suppress(DecodeError):  # a worker pauses such a run, and stores the reason
+        parent = decode_record(RunStart, row.start).parent
+        state = state if row.state is None else decode_record(WorkflowState, row.state)
+    if row.status != "queued":
+        waits_for = state.waits_for()
+    elif row.state is None and row.due is not None and row.due > now:
+        waits_for = ["the end of its delay"]
+    else:
+        waits_for = [f"a place in the queue {row.queue}" if row.queue else "a node that serves it"]
+    unread = [each.encoded for each in state.inbox] + [each.body for each in row.mail if each.action == "send"]
+    return WorkflowInfo(
+        row.status,
+        datetime.fromtimestamp(row.started, UTC),
+        datetime.fromtimestamp(row.changed, UTC) if row.status in ENDED_STATUSES else None,
+        row.reason,
+        tuple(waits_for),
+        None if parent is None else f"{parent.type_name}/{parent.workflow_id}",
+        state.usage,
+        state.warnings,
+        count_by_class(unread),
+    )
+
+
+ENDED_STATUSES: Final[tuple[WorkflowStatus, ...]] = ("completed", "failed", "cancelled")
 
 CANCELLED: Final = ("casty_trio.WorkflowCancelled",)
 """`Raised.classes` in the outcome of a cancelled workflow."""

@@ -38,7 +38,6 @@ class WorkflowKeywords(TypedDict, total=False):
     journal_limit: int
     retired: Iterable[str]
     queue: Queue | None
-    num_shards: int
     role: str | None
     schedule: Cron | Every | None
 
@@ -64,7 +63,6 @@ class Workflow(ABC, Generic[A, R]):
         retired: the names of steps that a deploy has removed. Replays ignore their entries. A call is named like
             ``"Stock.reserve"``, a child like ``"Delivery"``, and a receive like ``"receive Approval"``.
         queue: a `Queue`, which limits the number of workflows that run at the same time.
-        num_shards: the number of groups in which the workflows move between nodes; 100 by default.
         role: only nodes with this role run the workflows.
         schedule: a `Cron` or an `Every`, at whose times the cluster starts a workflow. ``run`` takes the planned time as a
             `datetime`, or None. The schedule has the name of the type; see `Schedules`.

@@ -6,7 +6,7 @@ import msgspec
 
 from casty_trio._base.recurrence import Cron, Every, check_recurrence
 from casty_trio._base.refs.address import check_name
-from casty_trio._base.validation import MAX_SHARDS, check_count, check_instance, check_role, check_seconds, check_text
+from casty_trio._base.validation import check_count, check_instance, check_role, check_seconds, check_text
 from casty_trio._workflows.queues.queue_options import Queue
 
 
@@ -18,9 +18,13 @@ class WorkflowOptions(msgspec.Struct, frozen=True):
     journal_limit: int = 50_000
     retired: tuple[str, ...] = ()
     queue: Queue | None = None
-    num_shards: int = 100
     role: str | None = None
     schedule: Cron | Every | None = None
+
+    @property
+    def queue_name(self) -> str:
+        """The name of the queue; empty for none."""
+        return "" if self.queue is None else self.queue.name or self.name
 
     def check(self) -> None:
         """Raise a `SettingsError` for a value that is not allowed."""
@@ -31,7 +35,6 @@ class WorkflowOptions(msgspec.Struct, frozen=True):
         for name in self.retired:
             check_text("each name in retired", name)
         check_instance("queue", self.queue, Queue)
-        check_count("num_shards", self.num_shards, 1, MAX_SHARDS)
         check_role("role", self.role)
         if self.schedule is not None:
             check_recurrence("schedule", self.schedule)

@@ -12,7 +12,7 @@ from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCod
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
 from casty_trio._wire.serialization.types.message_types import union_members
 from casty_trio._wire.serialization.types.type_inspection import runtime_class
-from casty_trio._workflows.records import ScheduledStart
+from casty_trio._workflows.records import RunStart
 from casty_trio._workflows.replay.execution import Execution
 from casty_trio._workflows.steps.attempts import RunStep
 from casty_trio._workflows.steps.decorator import StepCodecs, check_size, is_async, step_of
@@ -80,7 +80,7 @@ class WorkflowType:
         except EncodeError as error:
             raise InvalidCallError(f"{self.run} has got a wrong argument: {error}") from error
 
-    def scheduled_argument(self, start: ScheduledStart) -> bytes:
+    def scheduled_argument(self, start: RunStart) -> bytes:
         """Return the encoded argument of ``run`` for a workflow that a schedule starts.
 
         This is ``start.argument`` if the schedule has set it. Otherwise, a ``run`` that takes a `datetime` gets the planned
@@ -97,7 +97,7 @@ class WorkflowType:
         ``remedy`` is further advice for the end of the error message.
         """
         try:
-            self.scheduled_argument(ScheduledStart("", 0.0, "UTC"))
+            self.scheduled_argument(RunStart(zone="UTC"))
         except InvalidCallError:
             raise InvalidCallError(
                 f"a schedule passes the planned time or None to {self.run}: let it take a datetime or None, or {remedy}"
