@@ -330,17 +330,20 @@ class EntitySettings(SettingsSection):
 
 @dataclass(frozen=True, slots=True)
 class WorkflowSettings(SettingsSection):
-    """Workflows: how many steps a node runs, and how it checks ``run``.
+    """Workflows: how many steps a node runs, how long it waits for them, and how it checks ``run``.
 
     Attributes:
         max_steps: number of steps that run on one node at the same time. The others wait, the oldest first. A step that
             awaits the result of a workflow does not count. If no step ends for 30 s, as many start in addition.
+        stop_timeout: time for which a node that stops or leaves its cluster waits for its running steps. Then it cancels
+            them, and other nodes repeat them. Give the process about 20 s more before it is killed.
         audit_hook: whether a workflow pauses if its ``run`` opens a blocking connection, or starts a thread or a subprocess.
             The check is an audit hook, which slows down functions such as ``copy.deepcopy`` in the whole process. Python
             cannot remove a hook, so switch it off in all systems of the process.
     """
 
     max_steps: PositiveInt = 500
+    stop_timeout: Seconds = 100.0
     audit_hook: bool = True
 
     def __post_init__(self) -> None:
@@ -444,7 +447,7 @@ class Settings:
         receptionist: which nodes accept clients.
         sharding: shards: how they move between nodes, and how many messages wait for them.
         entities: entities: how they stop, and how remembered ones start again.
-        workflows: workflows: how many steps a node runs, and how it checks ``run``.
+        workflows: workflows: how many steps a node runs, how long it waits for them, and how it checks ``run``.
         singletons: singletons: how they move between nodes, and their leases.
         client: a client: how it finds nodes, which messages it keeps, and when it gives up.
         traces: traces with OpenTelemetry.
