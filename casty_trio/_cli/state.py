@@ -23,20 +23,24 @@ from casty_trio._base.failures import describe_error
 from casty_trio._base.interfaces.shared_data import Entries, Entry, EntryId, ValueName
 from casty_trio._base.refs.address import format_address
 from casty_trio._base.validation import check_given
+from casty_trio._cli.cluster.entity_details import entity_lines
 from casty_trio._cli.imports import import_object, with_traceback
 from casty_trio._cli.option_parser import Subcommands
-from casty_trio._cli.output import printable, write_json, write_rows, write_table
+from casty_trio._cli.output import printable, terminal_width, write_json, write_lines, write_rows, write_table
 from casty_trio._durable.engine.events.projections import list_projections, problem_of_reset, reset_projection
 from casty_trio._durable.shared_data import storage
 from casty_trio._durable.shared_data.storage import decode_values
 from casty_trio._durable.shared_data.views import ItemReader, View
 from casty_trio._node.monitoring.formatting import count
+from casty_trio._node.monitoring.inspector_results import EntityDetail
 from casty_trio._node.monitoring.stored_values import as_text, plain_value
+from casty_trio._node.monitoring.stored_workflows import StoredWorkflows
 from casty_trio._stores import system_records
 from casty_trio._stores.copying import copy_store
 from casty_trio._stores.member_directory import existing_table, rotate_secret
 from casty_trio._stores.postgres.store import PostgresStore
 from casty_trio._stores.records import StateSummary, StoredEvent, StoredMessage
+from casty_trio._stores.runs.records import RunRow
 from casty_trio._stores.sqlite.store import SqliteStore
 from casty_trio._stores.state_store import MAX_ATTEMPTS, StateStore
 from casty_trio._stores.store_urls import parse_store
@@ -65,8 +69,8 @@ def add_state_commands(commands: Subcommands) -> Subcommands:
     kinds = state.add_subparsers(required=True, metavar="COMMAND")
     parsers: dict[str, argparse.ArgumentParser] = {}
     for name, run, help_text in (
-        ("ls", list_states, "print the actors of the store"),
-        ("show", show_state, "print the state of an actor"),
+        ("ls", list_states, "print the actors and workflows of the store"),
+        ("show", show_state, "print the state of an actor, or the progress of a workflow"),
         ("events", show_events, "print the events of an actor, or of all, in the order of their commits"),
         ("migrate", migrate_tables, "create the tables, or bring them to the layout of this version"),
         ("projections", show_projections, "print the position and the lag of each projection, or reset one"),
@@ -207,6 +211,7 @@ def list_states(options: argparse.Namespace, env: Env) -> None:
             header.clear()
 
     set_aside, shared = use_store(options, partial(_list, options.type, add))
+    workflows = use_store(options, partial(_list_workflows, options))
     messages: list[dict[str, Any]] = [
         {
             "position": each.position,
@@ -219,7 +224,7 @@ def list_states(options: argparse.Namespace, env: Env) -> None:
         for each in set_aside
     ]
     if options.json:
-        write_json({"states": states, "set_aside": messages, "shared_data": shared})
+        write_json({"states": states, "workflows": workflows, "set_aside": messages, "shared_data": shared})
         return
     if shared:
         sys.stdout.write("\nShared data:\n\n")
@@ -227,6 +232,24 @@ def list_states(options: argparse.Namespace, env: Env) -> None:
     if messages:
         sys.stdout.write("\nMessages that were set aside. Use 'state retry' or 'state discard' with their numbers:\n\n")
         write_table(["NUMBER", "ENTITY", "MESSAGE", ""], map(_message_row, messages))
+
+
+async def _list_workflows(options: argparse.Namespace, store: StateStore) -> list[dict[str, object]]:
+    """Print the workflows for ``state ls``, page by page. With ``--json``, return them instead."""
+    header = ["WORKFLOW", "STATUS", "ENTRIES"]
+    found: list[dict[str, object]] = []
+
+    async def add(rows: list[RunRow]) -> None:
+        if options.json:
+            found.extend({"type": row.kind, "id": row.id, "status": row.status, "entries": row.entries} for row in rows)
+        else:
+            sys.stdout.write("\n" if header else "")
+            write_table(header, [[f"{row.kind}/{row.id}", row.status, str(row.entries)] for row in rows])
+            header.clear()
+
+    for kind in sorted(await store.runs.count(1)) if options.type is None else [options.type]:
+        await StoredWorkflows(store.runs).visit(kind, add)
+    return found
 
 
 def _message_row(message: dict[str, Any]) -> list[str]:
@@ -240,11 +263,12 @@ def _message_row(message: dict[str, Any]) -> list[str]:
 
 
 def show_state(options: argparse.Namespace, env: Env) -> None:
-    """Print the state of one actor."""
+    """Print the state of one actor, or the progress of a workflow."""
     kind, entity_id = parse_entity(options.entity)
     stored = use_store(options, lambda store: store.read(kind, entity_id))
     if stored is None:
-        raise SettingsError(f"{options.store} has no state of {options.entity}")
+        use_store(options, partial(_show_workflow, options, kind, entity_id))
+        return
     state = None if stored.state is None else plain_value(stored.state)
     if options.json:
         key = {"type": kind, "id": entity_id}
@@ -258,6 +282,18 @@ def show_state(options: argparse.Namespace, env: Env) -> None:
     if stored.state_revision < stored.revision:
         command = f"state events STORE {options.entity} --after {stored.state_revision}"
         sys.stdout.write(f"and {stored.revision - stored.state_revision} later events, which '{command}' prints\n")
+
+
+async def _show_workflow(options: argparse.Namespace, kind: str, workflow_id: str, store: StateStore) -> None:
+    workflows = StoredWorkflows(store.runs)
+    found = await workflows.look_up(kind, workflow_id)
+    if found.row is None:
+        raise SettingsError(f"{options.store} has no state of {options.entity}")
+    detail = await workflows.detail(found.row, found.now, max_entries=found.row.entries)
+    if options.json:
+        write_json({"type": kind, "id": workflow_id, "workflow": msgspec.to_builtins(detail)})
+    else:
+        write_lines(entity_lines(EntityDetail(kind, workflow_id, workflow=detail), terminal_width()))
 
 
 def show_events(options: argparse.Namespace, env: Env) -> None:

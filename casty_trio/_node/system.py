@@ -893,7 +893,7 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
         return self._cluster.actors.entity_ref(shard_type, entity_id)
 
     def _report(self) -> NodeReport:
-        return report_node(self._cluster, self._inspection.queues)
+        return report_node(self._cluster, self._inspection.job_counts)
 
 
 def _refuse_ref(code: int, payload: memoryview) -> ActorRef[Any]:

@@ -9,12 +9,12 @@ from typing import Any, NoReturn
 
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._workflows.execution_factory import ExecutionFactory
-from casty_trio._workflows.handle import ProxyHandle
+from casty_trio._workflows.handles.handle import offline_handle
 from casty_trio._workflows.journal import Journal
-from casty_trio._workflows.records import JournalEntry, WorkflowState
+from casty_trio._workflows.records import JournalEntry, RunStart
 from casty_trio._workflows.workflow import Workflow
 from casty_trio._workflows.workflow_type import WorkflowType
-from casty_trio.errors import UsageError
+from casty_trio.errors import CastyError, UsageError
 
 
 def pause_after_replay(
@@ -22,7 +22,7 @@ def pause_after_replay(
     construct: Callable[[Workflow[Any, Any]], None],
     gateway: EntityGateway,
     workflow_id: str,
-    state: WorkflowState,
+    run_id: str,
     entries: Iterable[JournalEntry],
 ) -> str:
     """Replay a journal, and return the reason why the workflow would pause; empty if it would continue.
@@ -30,9 +30,9 @@ def pause_after_replay(
     This is a dry run of new code: no step runs, and nothing is stored. ``construct`` calls ``__init__`` of the workflow
     object with the arguments of ``serve``.
     """
-    executions = ExecutionFactory(workflow_type, construct, gateway, partial(ProxyHandle[Any, Any], gateway, timeout=None))
+    executions = ExecutionFactory(workflow_type, construct, gateway, partial(offline_handle, gateway))
     silent = logging.LoggerAdapter(logging.Logger(__name__, logging.CRITICAL + 1))  # noqa: LOG001 - it has no handlers
-    journal = Journal(state.run_id, entries)
+    journal = Journal(run_id, entries)
     execution = executions.new_execution(workflow_id, journal, silent, _no_system)
     try:
         for _ in execution.replay(journal.entries[-1].at):
@@ -40,6 +40,15 @@ def pause_after_replay(
         return "" if execution.pause is None else execution.pause.reason
     finally:
         execution.close()
+
+
+def pause_at_start(workflow_type: WorkflowType, start: RunStart) -> str:
+    """Decode the argument of a workflow that has not run yet, and return why it would pause; empty if it would start."""
+    try:
+        workflow_type.argument.decode(workflow_type.scheduled_argument(start), stored=True)
+    except CastyError as error:
+        return f"its argument cannot be read, so let the annotation allow the stored value: {error}"
+    return ""
 
 
 def _no_system() -> NoReturn:

@@ -130,7 +130,6 @@ class WorkflowMeter:
     Attributes:
         changes: how many have ``started`` on this node, and how many have reached each status.
         steps: the meters by the name of the step.
-        paused: the number of paused workflows in the store, when it was last read.
         queue: the name of their queue; empty for none.
     """
 
@@ -138,7 +137,6 @@ class WorkflowMeter:
         self.queue: str = queue
         self.changes: Counter[str] = Counter()
         self.steps: defaultdict[str, StepMeter] = defaultdict(StepMeter)
-        self.paused: int = 0
 
     def count(self, change: str) -> None:
         self.changes[change] += 1
@@ -174,7 +172,6 @@ class TypeMeter:
         by_class: the same meters by the class of the message.
         method_of: finds the meter for a message to an entity with methods; None for other types.
         backlog: the actors whose mailboxes contain something. Some may have taken their last item meanwhile.
-        workflows: the further counters of a type of workflows; None for other types.
     """
 
     def __init__(self, meters: Meters, name: str, kind: ActorKind) -> None:
@@ -188,7 +185,6 @@ class TypeMeter:
         self.by_class: MethodsByClass = MethodsByClass(self._class_named)
         self.method_of: Callable[[Any], MethodMeter] | None = None
         self.backlog: dict[Backlog, None] = {}
-        self.workflows: WorkflowMeter | None = None
         self._meters = meters
 
     def count_running(self, change: int, *, is_hosted: bool) -> None:

@@ -6,7 +6,7 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-ActorKind: TypeAlias = Literal["sharded", "singleton", "actor"]
+ActorKind: TypeAlias = Literal["sharded", "singleton", "actor", "workflow"]
 
 
 class DetectorStatistics(msgspec.Struct, frozen=True):

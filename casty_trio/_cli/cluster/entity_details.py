@@ -90,8 +90,9 @@ def _workflow_facts(entity: EntityDetail, workflow: WorkflowDetail) -> Iterator[
     if summary.parent:
         yield "parent", "/".join(summary.parent)
     yield from (("child", "/".join(each.child)) for each in workflow.open if each.child)  # the table may cut their ids
-    yield "node", entity.node or "none"
-    yield "status", summary.status + (", cancelling" if summary.is_cancelling else "")
+    if entity.node:
+        yield "node", entity.node
+    yield "status", summary.status + ", cancelling" * summary.is_cancelling + ", a thread hangs" * summary.is_hung
     if summary.queue:
         yield "queue", summary.queue + f", key {summary.key}" * bool(summary.key) + f", priority {summary.priority}"
     if summary.status == "queued":

@@ -82,10 +82,11 @@ def queue_table(queues: Iterable[QueueReport]) -> tuple[list[str], list[list[str
             f"{each.queued:,}",
             duration(each.oldest_queued),
             f"{each.running:,}",
+            f"{each.retrying:,}",
             f"{each.paused:,}",
             *("-" if limit is None else f"{limit:,}" for limit in (each.limit, each.limit_per_key)),
             status_of_queue(each) + ", limits changed" * each.is_overridden,
         ]
         for each in queues
     ]
-    return ["QUEUE", ">QUEUED", ">OLDEST", ">RUNNING", ">PAUSED", ">LIMIT", ">PER KEY", "STATUS"], rows
+    return ["QUEUE", ">QUEUED", ">OLDEST", ">RUNNING", ">RETRYING", ">PAUSED", ">LIMIT", ">PER KEY", "STATUS"], rows

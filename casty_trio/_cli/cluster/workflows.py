@@ -15,6 +15,7 @@ from casty_trio._cli.cluster_options import create_client, split_entity
 from casty_trio._cli.output import printable, write_json, write_lines, write_rows
 from casty_trio._node.monitoring.formatting import count
 from casty_trio._node.monitoring.inspector_results import WorkflowRow
+from casty_trio._node.monitoring.requests import StepProblem
 from casty_trio.errors import SettingsError, StoreUnavailableError
 
 
@@ -24,6 +25,8 @@ def add_workflow_arguments(
     """Add the arguments of ``workflows``, ``resume`` and ``cancel``, apart from those for connecting to the cluster."""
     workflows.add_argument("type", metavar="TYPE", help="the type of the workflows")
     workflows.add_argument("--status", choices=get_args(WorkflowStatus), help="only those with this status")
+    problem = "only those with a step that has been failing for ten minutes, or whose thread has outlived its time limit"
+    workflows.add_argument("--problem", choices=get_args(StepProblem), help=problem)
     workflows.add_argument("--limit", type=int, default=1000, metavar="COUNT", help="at most so many (default: %(default)s)")
     resume.add_argument("entity", metavar="TYPE/ID", help="the type and the id of the workflow; with --all, only the type")
     resume.add_argument("--all", action="store_true", help="resume all paused workflows of the type")
@@ -40,7 +43,9 @@ async def list_workflows(options: argparse.Namespace, env: Env) -> None:
     after: str | None = ""
     async with create_client(options, env) as client:
         while after is not None and len(found) <= options.limit:
-            page = await client.inspector.workflows(options.type, status=options.status, after=after)
+            page = await client.inspector.workflows(
+                options.type, status=options.status, problem=options.problem, after=after
+            )
             if page.store_error:
                 raise StoreUnavailableError(page.store_error)
             found += page.workflows

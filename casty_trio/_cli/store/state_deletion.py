@@ -12,9 +12,10 @@ import anyio
 from casty_trio._base.env import Env
 from casty_trio._cli.option_parser import Subcommands
 from casty_trio._cli.state import BATCH, STORE, parse_entity, use_store
-from casty_trio._cli.store.deletion_notices import NotifyingDeletion
 from casty_trio._cli.store.state_messages import visit_actors, visit_messages
 from casty_trio._durable.shared_data import storage
+from casty_trio._node.monitoring.stored_workflows import StoredWorkflows
+from casty_trio._stores.runs.records import RunCommand
 from casty_trio._stores.sql_store import SqlStore
 from casty_trio._stores.state_store import StateStore, is_storable
 from casty_trio.errors import SettingsError
@@ -33,7 +34,7 @@ UNCONFIRMED: Final = (
 
 def add_deletion_commands(commands: Subcommands) -> None:
     """Add the subcommands ``state delete`` and ``state move``."""
-    delete = commands.add_parser("delete", help="delete everything about an actor, also while nodes run")
+    delete = commands.add_parser("delete", help="delete everything about an actor or a workflow, also while nodes run")
     delete.set_defaults(run=delete_actors)
     delete.add_argument("store", metavar="STORE", help=STORE)
     delete.add_argument("entity", metavar="TYPE/ID", help="the actor; /ID for one that is no entity; TYPE with --all")
@@ -54,18 +55,30 @@ def delete_actors(options: argparse.Namespace, env: Env) -> None:
 
     async def delete(store: StateStore) -> None:
         keys = await _find_entities(store, options.entity) if key is None else [key]
-        deletion = NotifyingDeletion(store, env)
-        for each in keys:
-            await deletion.check(*each)
-        deleted = {each for each in keys if await deletion.delete(*each)}
-        if not deleted:
+        deleted = {each for each in keys if await store.delete(*each)}
+        has_deleted_runs = await _delete_workflows(store, *(key or (options.entity, None)))
+        if not (deleted or has_deleted_runs):
             raise SettingsError(f"{options.store} has no state of {options.entity}")
         actors = {each for each in deleted if each[0] != storage.KIND}  # no node confirms a row of shared data
         if unconfirmed := await _wait_forgotten(store, actors):
             sys.stderr.write(UNCONFIRMED.format(name=options.entity, count=unconfirmed))
-        await deletion.give_places_back()
 
     use_store(options, delete, writes=True)
+
+
+async def _delete_workflows(store: StateStore, kind: str, workflow_id: str | None) -> bool:
+    """Delete one workflow, or all of a type, and return whether there was any."""
+    verdicts = set[str]()
+
+    async def delete(ids: list[str]) -> None:
+        results = await store.runs.apply([RunCommand("delete", kind, each) for each in ids])
+        verdicts.update(each.verdict for each in results)
+
+    if workflow_id is None:
+        await StoredWorkflows(store.runs).visit(kind, lambda rows: delete([row.id for row in rows]))
+    else:
+        await delete([workflow_id])
+    return "done" in verdicts
 
 
 async def _find_entities(store: StateStore, kind: str) -> list[tuple[str, str]]:

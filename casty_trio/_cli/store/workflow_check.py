@@ -1,6 +1,7 @@
 """The command ``workflows check``: replays the unfinished workflows of a store with new code, before it is deployed.
 
 No system runs, and the store is opened only for reading. Steps and calls are found in the journals, and never executed.
+Of a workflow that has not run yet, the argument is decoded.
 """
 
 from __future__ import annotations
@@ -23,14 +24,15 @@ from casty_trio._cli.store.offline_gateway import offline_gateway
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.serving.service import constructor_of
 from casty_trio._node.monitoring.formatting import count
-from casty_trio._node.monitoring.stored_workflows import StoredWorkflows, split_remedy
+from casty_trio._node.monitoring.stored_workflows import UNFINISHED, StoredWorkflows, split_remedy
+from casty_trio._stores.runs.records import RunRow
 from casty_trio._stores.state_store import StateStore
 from casty_trio._wire.serialization.types.message_types import signature_of
-from casty_trio._workflows.deploy_check import pause_after_replay
-from casty_trio._workflows.handle import hosted_type
+from casty_trio._workflows.deploy_check import pause_after_replay, pause_at_start
+from casty_trio._workflows.records import RunStart, decode_record
 from casty_trio._workflows.workflow import is_workflow
-from casty_trio._workflows.workflow_type import WorkflowType
-from casty_trio.errors import SettingsError, UsageError
+from casty_trio._workflows.workflow_type import WorkflowType, workflow_type_of
+from casty_trio.errors import DecodeError, SettingsError, UsageError
 
 PASS_ARGUMENTS: Final = "In place of the class, name a function that takes the system, and passes the arguments to serve"
 
@@ -95,22 +97,34 @@ async def _replay_all(program: _Program, store: StateStore) -> tuple[dict[str, i
 
     Returns how many were replayed of each type, and the workflows that would pause or cannot be checked.
     """
-    stored = StoredWorkflows(store, program.gateway)
+    stored = StoredWorkflows(store.runs)
     checked = dict.fromkeys(program.types, 0)
     findings = list[Finding]()
-    for name, each in program.types.items():
-        async for workflow_id, state in stored.unfinished(name):
-            entries = await stored.journal(name, workflow_id, state)
-            if entries is None:
-                continue
-            checked[name] += 1
+
+    async def pause_of(each: _CheckedType, row: RunRow) -> str:
+        try:
+            if not row.entries:
+                return pause_at_start(each.workflow, decode_record(RunStart, row.start))
+            entries = await stored.journal(row)
+        except DecodeError as error:
+            return str(error)
+        if len(entries) < row.entries:  # it has ended, and was deleted or replaced between the reads
+            return ""
+        return pause_after_replay(each.workflow, each.construct, program.gateway, row.id, row.run_id, entries)
+
+    async def check(each: _CheckedType, rows: list[RunRow]) -> None:
+        for row in rows:
+            checked[row.kind] += 1
             each.used.clear()
-            reason = pause_after_replay(each.workflow, each.construct, program.gateway, workflow_id, state, entries)
+            reason = await pause_of(each, row)
             if each.used:  # also if run has caught the error, because it may then have taken another way
                 reason = f"cannot be checked, because the replay uses the argument {each.used[0]!r} of the constructor"
-                findings.append(Finding(name, workflow_id, state.status, reason, PASS_ARGUMENTS))
+                findings.append(Finding(row.kind, row.id, row.status, reason, PASS_ARGUMENTS))
             elif reason:
-                findings.append(Finding(name, workflow_id, state.status, reason, split_remedy(reason)[1]))
+                findings.append(Finding(row.kind, row.id, row.status, reason, split_remedy(reason)[1]))
+
+    for name, each in program.types.items():
+        await stored.visit(name, partial(check, each), UNFINISHED)
     return checked, findings
 
 
@@ -143,7 +157,7 @@ class _Program:
             self._add_class(cls, args, kwargs, [])
 
     def _add_class(self, cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any], used: list[str]) -> None:
-        workflow = hosted_type(self.gateway, cls).workflow
+        workflow = workflow_type_of(self.gateway, cls)
         if workflow.options.name in self.types:
             raise SettingsError(f"the type {workflow.options.name} is named twice: check one class at a time")
         self.types[workflow.options.name] = _CheckedType(workflow, constructor_of(cls, args, kwargs), used)

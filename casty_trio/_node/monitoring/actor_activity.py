@@ -154,8 +154,7 @@ class Activities:
         )
         async for cells in self._walk(shard_type):
             busy = [cell for cell in cells if cell.handled != counts.get(cell.ref.incarnation, 0)]
-            # Most messages of workflows are internal, too.
-            busy = [cell for cell in busy if not (cell.meter.type.workflows or is_internal_type(cell.meter.type.name))]
+            busy = [cell for cell in busy if not is_internal_type(cell.meter.type.name)]
             waiting = [cell for cell in cells if cell.busy_since is not None or cell.queued > 0]
             for worst, measure, candidates in zip(found, measures, (busy, waiting, waiting), strict=True):
                 worst[:] = filter(measure, heapq.nlargest(limit, [*worst, *candidates], key=measure))

@@ -80,7 +80,6 @@ class ClusterView:
         self._cluster = cluster.cluster
         self._life_cycle = cluster.life_cycle
         self._gateway = cluster.entities.gateway
-        self._declared_queues = cluster.workflows.queues
         self._own = own
         self._store = store
 
@@ -114,7 +113,7 @@ class ClusterView:
             case requests.GetWorkflows():
                 return await self._workflows(request)
             case requests.GetQueues():
-                return QueueList() if self._store is None else await self._store.queues(self._declared_queues)
+                return QueueList() if self._store is None else await self._store.queues()
             case requests.GetSchedules():
                 return ScheduleList() if self._store is None else await self._store.schedules(request)
 
@@ -264,14 +263,20 @@ class ClusterView:
         if store is None:
             parts = await self._gather(request, EntityPart)
         else:
+            node_ids = {member.uid: member.node_id for member in self._members}
             parts, stored = await _both(
-                lambda: self._gather(request, EntityPart), lambda: store.entity(request.type, request.id)
+                lambda: self._gather(request, EntityPart), lambda: store.entity(request.type, request.id, node_ids)
             )
+        if stored.workflow is not None:
+            return replace(stored, silent=parts.silent)
         best = max(parts.of.values(), key=lambda part: (part.rank, part.shard is not None), default=EntityPart(()))
         if best.shard is None and not parts.silent and stored == EntityDetail(request.type, request.id):
-            known = ", ".join(sorted({name for part in parts.of.values() for name in part.types})) or "none"
+            types = sorted({name for part in parts.of.values() for name in part.types})
+            if request.type in types:
+                raise RequestRefusedError(f"there is no workflow {escaped(request.type)}/{escaped(request.id)}")
+            known = ", ".join(types) or "none"
             raise RequestRefusedError(f"no member has the sharded type {escaped(request.type)}: the types are {known}")
-        if stored.workflow is None and best.state is not None:
+        if best.state is not None:
             stored = replace(stored, state=best.state, revision=best.revision, state_revision=best.revision)
         live = {name: getattr(best, name) for name in ("shard", "node", "activity", "message", "stack", "mailbox")}
         return replace(stored, **live, silent=parts.silent)
@@ -314,7 +319,9 @@ class ClusterView:
             raise RequestRefusedError(f"{self._runtime.node_id} has no store, so it has no workflows")
         parts, page = await _both(lambda: self._gather(request, list[str]), lambda: store.workflows(request))
         types = sorted({name for part in parts.of.values() for name in part})
-        if request.type not in types and not parts.silent and not page.workflows:
+        if request.type in types or parts.silent or page != Workflows():
+            return page
+        if await store.workflows(requests.GetWorkflows(request.type, None, "", 1)) == Workflows():
             known = ", ".join(types) or "none"
             raise RequestRefusedError(f"no member has the type of workflows {escaped(request.type)}: these are {known}")
         return page

@@ -27,7 +27,7 @@ from casty_trio._node.monitoring.inspector_results import (
     Triggered,
     Workflows,
 )
-from casty_trio._node.monitoring.requests import MAX_ROWS, Request
+from casty_trio._node.monitoring.requests import MAX_ROWS, Request, StepProblem
 from casty_trio._stores.state_store import MAX_KEY_BYTES, is_storable
 from casty_trio._workflows.queues.queue_options import check_limit
 from casty_trio.errors import SettingsError
@@ -84,7 +84,7 @@ class Inspector:
     async def entity(self, type: str, id: str) -> EntityDetail:  # noqa: A002 - as in the records
         """Return the state and the current work of an entity, also while its handler hangs or the store is unavailable.
 
-        A workflow is an entity, too: see `EntityDetail.workflow`.
+        It shows workflows, too: see `EntityDetail.workflow`.
 
         Parameters:
             type: the name of its sharded type.
@@ -148,6 +148,7 @@ class Inspector:
         type: str,  # noqa: A002 - as in the records
         *,
         status: WorkflowStatus | None = None,
+        problem: StepProblem | None = None,
         after: str = "",
         limit: int = 100,
     ) -> Workflows:
@@ -156,16 +157,19 @@ class Inspector:
         Parameters:
             type: the name of the type.
             status: only those with this status.
+            problem: only those with a step that has been ``"failing"`` for ten minutes, or whose thread is ``"hung"``.
             after: `Workflows.after` of the page before.
             limit: the length of the page, at most 100.
         """
         check_text("type", type)
         if status is not None:
             check_choice("status", status, get_args(WorkflowStatus))
+        if problem is not None:
+            check_choice("problem", problem, get_args(StepProblem))
         if after != "":
             _check_id("after", after)
         check_count("limit", limit, 1, MAX_ROWS)
-        return await self._ask(requests.GetWorkflows(type, status, after, limit), Workflows)
+        return await self._ask(requests.GetWorkflows(type, status, after, limit, problem), Workflows)
 
     async def resume(self, type: str, id: str, *, force: bool = False, accept_stored: bool = False) -> None:  # noqa: A002 - as in the records
         """Continue a paused workflow, as `WorkflowHandle.resume` does. One that has ended is refused."""

@@ -238,9 +238,11 @@ class WorkflowRow(msgspec.Struct, frozen=True):
         is_cancelling: whether it was cancelled, and has not ended yet.
         remedy: how a paused workflow can continue; otherwise empty.
         parent: the type and the id of the workflow whose child it is.
-        queue: the queue in which it waits or has a place; empty without one, during its delay, and after its end.
+        queue: its queue; empty without one.
         key: its key in that queue; empty for none.
         priority: its priority there.
+        failing_since: the time of the first failure of a step that is being retried; None if there is none.
+        is_hung: whether the thread of a step is still running after its time limit.
     """
 
     id: str
@@ -255,6 +257,8 @@ class WorkflowRow(msgspec.Struct, frozen=True):
     queue: str = ""
     key: str = ""
     priority: int = 0
+    failing_since: float | None = None
+    is_hung: bool = False
 
 
 class Workflows(msgspec.Struct, frozen=True):
@@ -428,7 +432,7 @@ class EntityDetail(msgspec.Struct, frozen=True):
         type: its sharded type.
         id: its id.
         shard: the number of its shard; None if no member that has replied hosts the type.
-        node: the owner of the shard; None if there is none.
+        node: the owner of the shard, or the node that has taken the workflow; None if there is none.
         activity: its current work; None if its node did not reply, or if it neither runs nor has failed recently.
         message: the message that it handles, with its arguments; empty if there is none.
         stack: the lines at which its handler waits, the innermost one last.

@@ -31,7 +31,7 @@ class MemberPart(msgspec.Struct, frozen=True):
 class EntityPart(msgspec.Struct, frozen=True):
     """One node's reply to a query about an entity. `EntityDetail` describes the fields.
 
-    ``types`` has the names of the program's sharded types on that node.
+    ``types`` has the names of the program's sharded types and types of workflows on that node.
     """
 
     types: tuple[str, ...]
@@ -148,6 +148,7 @@ class NodeView:
     def _entity(self, shard_type: str, entity_id: str) -> EntityPart:
         sharding = self._cluster.sharding
         types = tuple(each.name for each in sharding.shard_types() if not is_internal_type(each.name))
+        types += tuple(self._cluster.workflows.served)
         region = sharding.spawned_region(shard_type)
         if region is None:
             return EntityPart(types)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final, Literal
 
 import msgspec
@@ -13,6 +13,7 @@ from casty_trio._node.monitoring.formatting import count, duration_text, number
 from casty_trio._node.monitoring.inspector_results import Activity, ClusterDetail, Top
 from casty_trio._node.monitoring.metrics.reports import NodeReport, QueueReport
 from casty_trio._node.monitoring.requests import MAX_ROWS
+from casty_trio._node.monitoring.stored_workflows import FAILING_AFTER
 
 STALLED_AFTER: Final = 1.0
 """Seconds after which a commit or a load that still waits for the store is reported as a problem."""
@@ -64,6 +65,9 @@ class Problem(msgspec.Struct, frozen=True):
         "retrying",
         "set aside",
         "paused",
+        "hung",
+        "unserved",
+        "snapshot",
         "queue",
         "outbox",
         "stuck",
@@ -126,30 +130,30 @@ def queues_of(cluster: ClusterDetail) -> tuple[QueueReport, ...]:
 def status_of_queue(queue: QueueReport) -> Literal["paused", "blocked", "stalled", "working", "idle"]:
     """The status of a queue for display.
 
-    ``blocked`` means that too many of its workflows are paused, and ``stalled`` that it has admitted none for
+    ``blocked`` means that it has nothing running and a blocked key, and ``stalled`` that it has admitted none for
     `STANDSTILL_AFTER`.
     """
     if queue.is_paused:
         return "paused"
-    if queue.is_blocked:
+    if queue.blocked_keys and not queue.running:
         return "blocked"
     return "stalled" if queue.standstill >= STANDSTILL_AFTER else "working" if queue.running or queue.queued else "idle"
 
 
 def problem_of_queue(queue: QueueReport) -> Problem | None:
-    """Return why ``queue`` admits none of its waiting workflows, with the remedy; None if it admits some, or none waits."""
+    """Return why ``queue`` holds up its waiting workflows, with the remedy; None if it works, or none waits."""
     waiting = count(queue.queued, "queued workflow")
-    paused = count(queue.paused, "paused workflow")
     if queue.is_paused and queue.queued:
         return Problem("queue", queue.name, "", f"is paused, and has {waiting}. Resume it to start them", is_severe=False)
-    if queue.is_blocked:
-        text = f"stands still with {waiting}, because it has {paused} and a limit of {queue.limit:,}."
-        return Problem("queue", queue.name, "", f"{text} Remove the cause and resume the paused ones, or cancel them")
+    if keys := queue.blocked_keys:
+        text = (
+            f"has the blocked {'key' if len(keys) == 1 else 'keys'} {', '.join(map(repr, keys))}. Workflows wait behind one "
+            "that is paused, is failing, or has no node: remove the cause, or cancel that one"
+        )
+        return Problem("queue", queue.name, "", text, is_severe=False)
     if queue.standstill < STANDSTILL_AFTER:
         return None
-    if queue.paused:
-        remedy = f"It has {paused}, and each keeps the place of its key: resume or cancel them"
-    elif queue.running:
+    if queue.running:
         remedy = f"Look at its {count(queue.running, 'running workflow')}, or raise its limits"
     else:
         remedy = "Check that a node serves its workflows"
@@ -183,11 +187,21 @@ def _of_failed_messages(reports: list[NodeReport]) -> Iterator[Problem]:
 
 
 def _of_workflows(reports: list[NodeReport]) -> Iterator[Problem]:
-    """One problem for each type with paused workflows. Each node counts the whole cluster, so the maximum is used."""
-    counts = sorted((each.name, each.workflows.paused) for report in reports for each in report.types if each.workflows)
-    for name, paused in dict(counts).items():
-        if paused:
-            yield Problem("paused", name, "", f"has {'at least ' * (paused >= MAX_ROWS)}{count(paused, 'paused workflow')}")
+    """The problems of each type of workflows. Each node counts the whole cluster, so the maximum is used."""
+
+    def highest(counts: Iterable[tuple[str, int]], noun: str) -> list[tuple[str, str]]:
+        found = dict(sorted(counts))
+        return [(name, f"has {'at least ' * (n >= MAX_ROWS)}{count(n, noun)}") for name, n in found.items() if n]
+
+    types = [(each.name, each.workflows) for report in reports for each in report.types if each.workflows]
+    for name, text in highest((each for report in reports for each in report.unserved_workflows.items()), "workflow"):
+        yield Problem("unserved", name, "", f"{text} that no node serves. Serve the class, or cancel its workflows")
+    for name, text in highest(((name, each.paused) for name, each in types), "paused workflow"):
+        yield Problem("paused", name, "", text)
+    for name, text in highest(((name, each.failing) for name, each in types), "workflow"):
+        yield Problem("failing", name, "", f"{text} whose step has been failing for over {duration_text(FAILING_AFTER)}")
+    for name, text in highest(((name, each.hung) for name, each in types), "workflow"):
+        yield Problem("hung", name, "", f"{text} whose thread has outlived its time limit. A restart of its node ends it")
 
 
 def _of_store(cluster: ClusterDetail) -> Iterator[Problem]:

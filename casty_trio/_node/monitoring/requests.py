@@ -12,6 +12,7 @@ from typing import Annotated, Final, Literal, TypeAlias, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
+from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
 from casty_trio._wire.serialization.types.type_names import message
 from casty_trio._wire.transport.messages import ShardQuery
 from casty_trio.errors import ReplyDecodeError
@@ -29,6 +30,7 @@ INSPECTION_TIMEOUT: Final = 3.0
 ACTION_TIMEOUT: Final = 10.0
 
 Limit: TypeAlias = Annotated[int, Meta(ge=1, le=MAX_ROWS)]
+StepProblem: TypeAlias = Literal["failing", "hung"]
 Position: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 
 
@@ -89,9 +91,10 @@ class GetStore(_Request, frozen=True):
 
 class GetWorkflows(_Request, frozen=True):
     type: str
-    status: str | None
+    status: WorkflowStatus | None
     after: str
     limit: Limit
+    problem: StepProblem | None = None
 
 
 class GetQueues(_Request, frozen=True):

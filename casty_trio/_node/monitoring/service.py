@@ -10,20 +10,27 @@ from typing import Final
 import msgspec
 from anyio.lowlevel import checkpoint
 
-from casty_trio._actors.metrics.meters import WorkflowMeter
 from casty_trio._base.failure_guards import catch_failures
 from casty_trio._base.failures import describe_error
 from casty_trio._cluster.remote.connection import PeerConnection, RemoteReplyRef
 from casty_trio._node.monitoring import requests
 from casty_trio._node.monitoring.cluster_view import ClusterView
 from casty_trio._node.monitoring.job_actions import JobActions
-from casty_trio._node.monitoring.metrics.reports import NodeReport, QueueReport
+from casty_trio._node.monitoring.metrics.reports import NodeReport
 from casty_trio._node.monitoring.node_view import NodeView
 from casty_trio._node.monitoring.requests import Inspect, Request
 from casty_trio._node.monitoring.store_view import StoreView
+from casty_trio._node.monitoring.stored_jobs import JobCounts
 from casty_trio._node.runtime.runtime import ClusterRuntime
 from casty_trio._stores.state_store import StateStore
-from casty_trio.errors import ActorFailedError, AskError, OverloadedError, RequestRefusedError, UsageError
+from casty_trio.errors import (
+    ActorFailedError,
+    AskError,
+    OverloadedError,
+    RequestRefusedError,
+    StoreUnavailableError,
+    UsageError,
+)
 
 MAX_OPEN: Final = 32
 """The maximum number of concurrent requests of clients on one node. Other nodes have a separate limit of this size."""
@@ -38,7 +45,7 @@ class InspectionService:
         report: returns its report.
 
     Attributes:
-        queues: the queues of the cluster, as they were last read; for the report of the node.
+        job_counts: the numbers from the store, as they were last read; for the report of the node.
     """
 
     def __init__(self, cluster: ClusterRuntime, store: StateStore | None, report: Callable[[], NodeReport]) -> None:
@@ -49,8 +56,7 @@ class InspectionService:
         self._view = ClusterView(cluster, self._own, self._store)
         self._jobs = JobActions(cluster)
         self._workflows = cluster.workflows
-        self.queues: tuple[QueueReport, ...] = ()
-        self._may_have_queues = True  # a deploy may have removed the class of a queue that is not empty
+        self.job_counts: JobCounts = JobCounts()
         self._open = {True: 0, False: 0}  # by `Inspect.is_part`
         node.codec.register(Inspect)
         node.incoming.endpoints[requests.PATH] = self._receive
@@ -60,26 +66,14 @@ class InspectionService:
         self._node.nursery.start_soon(partial(self._own.take_samples, self._read_store), "history")
 
     def _read_store(self) -> None:
-        """Start tasks that count the paused workflows and read the queues in the store, for the node's report."""
+        """Start a task that reads the numbers of workflows and queues for the node's report."""
 
-        async def count(store: StoreView, name: str, meter: WorkflowMeter) -> None:
-            page = await store.workflows(requests.GetWorkflows(name, "paused", "", requests.MAX_ROWS))
-            if page.store_error is None:
-                meter.paused = len(page.workflows)
+        async def count(store: StoreView) -> None:
+            with suppress(StoreUnavailableError):  # the report keeps the previous numbers
+                self.job_counts = await store.job_counts(is_worker=bool(self._workflows.served))
 
-        async def read_queues(store: StoreView) -> None:
-            found = await store.queues(self._workflows.queues)
-            if found.store_error is None:
-                self.queues = found.queues
-                self._may_have_queues = bool(found.queues)
-
-        # If the owner of a queue reported its numbers, they would vanish while its entity is passivated, moves or hangs,
-        # which is when the alert is needed.
-        if self._store is not None and self._workflows.served:
-            if self._may_have_queues or self._workflows.queues:
-                self._node.nursery.start_soon(partial(read_queues, self._store), "reads the queues")
-            for name, served in self._workflows.served.items():
-                self._node.nursery.start_soon(partial(count, self._store, name, served.meter), "counts paused workflows")
+        if self._store is not None:
+            self._node.nursery.start_soon(partial(count, self._store), "counts workflows")
 
     async def handle(self, request: Request, asker: str = "the program") -> bytes:
         """Handle a request for the whole cluster, and return the encoded reply. ``asker`` names its sender in the log."""

@@ -33,12 +33,11 @@ from casty_trio._node.monitoring.inspector_results import (
     Workflows,
 )
 from casty_trio._node.monitoring.requests import GetFailedMessages, GetSchedules, GetWorkflows
-from casty_trio._node.monitoring.stored_jobs import StoredJobs
+from casty_trio._node.monitoring.stored_jobs import JobCounts, StoredJobs
 from casty_trio._node.monitoring.stored_values import MAX_STATE_LENGTH, bounded_value, message_detail
-from casty_trio._node.monitoring.stored_workflows import StoredWorkflows
+from casty_trio._node.monitoring.stored_workflows import UNFINISHED, StoredWorkflows
 from casty_trio._stores import system_records
 from casty_trio._stores.state_store import StateStore, is_storable
-from casty_trio._workflows.queues.records import Limits
 from casty_trio.errors import RequestRefusedError, StoreUnavailableError
 
 T = TypeVar("T")
@@ -68,28 +67,31 @@ class StoreView:
 
     def __init__(self, store: StateStore, nursery: ServiceNursery, gateway: EntityGateway) -> None:
         self._store = store
-        self._workflows = StoredWorkflows(store, gateway)
+        self._workflows = StoredWorkflows(store.runs)
         self._jobs = StoredJobs(store, gateway)
         self._nursery = nursery
         self._count: _Count | None = None
         self._last_count: _Count | None = None
 
-    async def entity(self, kind: str, entity_id: str) -> EntityDetail:
-        """Read the stored state, events, timers and messages of an entity. ``kind`` is the name of its type."""
+    async def entity(self, kind: str, entity_id: str, node_ids: Mapping[int, str]) -> EntityDetail:
+        """Read the stored state, events, timers and messages of an entity, or the progress of a workflow.
+
+        ``kind`` is the name of its type, and ``node_ids`` has the members by their uids.
+        """
         if not (is_storable(kind) and is_storable(entity_id)):
             return EntityDetail(kind, entity_id)
         try:
-            return await self._within(READ_TIMEOUT, partial(self._read_entity, kind, entity_id))
+            return await self._within(READ_TIMEOUT, partial(self._read_entity, kind, entity_id, node_ids))
         except StoreUnavailableError as error:
             return EntityDetail(kind, entity_id, store_error=str(error))
 
-    async def _read_entity(self, kind: str, entity_id: str) -> EntityDetail:
+    async def _read_entity(self, kind: str, entity_id: str, node_ids: Mapping[int, str]) -> EntityDetail:
+        found = await self._workflows.look_up(kind, entity_id)
+        if found.row is not None:
+            workflow = await self._workflows.detail(found.row, found.now)
+            return EntityDetail(kind, entity_id, node=node_ids.get(found.row.owner), workflow=workflow)
         row = await self._store.read(kind, entity_id)
         stored = await self._store.list_messages((kind, entity_id), 0, MESSAGE_PAGE)
-        if row is not None and (state := self._workflows.decode(row.state)):
-            failed = [message_detail(each) for each in stored if each.has_failed][:MAX_MESSAGES]
-            workflow = await self._workflows.detail(kind, entity_id, state)
-            return EntityDetail(kind, entity_id, messages=tuple(failed), workflow=workflow)
         events = [] if row is None else await self._store.last_events(kind, entity_id, MAX_EVENTS)
         timers = sorted((each for each in stored if each.name and not each.has_failed), key=lambda each: each.delay)
         messages = [each for each in stored if not each.name or each.has_failed]
@@ -123,13 +125,14 @@ class StoreView:
         except StoreUnavailableError as error:
             return Workflows(store_error=str(error))
 
-    async def queues(self, declared: Mapping[str, Limits]) -> QueueList:
-        """Read the limits and lengths of all queues.
+    async def job_counts(self, *, is_worker: bool) -> JobCounts:
+        """Count the workflows that need attention. A failed read raises `StoreUnavailableError`."""
+        return await self._within(COUNTING_TIME, partial(self._jobs.counts, is_worker=is_worker))
 
-        ``declared`` has the queues of the served workflow classes, by name. They are listed even if they are not stored yet.
-        """
+    async def queues(self) -> QueueList:
+        """Read the limits and lengths of all queues."""
         try:
-            return await self._within(READ_TIMEOUT, partial(self._jobs.queues, declared))
+            return await self._within(READ_TIMEOUT, self._jobs.queues)
         except StoreUnavailableError as error:
             return QueueList(store_error=str(error))
 
@@ -145,12 +148,12 @@ class StoreView:
 
         A failed read raises `StoreUnavailableError`.
         """
-        state = await self._within(CHANGE_TIMEOUT, partial(self._workflows.state, kind, workflow_id))
+        row = (await self._within(CHANGE_TIMEOUT, partial(self._workflows.look_up, kind, workflow_id))).row
         name = escaped(f"{kind}/{workflow_id}")
-        if state is None:
+        if row is None:
             raise RequestRefusedError(f"there is no workflow {name}")
-        if state.has_ended:
-            raise RequestRefusedError(f"the workflow {name} has ended already: its status is {state.status}")
+        if row.status not in UNFINISHED:
+            raise RequestRefusedError(f"the workflow {name} has ended already: its status is {row.status}")
 
     async def contents(self) -> StoreDetail:
         """Return the class and the location of the store, and the numbers of its states and messages by type.

@@ -1,23 +1,37 @@
-"""Reads queues and schedules from the store, without starting their entities."""
+"""Reads queues and schedules from the store. It starts no entity."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable
 from datetime import datetime
 from typing import Final
+
+import msgspec
+from msgspec.structs import replace
 
 from casty_trio._base.failures import shortened
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._node.monitoring.inspector_results import QueueList, ScheduleList, ScheduleRow
 from casty_trio._node.monitoring.metrics.reports import QueueReport
-from casty_trio._node.monitoring.requests import GetSchedules
+from casty_trio._node.monitoring.requests import MAX_ROWS, GetSchedules
+from casty_trio._node.monitoring.stored_workflows import FAILING_AFTER, UNFINISHED
+from casty_trio._stores.runs.records import QueueRow, RunQuery
 from casty_trio._stores.state_index import StatePage, StateQuery
 from casty_trio._stores.state_store import StateStore, is_storable
-from casty_trio._workflows.queues.records import QUEUE_TYPE, Limits, QueueState
 from casty_trio._workflows.schedules.records import SCHEDULE_TYPE, ScheduleState
 
 MAX_QUEUES: Final = 200
-"""The number of queues that are shown. Their names are labels of metrics."""
+"""The number of queues that are shown, and of types without a worker. Their names are labels of metrics."""
+
+
+class JobCounts(msgspec.Struct, frozen=True):
+    """The part of a `NodeReport` that comes from the store. The dicts count workflows by their type."""
+
+    queues: tuple[QueueReport, ...] = ()
+    paused: dict[str, int] = {}
+    failing: dict[str, int] = {}
+    hung: dict[str, int] = {}
+    unserved: dict[str, int] = {}
 
 
 class StoredJobs:
@@ -27,17 +41,36 @@ class StoredJobs:
         self._store = store
         self._gateway = gateway
 
-    async def queues(self, declared: Mapping[str, Limits]) -> QueueList:
-        """Read the limits and lengths of all queues.
+    async def counts(self, *, is_worker: bool) -> JobCounts:
+        """Count the workflows that need attention. A node that is no worker only looks at the queues if there is work."""
+        runs = self._store.runs
+        counts = await runs.count(MAX_ROWS)
+        unfinished = {kind: total for kind in counts if (total := sum(counts[kind].get(each, 0) for each in UNFINISHED))}
+        queues = (await self.queues()).queues if is_worker or unfinished else ()
+        if not unfinished:
+            return JobCounts(queues)
+        served = {kind for worker in await runs.workers() for kind in worker.kinds}
+        return JobCounts(
+            queues,
+            paused={kind: counts[kind].get("paused", 0) for kind in unfinished},
+            failing=await self._count_by_type(
+                RunQuery(statuses=("queued", "running"), failing_for=FAILING_AFTER), unfinished
+            ),
+            hung=await self._count_by_type(RunQuery(statuses=UNFINISHED, is_hung=True), unfinished),
+            unserved={kind: min(unfinished[kind], MAX_ROWS) for kind in sorted(unfinished.keys() - served)[:MAX_QUEUES]},
+        )
 
-        ``declared`` has the queues of the served workflow classes, by name. They are listed even if they are not stored yet.
-        """
-        self._gateway.codec.declare(QueueState)
-        page = await self._store.find(StateQuery(QUEUE_TYPE, limit=MAX_QUEUES)) or StatePage()
-        states = {name: QueueState(limits) for name, limits in declared.items()}
-        states |= {name: self._gateway.codec.decode(stored) for name, stored in page.states}
-        now = self._gateway.runtime.env.wall_time()
-        return QueueList(tuple(_queue_report(name, states[name], now) for name in sorted(states)[:MAX_QUEUES]))
+    async def _count_by_type(self, query: RunQuery, kinds: Iterable[str]) -> dict[str, int]:
+        find = self._store.runs.find
+        if not await find(replace(query, limit=1)):  # the usual case takes one call, however many types there are
+            return {}
+        return {kind: len(await find(replace(query, kind=kind, limit=MAX_ROWS))) for kind in kinds}
+
+    async def queues(self) -> QueueList:
+        """Read the limits and lengths of all queues."""
+        rows = await self._store.runs.queues()
+        now = await self._store.runs.current_time() if rows else 0.0
+        return QueueList(tuple(_queue_report(row, now) for row in rows[:MAX_QUEUES]))
 
     async def schedules(self, request: GetSchedules) -> ScheduleList:
         """One page of the schedules, in the order of their names."""
@@ -50,20 +83,22 @@ class StoredJobs:
         return ScheduleList(tuple(_schedule_row(name, state) for name, state in states.items() if state.exists), page.after)
 
 
-def _queue_report(name: str, state: QueueState, now: float) -> QueueReport:
-    oldest = now if state.oldest is None else state.oldest
+def _queue_report(row: QueueRow, now: float) -> QueueReport:
+    oldest = now if row.oldest is None else row.oldest
     return QueueReport(
-        name=name,
-        limit=state.limits.limit,
-        limit_per_key=state.limits.limit_per_key,
-        is_overridden=bool(state.overrides),
-        is_paused=state.is_paused,
-        queued=state.queued,
-        running=state.running,
-        paused=state.paused,
-        admitted=state.admitted,
-        oldest_queued=max(0.0, now - oldest),  # the times come from the clock of another node
-        standstill=max(0.0, now - max(oldest, state.last_admitted or 0.0)),
+        name=row.name,
+        limit=row.limits.limit,
+        limit_per_key=row.limits.limit_per_key,
+        is_overridden=row.is_overridden,
+        is_paused=row.is_paused,
+        queued=row.queued,
+        running=row.running,
+        paused=row.paused,
+        retrying=row.retrying,
+        admitted=row.admitted,
+        oldest_queued=max(0.0, now - oldest),  # the clock of the store may have jumped back
+        standstill=max(0.0, now - max(oldest, row.last_admitted or 0.0)),
+        blocked_keys=tuple(map(shortened, row.blocked_keys)),
     )
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from itertools import islice
 from typing import Final, TypeAlias
 
@@ -10,37 +11,44 @@ import msgspec
 from msgspec.structs import replace
 
 from casty_trio._base.failures import shortened
-from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
 from casty_trio._durable.entities.messages import Raised, Returned
 from casty_trio._node.monitoring.agent_steps import AgentSteps
 from casty_trio._node.monitoring.inspector_results import OperationDetail, Value, WorkflowDetail, WorkflowRow, Workflows
 from casty_trio._node.monitoring.requests import GetWorkflows
 from casty_trio._node.monitoring.stored_values import MAX_MESSAGE_LENGTH, MAX_STATE_LENGTH, bounded_value
-from casty_trio._stores.state_index import StatePage, StateQuery
-from casty_trio._stores.state_store import StateStore, is_storable
-from casty_trio._wire.serialization.stored.state_codec import encode, stored_name
-from casty_trio._wire.serialization.types.type_names import wire_name
+from casty_trio._stores.runs.contract import RunStore
+from casty_trio._stores.runs.records import RunLookup, RunQuery, RunRow
+from casty_trio._stores.state_store import is_storable
+from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio._workflows.records import (
+    ENDED_STATUSES,
     MAX_CHARACTERS,
-    PLAIN_START,
     JournalEntry,
     OpenOperation,
     Operation,
     Phase,
+    RunStart,
     StepFailure,
     WorkflowState,
+    decode_outcome,
+    decode_record,
+    info_of,
 )
 from casty_trio._workflows.replay.execution import REMEDY
 from casty_trio._workflows.step_retries import STEP_REMEDY
-from casty_trio._workflows.workflow_entity import WorkflowEntity
-from casty_trio.errors import IndexNotReadyError
+from casty_trio.errors import DecodeError
 
 MAX_ENTRIES: Final = 50
 MAX_OPEN: Final = 20
 """The maximum number of failing steps that are shown for a workflow. The messages in its inbox have the same limit."""
 
 PAGE_ENTRIES: Final = 1_000
-PAGE_BYTES: Final = 512 * 1024
+
+FAILING_AFTER: Final = 600.0
+"""Seconds after its first failure from which a step that is still retried counts as a problem."""
+
+UNFINISHED: Final[tuple[WorkflowStatus, ...]] = ("queued", "running", "paused")
 
 EVENT_NAMES: Final = {
     "start": "start",
@@ -57,93 +65,91 @@ Openings: TypeAlias = dict[int, tuple[Operation, float]]
 class StoredWorkflows:
     """The workflows in a store. The methods raise the errors of the store, and have no time limit."""
 
-    def __init__(self, store: StateStore, gateway: EntityGateway) -> None:
-        self._store = store
-        self._gateway = gateway
+    def __init__(self, runs: RunStore) -> None:
+        self._runs = runs
 
-    def decode(self, stored: bytes | None) -> WorkflowState | None:
-        """The state of a started workflow; None for any other state."""
-        if stored is None or stored_name(stored) != wire_name(WorkflowState):
-            return None
-        self._gateway.codec.declare(WorkflowState, JournalEntry)
-        state: WorkflowState = self._gateway.codec.decode(stored)
-        return state if state.run_id else None
-
-    async def state(self, kind: str, workflow_id: str) -> WorkflowState | None:
-        """The state of one workflow; None if there is none."""
-        row = await self._store.read(kind, workflow_id) if is_storable(kind) and is_storable(workflow_id) else None
-        return None if row is None else self.decode(row.state)
+    async def look_up(self, kind: str, workflow_id: str) -> RunLookup:
+        if not (is_storable(kind) and is_storable(workflow_id)):
+            return RunLookup(None, has_commands=False, now=0.0)
+        [found] = await self._runs.read([(kind, workflow_id)])
+        return found
 
     async def page(self, request: GetWorkflows) -> Workflows:
-        """One page of the workflows of a type, in the order of their ids, and optionally with one status."""
-        if not (is_storable(request.type) and is_storable(request.after)):
+        """One page of the workflows of a type, in the order of their ids."""
+        if not (request.type and is_storable(request.type) and is_storable(request.after)):
             return Workflows()
-        page = await self._find(request.type, request.status, request.after, request.limit) or StatePage()
-        rows = tuple(_row(workflow_id, state) for workflow_id, stored in page.states if (state := self.decode(stored)))
-        return Workflows(rows, page.after)
+        query = RunQuery(
+            request.type,
+            () if request.status is None else (request.status,),
+            failing_for=FAILING_AFTER if request.problem == "failing" else None,
+            is_hung=request.problem == "hung",
+            after=request.after,
+            limit=request.limit,
+        )
+        rows = await self._runs.find(query)
+        if not rows:
+            return Workflows()
+        # A short page is not always the last one, because its rows may be large.
+        has_more = await self._runs.find(replace(query, after=rows[-1].id, limit=1))
+        now = await self._runs.current_time()
+        return Workflows(tuple(_summary(row, now) for row in rows), rows[-1].id if has_more else None)
 
-    async def unfinished(self, kind: str) -> AsyncIterator[tuple[str, WorkflowState]]:
-        """The ids and the states of the workflows of a type whose ``run`` has started, and has not ended."""
-        for status in ("queued", "running", "paused"):  # a resumed workflow is queued until it has a place again
-            after: str | None = ""
-            while after is not None:
-                page = await self._find(kind, status, after, PAGE_ENTRIES)
-                if page is None:
-                    raise IndexNotReadyError(f"the stored states of {kind} have no index of their status: is it a workflow?")
-                after = page.after
-                for workflow_id, stored in page.states:
-                    if (state := self.decode(stored)) and state.has_run:
-                        yield workflow_id, state
+    async def visit(
+        self, kind: str, visitor: Callable[[list[RunRow]], Awaitable[None]], statuses: tuple[WorkflowStatus, ...] = ()
+    ) -> None:
+        """Pass the runs of a type to ``visitor``, page by page, in the order of their ids."""
+        after = ""
+        while kind and (rows := await self._runs.find(RunQuery(kind, statuses, after=after, limit=PAGE_ENTRIES))):
+            await visitor(rows)
+            after = rows[-1].id
 
-    async def _find(self, kind: str, status: str | None, after: str, limit: int) -> StatePage | None:
-        values = self._gateway.type_of(WorkflowEntity).index.wanted_values({} if status is None else {"status": status})
-        return await self._store.find(StateQuery(kind, values, after=after, limit=limit))
+    async def journal(self, row: RunRow, after: int = 0) -> list[JournalEntry]:
+        """Read the entries that the run had when ``row`` was read, without the first ``after``.
 
-    async def journal(self, kind: str, workflow_id: str, state: WorkflowState) -> list[JournalEntry] | None:
-        """Read the first ``state.entries`` journal entries; None if the workflow has ended since ``state`` was read."""
+        Some are missing if the run was deleted or replaced since.
+        """
         entries = list[JournalEntry]()
-        after = 0
-        while len(entries) < state.entries:
-            events = (await self._store.history(kind, workflow_id, after, PAGE_ENTRIES, PAGE_BYTES)).events
-            if not events:
+        while (missing := row.entries - after - len(entries)) > 0:
+            page = await self._runs.journal(row.number, after + len(entries), min(missing, PAGE_ENTRIES))
+            if not page:
                 break
-            entries += [self._gateway.codec.decode(event) for _, event in events]
-            after = events[-1][0]
-        current = await self.state(kind, workflow_id)  # an ended run may have been deleted or replaced between the reads
-        return None if current is None or current.has_ended or current.run_id != state.run_id else entries[: state.entries]
+            entries += [decode_record(JournalEntry, each) for each in page]
+        return entries
 
-    async def detail(self, kind: str, workflow_id: str, state: WorkflowState) -> WorkflowDetail:
-        """The progress of one workflow. Of a long journal, it reads only the start and the end."""
-        decode = self._gateway.codec.decode
-        events = await self._store.last_events(kind, workflow_id, MAX_ENTRIES)
-        last: list[JournalEntry] = [decode(each.event) for each in events[::-1]]
-        first = last
-        if last and last[0].kind != "start":
-            history = await self._store.history(kind, workflow_id, 0, PAGE_ENTRIES, PAGE_BYTES)
-            first = [decode(event) for _, event in history.events]
+    async def detail(self, row: RunRow, now: float, max_entries: int = MAX_ENTRIES) -> WorkflowDetail:
+        """The progress of one workflow. Of a journal with over ``max_entries``, it reads only the start and the end."""
+        start, state = _records_of(row)
+        first = last = list[JournalEntry]()
+        with suppress(DecodeError):  # the operator still has to see the reason of the pause, and the buttons
+            first = last = await self.journal(row, max(0, row.entries - max_entries))
+            if row.entries > max_entries:
+                first = [decode_record(JournalEntry, each) for each in await self._runs.journal(row.number, 0, PAGE_ENTRIES)]
         openings = {each.number: (each, entry.at) for entry in (*first, *last) for each in entry.opened}
-        omitted = max(0, state.entries - len(last))
-        ended = {entry.number for entry in last}
+        omitted = max(0, row.entries - len(last))
         shown = _shown_operations(state, openings)
         agents = AgentSteps()
         journal = tuple(_entry_details(last, omitted, openings, agents))
-        # The journal was read after the state, so it may have the end of an operation that the state lists as open.
-        still_open = [agents.describe(_open_detail(each, state, openings)) for each in shown if each.number not in ended]
-        if state.timer and not state.has_ended:
-            still_open.append(
-                OperationDetail("timer", "timer", "delay" if state.pending else "timer", "waiting", until=state.timer)
-            )
-        argument = state.pending.argument if state.pending else first[0].value if first else None
+        still_open = [agents.describe(_open_detail(each, state, openings)) for each in shown]
+        if state.timer and row.status in UNFINISHED:
+            still_open.append(OperationDetail("timer", "timer", "timer", "waiting", until=state.timer))
+        elif row.status == "queued" and row.state is None and row.due is not None and row.due > now:
+            still_open.append(OperationDetail("timer", "timer", "delay", "waiting", until=row.due))
+        argument = first[0].value if first else start.argument
+        outcome = decode_outcome(row.kind, row.outcome) if row.status in ENDED_STATUSES else None
+        summary = _summary(row, now)
+        if isinstance(outcome, Raised) and not summary.reason:
+            summary = replace(summary, reason=outcome.text)
+        inbox = [each.encoded for each in state.inbox] + [each.body for each in row.mail if each.action == "send"]
         return WorkflowDetail(
-            _row(workflow_id, state),
-            argument=None if argument is None else _value(argument, MAX_STATE_LENGTH),
-            result=_value(state.outcome.value, MAX_STATE_LENGTH) if isinstance(state.outcome, Returned) else None,
+            summary,
+            argument=_value(argument, MAX_STATE_LENGTH) if argument else None,
+            result=_value(outcome.value, MAX_STATE_LENGTH) if isinstance(outcome, Returned) else None,
             journal=journal,
             omitted=omitted,
             open=tuple(still_open),
             omitted_open=max(0, state.open_count - len(shown)),
-            last_failure=shortened(state.last_failure, MAX_CHARACTERS) if state.last_failure not in state.reason else "",
-            inbox=tuple(bounded_value(each.encoded, MAX_MESSAGE_LENGTH) for each in state.inbox[:MAX_OPEN]),
+            last_failure=shortened(state.last_failure, MAX_CHARACTERS) if state.last_failure not in row.reason else "",
+            inbox=tuple(bounded_value(each, MAX_MESSAGE_LENGTH) for each in inbox[:MAX_OPEN]),
             usage=state.usage,
             warnings=state.warnings,
         )
@@ -156,36 +162,47 @@ def split_remedy(reason: str) -> tuple[str, str]:
     return reason, "Correct the code, and deploy it. A new node tries again by itself; resume() tries immediately"
 
 
-def _reason_and_remedy(state: WorkflowState) -> tuple[str, str]:
-    if state.status == "cancelled" and isinstance(state.outcome, Raised):
-        return state.outcome.text, ""
-    if state.status != "paused":
-        return state.info().reason, ""
-    if state.phase is Phase.PAUSED and state.paused_on:
-        return split_remedy(state.reason)
-    return _without(STEP_REMEDY, state.reason), f"{STEP_REMEDY}. Finished steps do not run again"
+def _records_of(row: RunRow) -> tuple[RunStart, WorkflowState]:
+    """Decode the start and the state of a run. A missing or damaged one is empty."""
+    start = RunStart()
+    state = WorkflowState()
+    with suppress(DecodeError):
+        start = decode_record(RunStart, row.start)
+        state = state if row.state is None else decode_record(WorkflowState, row.state)
+    return start, state
+
+
+def _reason_and_remedy(row: RunRow) -> tuple[str, str]:
+    if row.status != "paused":
+        return row.reason, ""
+    if row.tried_by:
+        return split_remedy(row.reason)
+    return _without(STEP_REMEDY, row.reason), f"{STEP_REMEDY}. Finished steps do not run again"
 
 
 def _without(remedy: str, reason: str) -> str:
     return reason.removesuffix(f". {remedy}")
 
 
-def _row(workflow_id: str, state: WorkflowState) -> WorkflowRow:
-    reason, remedy = _reason_and_remedy(state)
-    place = state.place.ticket if state.place else state.pending.options if state.pending else PLAIN_START
+def _summary(row: RunRow, now: float) -> WorkflowRow:
+    start, state = _records_of(row)
+    reason, remedy = _reason_and_remedy(row)
+    is_cancelled = bool(state.cancels) or any(each.action == "cancel" for each in row.mail)
     return WorkflowRow(
-        workflow_id,
-        state.status,
-        state.started,
-        state.changed,
+        row.id,
+        row.status,
+        row.started,
+        row.changed if row.status in ENDED_STATUSES else state.changed or row.changed,  # a release is no progress
         shortened(reason, MAX_CHARACTERS),
-        waits_for=tuple(shortened(name) for name in state.info().waits_for[:3]),
-        is_cancelling=bool(state.cancels) and not state.has_ended,
+        waits_for=tuple(shortened(name) for name in info_of(row, now).waits_for[:3]),
+        is_cancelling=is_cancelled and row.status in UNFINISHED,
         remedy=remedy,
-        parent=None if state.parent is None else (state.parent.type_name, state.parent.workflow_id),
-        queue=state.place.ticket.queue if state.place else "",
-        key=place.key,
-        priority=place.priority,
+        parent=None if start.parent is None else (start.parent.type_name, start.parent.workflow_id),
+        queue=row.queue,
+        key=row.key,
+        priority=row.priority,
+        failing_since=row.failing_since,
+        is_hung=row.is_hung,
     )
 
 

@@ -14,6 +14,7 @@ from casty_trio._node.monitoring.inspector import Inspector
 from casty_trio._node.monitoring.inspector_results import Top
 from casty_trio._node.monitoring.metrics.reports import is_internal_type
 from casty_trio._node.monitoring.problem_detection import find_problems, problem_of_queue, queues_of
+from casty_trio._node.monitoring.requests import StepProblem
 from casty_trio.errors import CastyError
 from casty_trio.web._dashboard.summaries import branches_of, methods_of, spans_of, steps_of, types_by_queue, types_of
 from casty_trio.web._dashboard.template_filters import link
@@ -72,6 +73,8 @@ async def one_type(visit: Visit) -> Variables:
     name = visit.text("name")
     found = await _together(cluster=inspector.cluster, history=inspector.history, top=partial(inspector.top, type=name))
     reports = types_of(found["cluster"]).get(name)
+    if reports is not None and all(each.kind == "workflow" for each in reports.values()):
+        return {**await workflows(Visit(inspector, {"type": name})), "template": "workflows.html"}
     if reports is None:
         raise HTTPException(404, f"no member that has replied has the type {name}")
     problems = [each for each in find_problems(found["cluster"], found["top"]) if each.activity]
@@ -95,15 +98,19 @@ async def workflows(visit: Visit) -> Variables:
         name: [each.workflows for each in by_node.values() if each.workflows] for name, by_node in types_of(cluster).items()
     }
     types = {name: reports for name, reports in types.items() if reports}
+    for report in filter(None, (member.report for member in cluster.members)):
+        types |= {name: [] for name in report.unserved_workflows if name not in types}
     name = visit.query.get("type", next(iter(types), ""))
     status = visit.query.get("status", "")
     after = visit.query.get("after", "")
     reports = types.get(name, [])
     wanted = cast("WorkflowStatus | None", status or None)  # the inspector checks it
-    page = await visit.inspector.workflows(name, status=wanted, after=after, limit=50) if name else None
-    problems = [each for each in find_problems(cluster, Top()) if each.kind == "paused" and each.subject == name]
+    problem = cast("StepProblem | None", visit.query.get("problem") or None)
+    page = await visit.inspector.workflows(name, status=wanted, problem=problem, after=after, limit=50) if name else None
+    kinds = "paused", "failing", "hung", "unserved"
+    problems = [each for each in find_problems(cluster, Top()) if each.kind in kinds and each.subject == name]
     found = {"cluster": cluster, "types": types, "reports": reports, "steps": steps_of(reports), "problems": problems}
-    return {**found, "type": name, "status": status, "after": after, "page": page}
+    return {**found, "type": name, "status": status, "problem": problem or "", "after": after, "page": page}
 
 
 async def queues(visit: Visit) -> Variables:
@@ -131,7 +138,7 @@ async def messages(visit: Visit) -> Variables:
 
 async def store(visit: Visit) -> Variables:
     found = await _together(cluster=visit.inspector.cluster, history=visit.inspector.history, store=visit.inspector.store)
-    problems = [each for each in find_problems(found["cluster"], Top()) if each.kind == "store"]
+    problems = [each for each in find_problems(found["cluster"], Top()) if each.kind in ("store", "snapshot")]
     return {**found, "problems": problems, "types": types_of(found["cluster"])}
 
 

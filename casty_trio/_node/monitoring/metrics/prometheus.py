@@ -56,12 +56,15 @@ _WORKFLOW_METRICS: Final = (
     ("workflows_started_total", "started", "Workflows that have started."),
     ("workflow_pauses_total", "pauses", "How often a workflow has paused."),
     ("paused_workflows", "paused", "Workflows that are currently paused in the whole cluster, at most 100."),
+    ("failing_workflows", "failing", "Workflows of the whole cluster whose step has failed for ten minutes, at most 100."),
+    ("hung_workflows", "hung", "Workflows of the whole cluster whose thread has outlived its time limit, at most 100."),
 )
 
 _QUEUE_METRICS: Final = (
     ("queue_queued_workflows", "queued", "Workflows that wait for a place, in the whole cluster."),
     ("queue_running_workflows", "running", "Workflows that have a place, in the whole cluster."),
     ("queue_paused_workflows", "paused", "Paused workflows of the queue, in the whole cluster."),
+    ("queue_retrying_workflows", "retrying", "Workflows that have given up their place until their next attempt."),
     ("queue_oldest_workflow_age_seconds", "oldest_queued", "Longest wait among the queued workflows."),
     ("queue_standstill_seconds", "standstill", "Time for which workflows have waited while none was admitted."),
     ("queue_paused", "is_paused", "1 while an operator has paused the queue, otherwise 0."),
@@ -217,6 +220,10 @@ def _job_metrics(report: NodeReport) -> Iterator[Metric]:
     for name, field, text in _QUEUE_METRICS:
         values = {each.name: getattr(each, field) for each in report.queues}
         yield _metric(name, text, ("queue",), {(key,): value for key, value in values.items() if value is not None})
+    blocked: dict[Labels, float] = {(each.name,): len(each.blocked_keys) for each in report.queues}
+    yield _metric("queue_blocked_keys", "Keys whose first workflow cannot continue, at most 10.", ("queue",), blocked)
+    unserved: dict[Labels, float] = {(key,): number for key, number in report.unserved_workflows.items()}
+    yield _metric("unserved_workflows", "Unfinished workflows that no node serves, at most 100.", ("type",), unserved)
     runs: dict[Labels, float] = {(key, why): n for key, each in report.skipped_runs.items() for why, n in each.items()}
     yield _metric("skipped_runs_total", "Skipped times of schedules and recurring timers.", ("type", "reason"), runs)
 

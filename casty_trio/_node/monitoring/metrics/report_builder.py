@@ -5,6 +5,8 @@ It visits only the actors that have something in their mailbox, that await a han
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -17,7 +19,6 @@ from casty_trio._node.monitoring.metrics.reports import (
     MemberReport,
     MethodReport,
     NodeReport,
-    QueueReport,
     StepReport,
     StoreReport,
     TypeReport,
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from casty_trio._actors.runtime import ActorRuntime
     from casty_trio._base.interfaces.events import ClusterState
     from casty_trio._cluster.sharding.region import Region
+    from casty_trio._node.monitoring.stored_jobs import JobCounts
     from casty_trio._node.runtime.runtime import ClusterRuntime
 
 
@@ -58,7 +60,7 @@ def report_system(runtime: ActorRuntime) -> NodeReport:
     )
 
 
-def report_node(node: ClusterRuntime, queues: tuple[QueueReport, ...]) -> NodeReport:
+def report_node(node: ClusterRuntime, counts: JobCounts) -> NodeReport:
     """The report of a node of a cluster."""
     report = report_system(node.node.runtime)
     state = node.cluster.state
@@ -66,6 +68,11 @@ def report_node(node: ClusterRuntime, queues: tuple[QueueReport, ...]) -> NodeRe
     for region in node.sharding.spawned_regions:
         name = region.cell.meter.type.name
         types[name] = _add_region(types[name], region)
+    worker = node.workflows.worker
+    running = Counter[str]() if worker is None else Counter(run.row.kind for run in worker.runs.values())
+    for name, served in node.workflows.served.items():
+        own = types.get(name) or TypeReport(name=name, kind="workflow", running=running[name])
+        types[name] = replace(own, workflows=_report_workflows(name, served.meter, counts))
     has_left = node.life_cycle.health == "left" and not state.cluster  # it has forgotten its cluster, and looks new
     status = "removed" if has_left else str(node.cluster.self_node.status)
     return replace(
@@ -74,17 +81,19 @@ def report_node(node: ClusterRuntime, queues: tuple[QueueReport, ...]) -> NodeRe
         status=status if node.node.runtime.running else "",
         members=_report_members(state),
         certificate_expires_at=node.node.connector.certificate_expires_at,
-        types=tuple(types.values()),
-        queues=queues,
+        types=tuple(types[name] for name in sorted(types)),
+        skipped_runs=_report_skipped_runs(node.node.runtime.meters, node.workflows.served),
+        queues=counts.queues,
+        unserved_workflows=counts.unserved,
     )
 
 
-def _report_skipped_runs(meters: Meters) -> dict[str, dict[str, int]]:
+def _report_skipped_runs(meters: Meters, workflow_types: Iterable[str] = ()) -> dict[str, dict[str, int]]:
     """Return the numbers of skipped runs of schedules and recurring timers, by type and reason.
 
     Each workflow type is listed, with zeros if necessary, so that Prometheus sees its first skipped run as an increase.
     """
-    skipped = {name: {"missed": 0, "overlap": 0} for name, meter in meters.types.items() if meter.workflows}
+    skipped = {name: {"missed": 0, "overlap": 0} for name in workflow_types}
     for (name, reason), number in meters.skipped_runs.items():
         skipped.setdefault(name, {})[reason] = number
     return skipped
@@ -120,11 +129,10 @@ def _report_type(meter: TypeMeter, now: float, handler_started_at: float, *, has
         dead_letters=meter.dead_letters,
         methods=methods,
         moves=meter.moves,
-        workflows=None if meter.workflows is None else _report_workflows(meter.workflows),
     )
 
 
-def _report_workflows(meter: WorkflowMeter) -> WorkflowReport:
+def _report_workflows(kind: str, meter: WorkflowMeter, counts: JobCounts) -> WorkflowReport:
     steps = (
         StepReport(
             name=name,
@@ -139,7 +147,9 @@ def _report_workflows(meter: WorkflowMeter) -> WorkflowReport:
         started=meter.changes["started"],
         ended={status: meter.changes[status] for status in WORKFLOW_ENDS},
         pauses=meter.changes["paused"],
-        paused=meter.paused,
+        paused=counts.paused.get(kind, 0),
+        failing=counts.failing.get(kind, 0),
+        hung=counts.hung.get(kind, 0),
         steps=tuple(steps),
         queue=meter.queue,
     )

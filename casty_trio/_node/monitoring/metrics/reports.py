@@ -20,7 +20,7 @@ FAILED_ASKS: Final = ASK_OUTCOMES[3:]
 
 
 def is_internal_type(name: str) -> bool:
-    """Whether the library serves a sharded type for itself, as for queues. Lists of the program's types leave it out."""
+    """Whether the library serves a sharded type for itself, as for schedules. Lists of the program's types leave it out."""
     return name.startswith("casty_trio.")
 
 
@@ -114,6 +114,8 @@ class WorkflowReport(msgspec.Struct, frozen=True, kw_only=True):
         ended: number of workflows that have ended on this node, for each status.
         pauses: how often a workflow has paused on this node.
         paused: number of workflows that are currently paused in the whole cluster, at most 100. It is some seconds old.
+        failing: the same for those with a step that has been failing for ten minutes, and is still retried.
+        hung: the same for those with a step whose thread is still running after its time limit.
         steps: the attempts on this node by step, sorted by name.
         queue: name of the queue that the class declares; "" for none.
     """
@@ -122,6 +124,8 @@ class WorkflowReport(msgspec.Struct, frozen=True, kw_only=True):
     ended: dict[str, int] = {}
     pauses: int = 0
     paused: int = 0
+    failing: int = 0
+    hung: int = 0
     steps: tuple[StepReport, ...] = ()
     queue: str = ""
 
@@ -133,8 +137,8 @@ class TypeReport(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         name: name of the type or singleton, or pattern of the family; ``(other)`` beyond the limit of names.
-        kind: ``"sharded"``, ``"singleton"`` or ``"actor"``.
-        running: number of running entities, instances of the singleton, or actors of the family.
+        kind: ``"sharded"``, ``"singleton"``, ``"actor"``, or ``"workflow"`` for a type of workflows.
+        running: number of running entities, instances of the singleton, actors of the family, or workflows in memory.
         handled: number of ended calls of all methods.
         queued: number of messages and timers that wait in mailboxes, without stashed ones.
         oldest_queued: age of the oldest of them; 0 if there is none.
@@ -227,10 +231,13 @@ class QueueReport(msgspec.Struct, frozen=True, kw_only=True):
         is_paused: whether an operator has paused the queue.
         queued: number of workflows that wait for a place.
         running: number of workflows that have a place.
-        paused: number of paused workflows. Each keeps the place of its key.
+        paused: number of paused workflows. They have no place.
+        retrying: number of workflows that have given up their place until the next attempt of a step.
         admitted: number of places that the queue has ever given out.
         oldest_queued: longest wait among the queued workflows; 0 if there is none.
         standstill: time for which workflows have waited while the queue has admitted none; 0 if none waits.
+        blocked_keys: with ``limit_per_key=1``, up to ten keys whose workflows wait behind one that is paused, waits for a
+            retry, or has no node. The keys are in no metric.
     """
 
     name: str
@@ -241,14 +248,11 @@ class QueueReport(msgspec.Struct, frozen=True, kw_only=True):
     queued: int = 0
     running: int = 0
     paused: int = 0
+    retrying: int = 0
     admitted: int = 0
     oldest_queued: float = 0.0
     standstill: float = 0.0
-
-    @property
-    def is_blocked(self) -> bool:
-        """Whether workflows wait, and the queue admits none because ``limit`` of its workflows are paused."""
-        return self.queued > 0 and self.limit is not None and self.paused >= self.limit
+    blocked_keys: tuple[str, ...] = ()
 
 
 class MemberReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -294,8 +298,10 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
         skipped_runs: number of planned times that schedules and recurring timers have skipped on this node, by the type of
             the workflow or entity, and then by the reason: ``missed``, ``overlap`` or ``failed``.
         store: the store; None without one.
-        types: the sharded types, singletons and families of actors, sorted by name.
-        queues: the queues of the whole cluster, at most 200, if this node serves workflows. They are some seconds old.
+        types: the sharded types, singletons, families of actors and types of workflows, sorted by name.
+        queues: the queues of the whole cluster, at most 200, if this node serves workflows or some are unfinished. They
+            are some seconds old.
+        unserved_workflows: number of unfinished workflows for each type that no node serves, at most 100. It is as old.
     """
 
     system: str
@@ -317,6 +323,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     store: StoreReport | None = None
     types: tuple[TypeReport, ...] = ()
     queues: tuple[QueueReport, ...] = ()
+    unserved_workflows: dict[str, int] = {}
 
     def type(self, name: str) -> TypeReport:
         """The report of one sharded type, singleton or family.
