@@ -38,6 +38,10 @@ class HeldMessage(HeldCall):
         return self.args[0]
 
 
+class HeldCommand(HeldCall):
+    """A command for a workflow. Its argument is stored with the state of its sender, and its function is called without it."""
+
+
 class HeldTimer(HeldCall):
     """A deferred call that sets a timer, ``start(name, delay, message, interval)``, or cancels it, ``cancel(name)``."""
 

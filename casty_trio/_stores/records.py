@@ -102,6 +102,7 @@ class StoredMessage(msgspec.Struct, frozen=True):
         error: the last failure of its handler, or the reason for which it is set aside; empty if there is none.
         is_set_aside: whether its actor does not get it again, until an operator retries it.
         due: only for a new timer: the time at which it fires, by `StateStore.current_time`. It replaces ``delay``.
+        is_command: only for a new message: whether it is a `RunCommand` for a workflow, which is appended to the outbox.
     """
 
     kind: str
@@ -115,6 +116,7 @@ class StoredMessage(msgspec.Struct, frozen=True):
     error: str = ""
     is_set_aside: bool = False
     due: float | None = None
+    is_command: bool = False
 
     @property
     def has_failed(self) -> bool:

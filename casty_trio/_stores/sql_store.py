@@ -56,12 +56,14 @@ IS_RETRYING: Final = "failures > 0 AND set_aside = 0"
 def channel_of(sender: StateClaim, message: StoredMessage) -> int | None:
     """Return a hash of the sender and the recipient of a message, for the column ``channel``; None for a timer.
 
-    Messages with the same value are delivered in order.
+    Messages with the same value are delivered in order. The commands for workflows have 0.
     """
+    if message.is_command:
+        return 0
     if message.name:
         return None
     names = f"{sender.kind}\0{sender.entity_id}\0{message.kind}\0{message.entity_id}".encode(errors="replace")
-    return int.from_bytes(blake2b(names, digest_size=8).digest(), signed=True)
+    return int.from_bytes(blake2b(names, digest_size=8).digest(), signed=True) or 1
 
 
 OUTSIDE: Final = StateClaim("", "", 0)
@@ -76,7 +78,7 @@ MAX_MOVED_BYTES: Final = 16 * 1024 * 1024
 
 NEXT_IN_OUTBOX: Final = literal(f"""
 SELECT position, sum(size) OVER (ORDER BY position) - size < {MAX_MOVED_BYTES} AS fits
-FROM (SELECT position, length(message) AS size FROM casty_outbox ORDER BY position LIMIT ?) AS sizes
+FROM (SELECT position, length(message) AS size FROM casty_outbox WHERE channel <> 0 ORDER BY position LIMIT ?) AS sizes
 """)
 """Selects the next rows of the outbox, always from the first one. A cursor would miss the rows of a transaction that
 commits after later ones."""
@@ -362,7 +364,8 @@ class SqlStore(StateStore):
 
     async def move_outbox(self, limit: int) -> bool:
         # The outbox is usually empty, and a query takes no lock.
-        return bool(await self._execute("SELECT 1 FROM casty_outbox ORDER BY position LIMIT 1")) and await self._move(limit)
+        query = "SELECT 1 FROM casty_outbox WHERE channel <> 0 ORDER BY position LIMIT 1"
+        return bool(await self._execute(query)) and await self._move(limit)
 
     @abstractmethod
     async def _move(self, limit: int) -> bool:
@@ -425,9 +428,15 @@ class SqlStore(StateStore):
         return int(count)
 
     async def resolve(self, position: int, *, retry: bool) -> bool:
+        if retry and await self._retry_command(position):
+            return True
         change: LiteralString = RETRY_NOW if retry else "DELETE FROM casty_message"
         statement = f"{change} WHERE position = ? AND (failures > 0 OR {IS_SET_ASIDE}) RETURNING 1"
         return bool(await self._execute(statement, position))
+
+    @abstractmethod
+    async def _retry_command(self, position: int) -> bool:
+        """Move a message back to the outbox if it is a command, and return whether it is one."""
 
     async def running(self, kind: str, shards: Sequence[int], num_shards: int) -> list[list[str]]:
         found: dict[int, list[str]] = {shard: [] for shard in shards}

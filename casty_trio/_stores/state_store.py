@@ -268,11 +268,19 @@ class StateStore(MemberStore):
         have been stored, so a second call may double them.
         """
 
+    @abstractmethod
+    async def set_command_aside(self, position: int, error: str) -> bool:
+        """Turn a command of the outbox into a message that is set aside. Returns whether it was still there.
+
+        If `resolve` retries such a message, it is appended to the outbox again.
+        """
+
     async def move_outbox(self, limit: int) -> bool:
         """Turn the first committed rows of the outbox into messages as `post` does, and delete them in the same transaction.
 
         Only `SqliteStore` and `PostgresStore` have an outbox; see `casty_trio.sql.Outbox`. All nodes call this method each
-        second. The messages keep the order of the rows, also if two nodes call it concurrently.
+        second. The messages keep the order of the rows, also if two nodes call it concurrently. Commands for workflows stay;
+        see `RunStore.outbox`.
 
         Returns:
             Whether the call has ended at ``limit`` rows or at a limit of their size, so that more rows may wait.

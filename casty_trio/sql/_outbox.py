@@ -1,7 +1,7 @@
 """`Outbox`: starts workflows and calls entities with the commit of the user's own transaction.
 
 It encodes a call as ``ctx.tell`` does, and inserts it into ``casty_outbox``. `StoredMessageDelivery` turns the
-committed rows into stored messages, and from there they take the usual way.
+committed rows for entities into stored messages, and `OutboxDelivery` applies those for workflows.
 """
 
 # ruff: noqa: A002 - `id` is the usual name
@@ -26,12 +26,13 @@ from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.proxy import ProxyWrapper, RemoteMethod, new_proxy
 from casty_trio._stores.postgres.store import PostgresStore
 from casty_trio._stores.records import StoredMessage
+from casty_trio._stores.runs.outbox import stored_command
 from casty_trio._stores.sqlite.store import SqliteStore
 from casty_trio._stores.state_store import StateStore
 from casty_trio._stores.store_urls import parse_store
 from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
-from casty_trio._workflows.handle import ProxyHandle
+from casty_trio._workflows.handles.handle import offline_handle
 from casty_trio.errors import SettingsError, UsageError
 from casty_trio.sql._drivers import Driver, async_driver, run_to_end, sync_driver
 from casty_trio.sql._outbox_table import OutboxTable, PostgresOutbox, ProcessLock, RunBlocking, SqliteOutbox
@@ -182,8 +183,8 @@ class Outbox:
         """
         # No `async def`: synchronous code would call it without an error, and nothing would start.
         driver = async_driver(session)
-        messages = self._encode(method, args, kwargs)
-        return self._insert(driver, messages, self._env.run_sync)
+        message = self._encode(method, args, kwargs)
+        return self._insert(driver, message, self._env.run_sync)
 
     def tell_sync(
         self, session: object, method: Callable[P, Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs
@@ -208,31 +209,30 @@ class Outbox:
             >>> await outbox.tell(session, outbox.workflow(Checkout, order.id).cancel)
         """
         with self._lock():
-            return ProxyHandle[A, R](self._gateway, cls, id, None)
+            return offline_handle(self._gateway, cls, id)
 
-    async def _insert(self, driver: Driver, messages: list[StoredMessage], run_blocking: RunBlocking) -> None:
+    async def _insert(self, driver: Driver, message: StoredMessage, run_blocking: RunBlocking) -> None:
         if not await driver.in_transaction():
             raise UsageError(NO_TRANSACTION)
-        await self._table.insert(driver, messages, run_blocking)
+        await self._table.insert(driver, message, run_blocking)
 
-    def _encode(self, method: object, args: tuple[object, ...], kwargs: Mapping[str, object]) -> list[StoredMessage]:
-        with self._lock():
+    def _encode(self, method: object, args: tuple[object, ...], kwargs: Mapping[str, object]) -> StoredMessage:
+        with self._lock(), open_tracer(self._settings.traces, self._env, lambda: "outbox") as tracer:
+            self._gateway.runtime.tracer = tracer
             if inspect.ismethod(method) and isinstance(method.__self__, ProxyWrapper):
-                calls = method.__self__.as_tell(method.__name__, args, kwargs)
-            elif isinstance(method, RemoteMethod):
-                calls = [(method, method.method.bind(args, kwargs))]
-            elif inspect.iscoroutine(method):
-                method.close()
-                raise UsageError("the outbox takes the method and its arguments, as in (account.deposit, 30): no call")
-            else:
-                refuse("method", method, "a method of outbox.entity(...) or outbox.workflow(...)")
-            return [self._stored_call(remote, values) for remote, values in calls]
+                self._check_own(method.__self__, method.__self__.gateway)
+                return stored_command(method.__self__.as_tell(method.__name__, args, kwargs))
+            if isinstance(method, RemoteMethod):
+                self._check_own(method, method.target.gateway)
+                return method.as_stored(method.method.bind(args, kwargs), tracer)
+        if inspect.iscoroutine(method):
+            method.close()
+            raise UsageError("the outbox takes the method and its arguments, as in (account.deposit, 30): no call")
+        refuse("method", method, "a method of outbox.entity(...) or outbox.workflow(...)")
 
-    def _stored_call(self, remote: RemoteMethod, values: dict[str, Any]) -> StoredMessage:
-        if remote.target.gateway is not self._gateway:
-            raise UsageError(f"{remote!r} does not belong to this outbox: use outbox.entity(...) or outbox.workflow(...)")
-        with open_tracer(self._settings.traces, self._env, lambda: "outbox") as tracer:
-            return remote.as_stored(values, tracer)
+    def _check_own(self, target: object, gateway: EntityGateway) -> None:
+        if gateway is not self._gateway:
+            raise UsageError(f"{target!r} does not belong to this outbox: use outbox.entity(...) or outbox.workflow(...)")
 
 
 def take_rows(outbox: Outbox) -> list[StoredMessage]:

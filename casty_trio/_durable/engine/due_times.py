@@ -7,7 +7,7 @@ time gets a due time instead. The two clocks may differ or jump, so each commit 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, Self
 
 from msgspec.structs import replace
 
@@ -23,6 +23,18 @@ MAX_COMPARISONS: Final = 3
 
 ROUNDING: Final = 2e-6
 """Seconds that are added to each due time, because stores and `datetime` round times to microseconds."""
+
+
+class StoreDelay(float):
+    """Like `DelayUntil`, but ``end`` and ``now`` are times of the store, so the clock of the node does not matter."""
+
+    __slots__ = ("due",)
+    due: float
+
+    def __new__(cls, end: float, now: float) -> Self:
+        delay = super().__new__(cls, max(0.0, end - now))
+        delay.due = end + ROUNDING
+        return delay
 
 
 async def with_due_times(

@@ -196,15 +196,15 @@ class EntityContext:
         self, member: str, calls: list[HeldCall], method: object, args: tuple[object, ...], kwargs: Mapping[str, object]
     ) -> None:
         if inspect.ismethod(method) and isinstance(method.__self__, ProxyWrapper):
-            told = method.__self__.as_tell(method.__name__, args, kwargs)
-            remote_calls = [(each, self._new_call(self._remote_method(member, each), (), values)) for each, values in told]
-        else:
-            remote = self._remote_method(member, method)
-            remote_calls = [(remote, self._new_call(remote, args, kwargs))]
-        sends = [(each.target.ref(), call) for each, call in remote_calls]
+            if method.__self__.gateway is not self._gateway:
+                raise UsageError(f"self.ctx.{member} reaches only this cluster: get the handle from self.ctx.workflow(...)")
+            calls.append(self._gateway.held_command(method.__self__.as_tell(method.__name__, args, kwargs)))
+            return
+        remote = self._remote_method(member, method)
+        call = self._new_call(remote, args, kwargs)
+        ref = remote.target.ref()
         with _holding(calls):
-            for ref, call in sends:
-                ref.tell(call)
+            ref.tell(call)
 
     def schedule(
         self,
@@ -324,14 +324,14 @@ class EntityContext:
         return Call(remote.method.name, arguments, id=self._env.token(16).hex())
 
 
-def start_ticks(ctx: EntityContext, tick: Tick) -> None:
+def start_ticks(ctx: EntityContext, tick: Tick, now: float) -> None:
     """Set a recurring timer as ``ctx.schedule`` does, but let it fire first at ``tick.due``.
 
-    This is for an entity that computes the next time itself, and keeps it in its state.
+    This is for an entity that computes the next time itself, and keeps it in its state. ``now`` is by the clock of the tick.
     """
     running = ctx._running("self.ctx.schedule")  # pyright: ignore[reportPrivateUsage] # it is private only for programs
     with _holding(running.held):
-        RecurringTimers(ctx._actor, ctx._gateway).start(running, tick)  # pyright: ignore[reportPrivateUsage] # the same
+        RecurringTimers(ctx._actor, ctx._gateway).start(running, tick, now)  # pyright: ignore[reportPrivateUsage] # the same
 
 
 @contextmanager

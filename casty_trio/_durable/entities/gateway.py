@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from casty_trio._actors.runtime import ActorRuntime
+from casty_trio._base.held_calls import HeldCommand
 from casty_trio._base.logs import ThrottledLogger
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._cluster.sharding.entity_queries import QueryHandler, ask_query
@@ -14,6 +15,8 @@ from casty_trio._durable.entities.entity_type import EntityType
 from casty_trio._durable.entities.messages import Call, Tick
 from casty_trio._durable.entities.options import EntityBase, options_of
 from casty_trio._stores.records import StoredHistory
+from casty_trio._stores.runs.outbox import stored_command
+from casty_trio._stores.runs.records import RunCommand
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
 from casty_trio._wire.transport.messages import ShardQuery
 
@@ -30,6 +33,7 @@ class EntityGateway:
         entity_ref: returns the ref for the name of a type and an id.
         errors: encodes application errors.
         log: the log of the system.
+        on_command_stored: called after the commit of a `held_command`.
         local_queries: the handlers for the types that this node serves, by the name of the type and the class of the query.
         wrapped_types: a cache for `_workflows.handle`: for each workflow class, its description and the entity class that
             runs it.
@@ -46,6 +50,7 @@ class EntityGateway:
         self.log: ThrottledLogger = ThrottledLogger(runtime.log, runtime.env.now)
         self.local_queries: dict[tuple[str, type], QueryHandler] = {}
         self.wrapped_types: dict[type, object] = {}
+        self.on_command_stored: Callable[[], None] = lambda: None
         self.runtime: ActorRuntime = runtime
         self._types: dict[type, EntityType] = {}
 
@@ -69,6 +74,10 @@ class EntityGateway:
             return self.ask(self.entity_ref(type_name, entity_id), lambda _: query, timeout, False)
 
         return await ask_query(ask, self.runtime.env.rng, is_known=is_known)
+
+    def held_command(self, command: RunCommand) -> HeldCommand:
+        """Return the effect with which the commit of an entity appends a command for a workflow to the outbox."""
+        return HeldCommand(self.on_command_stored, stored_command(command))
 
     def type_of(self, cls: type[EntityBase[Any]]) -> EntityType:
         """Return the `EntityType` of a class. The first call inspects and checks the class.

@@ -13,7 +13,6 @@ import msgspec
 
 from casty_trio._base.recurrence import Cron, Every
 from casty_trio._base.refs.ref import ActorRef
-from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio._wire.serialization.types.secret_values import WithEncodedValues
 from casty_trio._wire.serialization.types.type_names import message
 from casty_trio._wire.transport.messages import QUERY_PREFIX, ShardQuery
@@ -67,10 +66,10 @@ class Call(WithEncodedValues, frozen=True, omit_defaults=True):
     Attributes:
         method: the name of the method.
         arguments: the encoded arguments by name, without those that the caller has left out.
-        reply_to: the caller; None for a tell or a timer.
-        id: the random ``ctx.call_id`` of a call that travels through the store; empty for an ask. With both ``reply_to`` and
-            ``id``, the caller is a workflow, and the reply travels through the store, too.
+        reply_to: the caller; None for a tell, a timer or a workflow.
+        id: the random ``ctx.call_id`` of a call that travels through the store; empty for an ask.
         planned: the time for which a recurring timer makes the call; None for other calls.
+        workflow: the type, the id and the run id of the calling workflow, which gets the reply through the outbox.
     """
 
     method: str
@@ -78,6 +77,11 @@ class Call(WithEncodedValues, frozen=True, omit_defaults=True):
     reply_to: ActorRef[Reply] | None = None
     id: str = ""
     planned: datetime | None = None
+    workflow: tuple[str, str, str] | None = None
+
+    @property
+    def has_caller(self) -> bool:
+        return self.reply_to is not None or self.workflow is not None
 
 
 @message("casty_trio.Tick")
@@ -89,7 +93,7 @@ class Tick(msgspec.Struct, frozen=True, omit_defaults=True):
         due: the planned time.
         call: the call to make, without an id.
         previous: the planned time of the last call; 0 for none.
-        reports_skips: False if the method itself counts and logs the missed times.
+        is_schedule: whether the times count by the clock of the store, and the method itself reports the missed ones.
     """
 
     name: str
@@ -97,12 +101,7 @@ class Tick(msgspec.Struct, frozen=True, omit_defaults=True):
     due: float
     call: Call
     previous: float = 0.0
-    reports_skips: bool = True
-
-
-def stored_reply(call_id: str, reply: bytes) -> Call:
-    """The message with which a workflow gets the encoded `Reply` to its call."""
-    return Call("on_reply", {"call_id": encode(call_id), "reply": encode(reply)}, id=call_id)
+    is_schedule: bool = False
 
 
 @message(QUERY_PREFIX + "ReadEvents")

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 import msgspec
 
@@ -21,6 +21,7 @@ from casty_trio._durable.entities.messages import Call, Raised, Refused, Returne
 from casty_trio._durable.entities.nested_calls import CalledMethod
 from casty_trio._durable.entities.running_method import current_method
 from casty_trio._stores.records import StoredMessage
+from casty_trio._stores.runs.records import RunCommand
 from casty_trio._stores.state_store import check_key
 from casty_trio.errors import DecodeError, InvalidCallError, KeyReusedError, ReplyDecodeError, UnknownActorError, UsageError
 
@@ -64,7 +65,7 @@ class EntityTarget(msgspec.Struct, frozen=True):
 
     def not_served(self) -> UnknownActorError:
         """The error for a type that the cluster does not have."""
-        is_internal = self.type.name.startswith("casty_trio.")  # such as queues, which come with each workflow class
+        is_internal = self.type.name.startswith("casty_trio.")  # such as schedules, which come with each workflow class
         name = "YourWorkflow" if is_internal else self.type.cls.__name__
         return UnknownActorError(f"no node serves the entity type {self.type.name!r}: call system.serve({name}) on a node")
 
@@ -182,18 +183,15 @@ class StoredCalls(Protocol):
 stored_calls: Final[ContextVar[StoredCalls | None]] = ContextVar("casty_trio.stored_calls", default=None)
 
 
-ToldCall: TypeAlias = tuple[RemoteMethod, dict[str, Any]]
-"""A method of a proxy, and its arguments by name."""
-
-
 class ProxyWrapper(ABC):
-    """An object whose methods call an entity, and can be passed to ``ctx.tell``: the handle of a workflow."""
+    """The handle of a workflow, as ``ctx.tell`` and the outbox use it. ``gateway`` is that of its node, client or outbox."""
 
     __slots__ = ()
+    gateway: EntityGateway
 
     @abstractmethod
-    def as_tell(self, name: str, args: tuple[object, ...], kwargs: Mapping[str, object]) -> list[ToldCall]:
-        """Translate the call of a method into calls of entities. The caller stores them in one commit, in this order."""
+    def as_tell(self, name: str, args: tuple[object, ...], kwargs: Mapping[str, object]) -> RunCommand:
+        """Translate the call of a method into the command that the caller has to store."""
 
 
 def user_key(method: str, key: str, arguments_fingerprint: bytes, position: int = 0) -> AskKey:

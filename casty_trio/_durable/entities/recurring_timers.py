@@ -30,6 +30,7 @@ from casty_trio._base.recurrence import (
     local_time,
     zone_of,
 )
+from casty_trio._durable.engine.due_times import StoreDelay
 from casty_trio._durable.engine.inbox import RECURRING, ActorInbox
 from casty_trio._durable.engine.service import PersistenceService
 from casty_trio._durable.entities.gateway import EntityGateway
@@ -94,18 +95,18 @@ class RecurringTimers:
         call = replace(call, id="")
         if old is not None and have_same_times(old.when, when):
             if (old.when, old.call) != (when, call):
-                self.start(method, replace(old, when=when, call=call))
+                self.start(method, replace(old, when=when, call=call), now)
             return
         due = first_time(when, now)
         if isinstance(when, Every) and not self._inbox.knows_all_timers:
             due = due_times(when, 0.0, now).following  # the timer may exist, and these times cannot be pushed back
         self._actor.timers.cancel(name)
-        self.start(method, Tick(name, when, due, call))
+        self.start(method, Tick(name, when, due, call), now)
 
-    def start(self, method: RunningMethod, tick: Tick) -> None:
+    def start(self, method: RunningMethod, tick: Tick, now: float) -> None:
         """Set a recurring timer that fires next at ``tick.due``, with the commit of the running ``method``."""
         method.ticks[tick.name] = tick
-        self._set_tick(tick, self._now())
+        self._set_tick(tick, now)
 
     def cancel(self, method: RunningMethod, name: str) -> None:
         """Stop the timer ``name`` from recurring, with the commit of the running ``method``.
@@ -119,14 +120,13 @@ class RecurringTimers:
             method.ticks[name] = None
             self._actor.timers.cancel(stored_name)
 
-    def on_tick(self, tick: Tick) -> None:
+    def on_tick(self, tick: Tick, now: float) -> None:
         """Handle a recurring timer that is due: schedule its method and its next tick, and report skipped runs."""
-        now = self._now()
         name = tick.name
         runtime = self._gateway.runtime
         due = due_times(tick.when, tick.due, now)
         runs = not is_skipped(tick.when, due.latest, now)
-        if tick.reports_skips:
+        if not tick.is_schedule:
             entity = self._actor.entity
             title = f"the timer {name!r} of {entity.shard_type}/{entity.entity_id}"
             if runs and name in self._inbox.timers:
@@ -135,14 +135,15 @@ class RecurringTimers:
                 hold(SkippedRuns(entity.shard_type, title, "missed", due.number - runs, tick.due).report, runtime)
         if runs:
             call = replace(tick.call, id=runtime.env.token(16).hex(), planned=local_time(due.latest, zone_of(tick.when)))
-            past = now - 0.001  # so it is due despite rounding, and before the next tick however long the commit takes
+            past = self._now() - 0.001  # so it is due despite rounding, and before the next tick after any commit
             with untraced():
                 self._actor.timers.once(name, DelayUntil(past, past), call)
         self._set_tick(replace(tick, due=due.following, previous=due.latest if runs else tick.previous), now)
 
     def _set_tick(self, tick: Tick, now: float) -> None:
+        delay = StoreDelay(tick.due, now) if tick.is_schedule else DelayUntil(tick.due, now)
         with untraced():  # the trace would never end
-            self._actor.timers.once(tick.name + RECURRING, DelayUntil(tick.due, now), tick)
+            self._actor.timers.once(tick.name + RECURRING, delay, tick)
 
     def _find(self, method: RunningMethod, name: str) -> Tick | None:
         if name in method.ticks or method.deletes:
@@ -157,9 +158,17 @@ class RecurringTimers:
     def _now(self) -> float:
         return self._gateway.runtime.env.wall_time()
 
+    async def store_time(self) -> float:
+        calls = self._persistence.calls
+        return await calls.retry(calls.store.runs.current_time)
+
+    @property
+    def _persistence(self) -> PersistenceService:
+        persistence = self._gateway.runtime.persistence
+        assert isinstance(persistence, PersistenceService)  # `actors` cannot name the class
+        return persistence
+
     @property
     def _inbox(self) -> ActorInbox:
-        persistence = self._gateway.runtime.persistence
         entity = self._actor.entity
-        assert isinstance(persistence, PersistenceService)  # `actors` cannot name the class
-        return persistence.inbox_of((entity.shard_type, entity.entity_id))
+        return self._persistence.inbox_of((entity.shard_type, entity.entity_id))

@@ -25,13 +25,11 @@ class RunningMethod:
         planned: the time for which a recurring timer has called the method; None for other calls.
         wait_stored: waits until the changes of earlier calls are committed or lost; None in a step of a workflow.
         events: the emitted events, encoded.
-        items: changes of the key-value rows that the entity keeps beside its state. The method has to change its state, too.
         has_used_state: whether the method has read or assigned ``self.state``.
         has_assigned_state: whether it has assigned ``self.state``. ``ctx.delete()`` resets both flags.
         deletes: whether it has called ``ctx.delete()``.
         deletes_new_events: whether it has emitted events before ``ctx.delete()``.
         deleted_state: the encoding of the state at ``ctx.delete()``, by which a later change is found.
-        erases_events: whether the earlier events and timers are deleted, as for the new run of a workflow.
         may_have_outside_effect: whether it has used its ``call_id`` or the system, or has awaited something else than
             an entity. Then it may have changed something that is not in the store.
         is_open: whether the method still runs.
@@ -45,7 +43,6 @@ class RunningMethod:
         "deleted_state",
         "deletes",
         "deletes_new_events",
-        "erases_events",
         "error",
         "events",
         "has_assigned_state",
@@ -53,7 +50,6 @@ class RunningMethod:
         "held",
         "held_for_rollback",
         "is_open",
-        "items",
         "may_have_outside_effect",
         "owner",
         "planned",
@@ -74,13 +70,11 @@ class RunningMethod:
         self._new_nested = new_nested
         self._nested: NestedCalls | None = None
         self.events: list[bytes] = []
-        self.items: tuple[tuple[bytes, bytes | None], ...] = ()
         self.has_used_state: bool = False
         self.has_assigned_state: bool = False
         self.deletes: bool = False
         self.deletes_new_events: bool = False
         self.deleted_state: bytes | None = None
-        self.erases_events: bool = False
         self.may_have_outside_effect: bool = False
         self.is_open: bool = True
         self.result: object = None

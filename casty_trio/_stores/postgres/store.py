@@ -120,6 +120,8 @@ CREATE TABLE IF NOT EXISTS casty_outbox ( -- unlike bigserial, an identity needs
     CHECK (octet_length(kind) <= {MAX_KEY_BYTES} AND octet_length(id) <= {MAX_KEY_BYTES}) -- so that each row can be moved
 );
 CREATE INDEX IF NOT EXISTS casty_outbox_recipient ON casty_outbox (kind, id);
+CREATE INDEX IF NOT EXISTS casty_outbox_calls ON casty_outbox (position) WHERE channel <> 0;
+CREATE INDEX IF NOT EXISTS casty_outbox_commands ON casty_outbox (position) WHERE channel = 0;
 CREATE TABLE IF NOT EXISTS casty_reply (
     ask text PRIMARY KEY, reply bytea NOT NULL, at bigint NOT NULL, message bigint NOT NULL DEFAULT 0
 );
@@ -420,10 +422,33 @@ CHANGE_MESSAGES: Final = f"""
 """
 """Deletes handled messages and cancelled timers, counts failures, and adds new messages."""
 
+ADD_COMMANDS: Final = f"""
+, commanded AS (
+    INSERT INTO casty_outbox ({POSTED_COLUMNS}) SELECT w.kind, w.id, w.message, 0
+    FROM unnest(?::int[], ?::text[], ?::text[], ?::bytea[]) WITH ORDINALITY AS w(n, kind, id, message, m)
+    JOIN accepted USING (n) ORDER BY w.m
+)
+"""
+
 POST: Final = f"""
+WITH posted AS (
+    SELECT * FROM unnest(?::text[], ?::text[], ?::bytea[], ?::bigint[]) WITH ORDINALITY AS w({POSTED_COLUMNS}, n)
+), commanded AS (
+    INSERT INTO casty_outbox ({POSTED_COLUMNS}) SELECT {POSTED_COLUMNS} FROM posted WHERE channel = 0 ORDER BY n
+)
 INSERT INTO casty_message ({POSTED_COLUMNS}, name, due)
-SELECT {POSTED_COLUMNS}, '', now()
-FROM unnest(?::text[], ?::text[], ?::bytea[], ?::bigint[]) WITH ORDINALITY AS w({POSTED_COLUMNS}, n) ORDER BY n
+SELECT {POSTED_COLUMNS}, '', now() FROM posted WHERE channel <> 0 ORDER BY n
+"""
+
+SET_COMMAND_ASIDE: Final = f"""
+WITH taken AS (DELETE FROM casty_outbox WHERE position = ? RETURNING *)
+INSERT INTO casty_message ({POSTED_COLUMNS}, name, due, set_aside, error)
+SELECT {POSTED_COLUMNS}, '', now(), 1, ?::text FROM taken RETURNING 1
+"""
+
+RETRY_COMMAND: Final = f"""
+WITH taken AS (DELETE FROM casty_message WHERE position = ? AND channel = 0 RETURNING *)
+INSERT INTO casty_outbox ({POSTED_COLUMNS}) SELECT {POSTED_COLUMNS} FROM taken RETURNING 1
 """
 
 # With SKIP LOCKED, a second node could deliver the second half of a transaction first. A node does not wait for the lock,
@@ -825,6 +850,9 @@ class PostgresStore(SqlStore):
         if any(c.messages or c.handled or c.failed or c.cancelled for c in commits):
             statement += CHANGE_MESSAGES
             arguments += _message_changes(commits)
+        if commands := [(n, *posted_row(m)) for n, c in enumerate(commits) for m in c.messages if m.is_command]:
+            statement += ADD_COMMANDS
+            arguments += _columns(4, commands)
         if any(c.started or c.stopped for c in commits):
             statement += CHANGE_RUNNING
             arguments += _columns(3, [(n, each, hash_of(each)) for n, c in enumerate(commits) for each in c.started])
@@ -864,6 +892,12 @@ class PostgresStore(SqlStore):
 
     async def post(self, messages: Sequence[StoredMessage]) -> None:
         await self._execute(POST, *_columns(4, [posted_row(message) for message in messages]))
+
+    async def set_command_aside(self, position: int, error: str) -> bool:
+        return bool(await self._execute(SET_COMMAND_ASIDE, position, error))
+
+    async def _retry_command(self, position: int) -> bool:
+        return bool(await self._execute(RETRY_COMMAND, position))
 
     async def _move(self, limit: int) -> bool:
         [(has_more,)] = await self._execute(MOVE_OUTBOX, limit, limit)
@@ -949,6 +983,7 @@ def _message_changes(commits: Sequence[StateCommit]) -> list[list[object]]:
         (n, m.kind, m.entity_id, m.message, m.name, channel_of(c.claim, m) or 0, _seconds(m.due), float(m.delay))
         for n, c in enumerate(commits)
         for m in c.messages
+        if not m.is_command
     ]
     return [*_columns(5, own), *_columns(2, cancelled), list(range(len(sent))), *_columns(8, sent)]
 

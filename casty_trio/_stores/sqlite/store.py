@@ -49,6 +49,7 @@ from casty_trio._stores.sql_store import (
     MAX_FORGOTTEN,
     NEXT_IN_OUTBOX,
     OLD_REPLIES,
+    OUTSIDE,
     POSTED_COLUMNS,
     REMOVE_DELETIONS,
     REMOVED_REVISION,
@@ -103,7 +104,8 @@ STORE_TABLE: Final = (
 )
 
 OUTBOX_TABLE: Final = """CREATE TABLE IF NOT EXISTS casty_outbox (
-    position INTEGER PRIMARY KEY, kind TEXT NOT NULL, id TEXT NOT NULL, message BLOB NOT NULL, channel INTEGER NOT NULL
+    position INTEGER PRIMARY KEY AUTOINCREMENT, -- a node that is late must not take a new row for a delivered one
+    kind TEXT NOT NULL, id TEXT NOT NULL, message BLOB NOT NULL, channel INTEGER NOT NULL
 )"""
 """`Outbox` also runs this statement, if no node has opened the file yet."""
 
@@ -160,6 +162,8 @@ TABLES: Final = (
     f"CREATE INDEX IF NOT EXISTS casty_message_channel ON casty_message (channel) WHERE {IS_RETRYING}",
     OUTBOX_TABLE,
     "CREATE INDEX IF NOT EXISTS casty_outbox_recipient ON casty_outbox (kind, id)",
+    "CREATE INDEX IF NOT EXISTS casty_outbox_calls ON casty_outbox (position) WHERE channel <> 0",
+    "CREATE INDEX IF NOT EXISTS casty_outbox_commands ON casty_outbox (position) WHERE channel = 0",
     """CREATE TABLE IF NOT EXISTS casty_reply (
         ask TEXT PRIMARY KEY, reply BLOB NOT NULL, at INTEGER NOT NULL, message INTEGER NOT NULL DEFAULT 0
     ) WITHOUT ROWID""",
@@ -301,8 +305,25 @@ class SqliteTables(SqlStore):
         return in_order(await self._read(select), limit)
 
     async def post(self, messages: Sequence[StoredMessage]) -> None:
-        insert = f"INSERT INTO casty_message ({POSTED_COLUMNS}, name, due) VALUES (?, ?, ?, ?, '', now())"
-        await self._transaction(lambda database: database.executemany(insert, map(posted_row, messages)).close())
+        await self._transaction(lambda database: _add_messages(database, OUTSIDE, messages))
+
+    async def set_command_aside(self, position: int, error: str) -> bool:
+        def move(database: sqlite3.Connection) -> bool:
+            row = f"SELECT {POSTED_COLUMNS}, '', now(), 1, ? FROM casty_outbox WHERE position = ?"
+            database.execute(
+                f"INSERT INTO casty_message ({POSTED_COLUMNS}, name, due, set_aside, error) {row}", (error, position)
+            )
+            return bool(database.execute("DELETE FROM casty_outbox WHERE position = ?", (position,)).rowcount)
+
+        return await self._transaction(move)
+
+    async def _retry_command(self, position: int) -> bool:
+        def move(database: sqlite3.Connection) -> bool:
+            row = "FROM casty_message WHERE position = ? AND channel = 0"
+            database.execute(f"INSERT INTO casty_outbox ({POSTED_COLUMNS}) SELECT {POSTED_COLUMNS} {row}", (position,))
+            return bool(database.execute(f"DELETE {row}", (position,)).rowcount)
+
+        return await self._transaction(move)
 
     async def _move(self, limit: int) -> bool:
         return await self._transaction(lambda database: _move_outbox(database, limit))
@@ -828,20 +849,25 @@ def _commit_messages(database: sqlite3.Connection, commit: StateCommit) -> None:
         delete = "DELETE FROM casty_message WHERE kind = ? AND id = ? AND name = ?"
         database.executemany(delete, [(*key, name) for name in commit.cancelled])
     if commit.messages:
-        columns = "kind, id, message, name, due, channel"
-        insert = f"INSERT INTO casty_message ({columns}) VALUES (?, ?, ?, ?, coalesce(?, now() + ?), ?)"
-        sent = [
-            (m.kind, m.entity_id, m.message, m.name, m.due, m.delay, channel_of(commit.claim, m)) for m in commit.messages
-        ]
-        database.executemany(insert, sent)
+        _add_messages(database, commit.claim, commit.messages)
+
+
+def _add_messages(database: sqlite3.Connection, sender: StateClaim, messages: Sequence[StoredMessage]) -> None:
+    insert = f"INSERT INTO casty_message ({POSTED_COLUMNS}, name, due) VALUES (?, ?, ?, ?, ?, coalesce(?, now() + ?))"
+    sent = [m for m in messages if not m.is_command]
+    database.executemany(
+        insert, [(m.kind, m.entity_id, m.message, channel_of(sender, m), m.name, m.due, m.delay) for m in sent]
+    )
+    if commands := [posted_row(m) for m in messages if m.is_command]:
+        database.executemany(f"INSERT INTO casty_outbox ({POSTED_COLUMNS}) VALUES (?, ?, ?, ?)", commands)
 
 
 def _move_outbox(database: sqlite3.Connection, limit: int) -> bool:
     found = database.execute(NEXT_IN_OUTBOX, (limit,)).fetchall()
     last = max((position for position, fits in found if fits), default=0)
-    rows = f"SELECT {POSTED_COLUMNS}, '', now() FROM casty_outbox WHERE position <= ? ORDER BY position"
+    rows = f"SELECT {POSTED_COLUMNS}, '', now() FROM casty_outbox WHERE channel <> 0 AND position <= ? ORDER BY position"
     database.execute(f"INSERT INTO casty_message ({POSTED_COLUMNS}, name, due) {rows}", (last,))
-    database.execute("DELETE FROM casty_outbox WHERE position <= ?", (last,))
+    database.execute("DELETE FROM casty_outbox WHERE channel <> 0 AND position <= ?", (last,))
     return len(found) == limit or not all(fits for _, fits in found)
 
 

@@ -14,12 +14,13 @@ from casty_trio._durable.entities.find import FoundEntities
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.proxy import new_proxy
 from casty_trio._stores.state_store import is_storable
-from casty_trio._workflows.access import WorkflowAccess
-from casty_trio._workflows.handle import hosted_type
-from casty_trio._workflows.queue_place import start_options
+from casty_trio._workflows.commands import start_command
+from casty_trio._workflows.handles.access import WorkflowAccess
+from casty_trio._workflows.records import RunStart
 from casty_trio._workflows.schedules.records import Definition, ScheduleState
 from casty_trio._workflows.schedules.schedule_entity import ScheduleEntity
 from casty_trio._workflows.schedules.schedule_info import ScheduleInfo
+from casty_trio._workflows.workflow_type import workflow_type_of
 from casty_trio.errors import UnknownActorError
 
 A = TypeVar("A")
@@ -83,8 +84,9 @@ class Schedules:
         """
         check_recurrence("when", when)
         _check_name(name)
-        workflow = hosted_type(self._gateway, cls).workflow
-        start_options(workflow.options, name if key is None and workflow.options.queue else key, priority, None)
+        workflow = workflow_type_of(self._gateway, cls)
+        used_key = name if key is None and workflow.options.queue else key
+        start_command(workflow.options, name, "", RunStart(), key=used_key, priority=priority)  # checks them
         if argument is NO_ARGUMENT:
             workflow.check_scheduled_argument("pass argument=")
         encoded = b"" if argument is NO_ARGUMENT else workflow.encode_argument(argument)

@@ -1,18 +1,18 @@
 """The entity of a schedule. Its recurring timer calls `ScheduleEntity.fire`, whose commit stores the start of a workflow.
 
 The same commit moves `ScheduleState.next_run`, so each planned time is started or counted exactly once, however often a
-call fails. The node needs no class of the program: the entity of the workflow completes the start.
+call fails. The node needs no class of the program: the worker that takes the run completes the start.
+
+All times are those of the store. A node whose clock is a year ahead would otherwise plan the next run for next year.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
-from casty_trio._actors.runtime import ActorRuntime
-from casty_trio._actors.tracing.switch import untraced
-from casty_trio._base.held_calls import hold
+from casty_trio._base.held_calls import held_calls, hold
 from casty_trio._base.recurrence import (
     MAX_LATENESS,
     Cron,
@@ -24,16 +24,17 @@ from casty_trio._base.recurrence import (
     zone_of,
 )
 from casty_trio._base.refs.entity import Passivation
-from casty_trio._base.refs.ref import ActorRef
 from casty_trio._durable.engine.store_calls import StoreCalls
 from casty_trio._durable.entities.context import start_ticks
 from casty_trio._durable.entities.entity import Entity
+from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.messages import Call, Tick
 from casty_trio._durable.entities.recurring_timers import SkippedRuns
-from casty_trio._wire.serialization.stored.state_codec import StateCodec, encode
-from casty_trio._workflows.records import ScheduledStart, WorkflowState
+from casty_trio._stores.runs.records import RunCommand, RunLookup
+from casty_trio._workflows.records import ENDED_STATUSES, RunStart, encode_record
 from casty_trio._workflows.schedules.declarations import Declarations, NodeRule
 from casty_trio._workflows.schedules.records import SCHEDULE_TYPE, Definition, Run, ScheduleState, workflow_id
+from casty_trio._workflows.workflow_options import WorkflowOptions
 from casty_trio.errors import DeclaredScheduleError, UnknownScheduleError
 
 FIRE: Final = "fire"
@@ -50,32 +51,35 @@ class ScheduleDependencies(NamedTuple):
     """The parts of a node that schedules use.
 
     Attributes:
-        entity_ref: returns the ref for the name of a type and an id, also while no node serves the type.
+        served: the options of the workflow classes that this node serves, by their names.
         is_member: returns whether the node with a uid belongs to the cluster.
     """
 
-    runtime: ActorRuntime
+    gateway: EntityGateway
     calls: StoreCalls
-    codec: StateCodec
-    entity_ref: Callable[[str, str], ActorRef[Any]]
+    served: Mapping[str, WorkflowOptions]
     is_member: Callable[[int], bool]
 
     async def read_state(self, type_name: str, entity_id: str) -> object:
         """Read the state of an entity without starting it; None if it has none."""
         stored = await self.calls.retry(partial(self.calls.store.read, type_name, entity_id))
-        return None if stored is None or stored.state is None else self.codec.decode(stored.state)
+        return None if stored is None or stored.state is None else self.gateway.codec.decode(stored.state)
 
 
 class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Passivation(idle=5.0)):
     """Starts one workflow for each planned time. `Schedules` describes the methods for programs."""
 
+    _now: float  # see `_read_clock`
+
     def __init__(self, node: ScheduleDependencies) -> None:
         self._node = node
+        self._runtime = node.gateway.runtime
 
     # --- For programs and operators -----------------------------------------------------------------------------------
 
     async def set(self, definition: Definition) -> None:
         self._check_not_declared("change schedule= of the class, or choose another name")
+        await self._read_clock()
         self.state.is_declared = False
         self.state.declarations = None
         self.ctx.unschedule(REVIEW)
@@ -94,12 +98,14 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
     async def resume(self) -> None:
         definition = self._definition()
         if self.state.is_paused:
+            await self._read_clock()
             self.state.is_paused = False
             self._plan(definition)
 
     async def trigger(self) -> str:
-        planned = round(self._now(), 3)
-        run_id = f"{workflow_id(self.ctx.id, planned)}-trigger-{self._node.runtime.env.token(6).hex()}"
+        await self._read_clock()
+        planned = round(self._now, 3)
+        run_id = f"{workflow_id(self.ctx.id, planned)}-trigger-{self._runtime.env.token(6).hex()}"
         self._start(self._definition(), run_id, planned)
         return run_id
 
@@ -123,15 +129,17 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
         state = self.state
         if state.declarations is None and when is None:
             return
+        await self._read_clock()
         state.declarations = state.declarations or Declarations()
-        state.declarations.add(NodeRule(uid, when, self._now()), self._node.is_member, is_starting=is_starting)
+        state.declarations.add(NodeRule(uid, when, self._now), self._node.is_member, is_starting=is_starting)
         self._follow(state.declarations)
-        if 0 < state.next_run <= self._now():  # the timer has fired while no node served the class
+        if 0 < state.next_run <= self._now:  # the timer has fired while no node served the class
             self.ctx.tell(self.fire)
 
     async def review(self) -> None:
         if (declarations := self.state.declarations) is not None:
-            declarations.review(self._now(), self._node.is_member)
+            await self._read_clock()
+            declarations.review(self._now, self._node.is_member)
             self._follow(declarations)
 
     async def fire(self) -> None:
@@ -140,8 +148,9 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
         If several planned times are due, as after a downtime, all but the latest count as missed.
         """
         state = self.state
+        await self._read_clock()
         timer = self.ctx.planned_time
-        now = max(self._now(), 0.0 if timer is None else timer.timestamp())  # the clock of the store may be ahead
+        now = max(self._now, 0.0 if timer is None else timer.timestamp())  # the clock of the store may have jumped back
         if state.definition is None or not 0 < state.next_run <= now:
             return
         if state.is_declared and not self._rules_of_members():  # the next release may have changed or removed it
@@ -166,7 +175,7 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
 
     def _define(self, definition: Definition) -> None:
         state = self.state
-        now = self._now()
+        now = self._now
         old, state.definition = state.definition, definition
         if state.is_paused or (old is not None and have_same_times(old.when, definition.when)):
             return
@@ -179,9 +188,9 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
         when = definition.when
         # Without `missed=`: the timer must skip no late call, because `fire` applies that option itself.
         times = Cron(when.expression, when.zone) if isinstance(when, Cron) else Every(seconds=when.interval.total_seconds())
-        self.state.next_run = first_time(when, self._now())
+        self.state.next_run = first_time(when, self._now)
         self.ctx.unschedule(FIRE)
-        start_ticks(self.ctx, Tick(FIRE, times, self.state.next_run, Call("fire", {}), reports_skips=False))
+        start_ticks(self.ctx, Tick(FIRE, times, self.state.next_run, Call("fire", {}), is_schedule=True), self._now)
 
     def _follow(self, declarations: Declarations) -> None:
         """Create, change or remove the schedule, so that it matches ``declarations.current``, the ``schedule=`` in effect.
@@ -217,12 +226,25 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
 
     def _start(self, definition: Definition, run_id: str, planned: float) -> None:
         state = self.state
-        zone = zone_of(definition.when)
-        start = ScheduledStart(self.ctx.id, planned, zone, definition.argument, definition.key, definition.priority)
-        call = Call("start_scheduled", {"start": encode(start)}, id=self._node.runtime.env.token(16).hex())
-        with untraced():
-            self._node.entity_ref(definition.workflow, run_id).tell(call)
-        state.runs.append(Run(definition.workflow, run_id, planned, self._now()))
+        options = self._node.served.get(definition.workflow) or WorkflowOptions(definition.workflow)
+        needs_key = options.queue is not None and options.queue.limit_per_key is not None
+        command = RunCommand(
+            "start",
+            definition.workflow,
+            run_id,
+            encode_record(
+                RunStart(definition.argument, schedule=self.ctx.id, planned=planned, zone=zone_of(definition.when))
+            ),
+            self._runtime.env.token(16).hex(),
+            queue=options.queue_name,
+            key=definition.key or (self.ctx.id if needs_key else ""),
+            priority=definition.priority,
+            retention=float(options.retention),
+        )
+        effects = held_calls()
+        assert effects is not None  # this is a method of an entity
+        effects.append(self._node.gateway.held_command(command))
+        state.runs.append(Run(definition.workflow, run_id, planned, self._now))
         if len(state.runs) > MAX_RUNS:
             del state.runs[1]  # the oldest one shows for how long starts have waited
         state.started += 1
@@ -231,20 +253,23 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
         if number:
             self.state.skipped += number
             skipped = SkippedRuns(definition.workflow, f"the schedule {self.ctx.id!r}", reason, number, since)
-            hold(skipped.report, self._node.runtime)
+            hold(skipped.report, self._runtime)
 
     async def _find_obstacle(self, definition: Definition, now: float) -> Literal["missed", "overlap"] | None:
         """Return the reason to skip the current planned time; None if its workflow may start.
 
         - ``missed``: a start that this schedule sent at least `MAX_LATENESS` seconds ago is still unhandled, as when no node
           serves the class.
-        - ``overlap``: the schedule has ``overlap="skip"``, and one of its workflows has neither ended nor paused.
+        - ``overlap``: the schedule has ``overlap="skip"``, and one of its workflows has not ended, and is neither paused
+          nor hung.
 
         This also removes ended workflows from ``state.runs``.
         """
         state = self.state
         when = definition.when
-        found = [(run, await self._status_of(run)) for run in state.runs]
+        calls = self._node.calls
+        lookups = await calls.retry(partial(calls.store.runs.read, [(run.workflow, run.id) for run in state.runs]))
+        found = [(run, await self._status_of(lookup)) for run, lookup in zip(state.runs, lookups, strict=True)]
         # The start for a previous class of the schedule may wait for ever, because that class was renamed or removed.
         found = [(run, status) for run, status in found if status != "sent" or run.workflow == definition.workflow]
         kept = ("sent",) if when.overlap == "allow" else ("sent", "active", "paused")
@@ -254,22 +279,23 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
         has_overlap = when.overlap == "skip" and any(status in ("sent", "active") for _, status in found)
         return "overlap" if has_overlap else None
 
-    async def _status_of(self, run: Run) -> Literal["sent", "active", "paused", "over"]:
-        """Read the status of a started workflow from the store. ``sent`` means that it has not handled its start yet."""
-        node = self._node
-        # A message at the end of each workflow could not replace this read: it would miss pauses and deletions.
-        state = await node.read_state(run.workflow, run.id)
-        if state is None:
-            if await node.calls.retry(partial(node.calls.store.messages, [(run.workflow, run.id)], 1)):
-                return "sent"
-            state = await node.read_state(run.workflow, run.id)  # the commit of the start deletes its message
-        if not isinstance(state, WorkflowState) or not state.run_id or state.has_ended:
+    async def _status_of(self, lookup: RunLookup) -> Literal["sent", "active", "paused", "over"]:
+        """Classify a started workflow. ``sent`` means that it is in the outbox, or is new and has no worker."""
+        calls = self._node.calls
+        row = lookup.row
+        if row is None:
+            return "sent" if lookup.has_commands else "over"
+        if row.status in ENDED_STATUSES:
             return "over"
-        return "paused" if state.status == "paused" else "active"
+        if row.status == "paused" or row.is_hung:
+            return "paused"
+        if row.state is None and all(row.kind not in each.kinds for each in await calls.retry(calls.store.runs.workers)):
+            return "sent"
+        return "active"
 
     def _report_not_served(self) -> None:
-        if self._node.runtime.repeat_log.allows("schedules whose class is not served", once_for=self.ctx.id):
+        if self._runtime.repeat_log.allows("schedules whose class is not served", once_for=self.ctx.id):
             self.ctx.log.warning("the schedule waits, because no node serves its class: serve it, or delete the schedule")
 
-    def _now(self) -> float:
-        return self._node.runtime.env.wall_time()
+    async def _read_clock(self) -> None:
+        self._now = await self._node.calls.retry(self._node.calls.store.runs.current_time)

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
-from typing import Any, Final
+from typing import Final
 
 import anyio
 
 from casty_trio._actors.service_nursery import ServiceNursery
 from casty_trio._base.interfaces.member import MemberStatus
 from casty_trio._base.recurrence import Recurrence
-from casty_trio._base.refs.ref import ActorRef
 from casty_trio._cluster.membership.service import ClusterService
 from casty_trio._durable.engine.store_calls import StoreCalls
 from casty_trio._durable.entities.proxy import new_proxy, stored_calls
@@ -19,6 +18,7 @@ from casty_trio._durable.entities.serving.service import EntityService
 from casty_trio._workflows.schedules.records import SCHEDULE_TYPE, ScheduleState
 from casty_trio._workflows.schedules.schedule_entity import ScheduleDependencies, ScheduleEntity
 from casty_trio._workflows.workflow import options_of
+from casty_trio._workflows.workflow_options import WorkflowOptions
 from casty_trio.errors import CastyError
 
 CHECK_INTERVAL: Final = 60.0
@@ -40,25 +40,16 @@ class ScheduleService:
         cluster: has the members.
         entities: serves the entity type.
         calls: calls the store; None without one.
-        entity_ref: returns the ref for the name of a type and an id, also while no node serves the type.
-
     """
 
-    def __init__(
-        self,
-        cluster: ClusterService,
-        entities: EntityService,
-        calls: StoreCalls | None,
-        entity_ref: Callable[[str, str], ActorRef[Any]],
-    ) -> None:
+    def __init__(self, cluster: ClusterService, entities: EntityService, calls: StoreCalls | None) -> None:
         self._is_declaring = False
         self._cluster = cluster
         self._runtime = runtime = entities.gateway.runtime
         self._entities = entities
-        codec = entities.gateway.codec
-        self._node = None if calls is None else ScheduleDependencies(runtime, calls, codec, entity_ref, self._is_member)
+        self._served: dict[str, WorkflowOptions] = {}
+        self._node = None if calls is None else ScheduleDependencies(entities.gateway, calls, self._served, self._is_member)
         self._nursery = ServiceNursery(runtime.name)
-        self._rules: dict[str, Recurrence | None] = {}
         self._starting: set[str] = set()  # the classes whose first check has not succeeded yet
         self._reported_uid = 0
         self._wakeup = anyio.Event()
@@ -74,11 +65,11 @@ class ScheduleService:
 
         The first call also lets this node host such entities.
         """
-        if not self._rules:
+        if not self._served:
             self._entities.serve(ScheduleEntity, (self._node,), {})
             self._nursery.start_soon(self._report_regularly, "schedules")
         options = options_of(cls)
-        self._rules[options.name] = options.schedule
+        self._served[options.name] = options
         self._starting.add(options.name)
         self._is_declaring = True
         self._wakeup.set()
@@ -105,7 +96,7 @@ class ScheduleService:
         retry = FIRST_RETRY
         while True:
             self._wakeup, self._reported_uid = anyio.Event(), self._runtime.uid
-            reported = [await self._report(name, when) for name, when in list(self._rules.items())]
+            reported = [await self._report(name, options.schedule) for name, options in list(self._served.items())]
             if not self._wakeup.is_set():
                 self._is_declaring = False
                 self._declared.set()

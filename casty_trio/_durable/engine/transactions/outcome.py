@@ -28,9 +28,7 @@ class Outcome(msgspec.Struct, eq=False):
         state_revision: ``revision``, or `UNCHANGED` if the stored state stays as it is.
         events: new events.
         tags: the tags of each event.
-        has_private_events: whether the events are hidden from projections. It is the same for all events of an actor.
         index: the indexed fields of ``state``; see `StateCommit`.
-        items: changes of the key-value rows that the actor keeps beside its state. They change only together with the state.
         has_snapshot: whether ``state`` is a snapshot, which may be left out.
         erases_until: unless 0, the commit deletes the actor's events and timers, and its messages up to this position.
         messages: new messages for other actors.
@@ -61,9 +59,7 @@ class Outcome(msgspec.Struct, eq=False):
     state_revision: int = UNCHANGED
     events: tuple[bytes, ...] = ()
     tags: tuple[tuple[str, ...], ...] = ()
-    has_private_events: bool = False
     index: IndexValues = ()
-    items: tuple[tuple[bytes, bytes | None], ...] = ()
     has_snapshot: bool = False
     erases_until: int = 0
     messages: list[StoredMessage] = []

@@ -23,7 +23,6 @@ def combine(changes: list[Outcome]) -> Outcome:
     total = Outcome(changes[-1].revision, erases_until=changes[0].erases_until)
     events: list[bytes] = []
     tags: list[tuple[str, ...]] = []
-    items: dict[bytes, bytes | None] = {}
     for change in changes:
         if change.state_revision != UNCHANGED:
             total.state = change.state
@@ -31,8 +30,6 @@ def combine(changes: list[Outcome]) -> Outcome:
             total.index = change.index
         events += change.events
         tags += change.tags
-        items.update(change.items)
-        total.has_private_events |= change.has_private_events
         total.messages += change.messages
         total.timers |= change.timers
         total.handled += change.handled
@@ -40,7 +37,6 @@ def combine(changes: list[Outcome]) -> Outcome:
         total.replies += change.replies
     total.events = tuple(events)
     total.tags = tuple(tags)
-    total.items = tuple(items.items())
     return total
 
 
@@ -137,8 +133,6 @@ class PendingCommits(list[Outcome]):
             cancels_timers=any(each.cancels_timers for each in changes),
             erases_until=change.erases_until,
             index=change.index,
-            has_private_events=change.has_private_events,
-            items=change.items,
         )
 
     def accepted(self) -> list[Outcome]:

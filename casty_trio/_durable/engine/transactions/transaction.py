@@ -8,7 +8,8 @@ from typing import Final, NamedTuple, TypeAlias
 from casty_trio._actors.asks.idempotency_keys import AskKey
 from casty_trio._actors.mailbox.items import MESSAGES_WAITING, MessagesWaiting, StoredItem
 from casty_trio._actors.refs import AskId, ReplySlot
-from casty_trio._base.held_calls import HeldCall, HeldMessage, HeldTimer, drop_calls, held_reply
+from casty_trio._base.held_calls import HeldCall, HeldCommand, HeldMessage, HeldTimer, drop_calls, held_reply
+from casty_trio._durable.engine.due_times import StoreDelay
 from casty_trio._durable.engine.transactions.outcome import Outcome
 from casty_trio._durable.engine.transactions.reply_encoding import keyed_reply
 from casty_trio._durable.engine.transactions.state import DurableState, NewState
@@ -145,6 +146,9 @@ class Transaction:
                 held[place] = self._store_message(call)
             elif type(call) is HeldTimer:
                 held[place] = self._store_timer(call)
+            elif type(call) is HeldCommand:
+                self.outcome.messages.append(call.args[0])
+                held[place] = HeldCall(call.func)
 
     def _store_message(self, call: HeldMessage) -> HeldCall:
         """Add a message for an entity to the commit. Returns the deferred send that tells the entity to read it."""
@@ -173,5 +177,6 @@ class Transaction:
             return call
         delay, message = call.once
         storage.codec.check_declared(message)
-        timers[call.name] = StoredMessage(*storage.key, storage.codec.encode_message(message), call.name, delay)
+        due = delay.due if isinstance(delay, StoreDelay) else None
+        timers[call.name] = StoredMessage(*storage.key, storage.codec.encode_message(message), call.name, delay, due=due)
         return HeldTimer(call.func, call.name, delay, MESSAGES_WAITING, None)

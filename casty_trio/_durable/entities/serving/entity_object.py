@@ -31,8 +31,6 @@ class ObjectFactory:
     Parameters:
         cls: the class.
         construct: runs ``__init__`` on a new, empty instance.
-        manages_itself: whether this is an internal class that keeps its attributes consistent with its state. One object
-            then runs all calls, its methods do not wait for earlier commits, and projections do not see its events.
 
     Attributes:
         is_checked: whether `check_constructor` has run.
@@ -41,9 +39,8 @@ class ObjectFactory:
         UsageError: a method has a cache outside its object.
     """
 
-    def __init__(self, cls: Any, construct: Callable[[Any], None], *, manages_itself: bool) -> None:
+    def __init__(self, cls: Any, construct: Callable[[Any], None]) -> None:
         _refuse_cached_methods(cls)
-        self.manages_itself: bool = manages_itself
         self.is_checked: bool = False
         self._cls = cls
         self._construct = construct

@@ -12,6 +12,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
 
+import anyio
 import msgspec
 from msgspec.structs import replace
 
@@ -21,7 +22,6 @@ from casty_trio._actors.behaviors.behavior import Behaviors, Sharded
 from casty_trio._actors.diagnostics.watchdog import waiting_place
 from casty_trio._actors.refs import format_ask_id
 from casty_trio._actors.runtime import ActorRuntime
-from casty_trio._actors.tracing.switch import untraced
 from casty_trio._base.errors import HandlerTimeoutError, UnknownTypeNameError
 from casty_trio._base.event_loop import WrappedCoroutine, new_isolated_task
 from casty_trio._base.failure_guards import replace_exit
@@ -37,7 +37,7 @@ from casty_trio._durable.entities.application_errors import application_error_in
 from casty_trio._durable.entities.context import EntityContext
 from casty_trio._durable.entities.entity_type import EntityType, Method, may_suspend
 from casty_trio._durable.entities.gateway import EntityGateway
-from casty_trio._durable.entities.messages import Call, Refused, Reply, Returned, Tick, stored_reply
+from casty_trio._durable.entities.messages import Call, Refused, Reply, Returned, Tick
 from casty_trio._durable.entities.nested_calls import NestedCalls
 from casty_trio._durable.entities.recurring_timers import RecurringTimers
 from casty_trio._durable.entities.resources import OpenResources, refuse_replaced
@@ -46,6 +46,7 @@ from casty_trio._durable.entities.serving.django_connections import close_broken
 from casty_trio._durable.entities.serving.entity_object import LIFETIME_OF_ATTRIBUTES, ObjectFactory
 from casty_trio._durable.entities.state_reuse import is_contained
 from casty_trio._stores.records import NO_MESSAGES, StoredReply
+from casty_trio._stores.runs.records import RunCommand
 from casty_trio.errors import ApplicationError, EncodeError, InvalidCallError, UsageError
 
 CONTINUE: Final = OneForOneStrategy(decider=lambda failure: Directive.resume)
@@ -86,9 +87,8 @@ class MethodRunner(Runner):
         runtime: ActorRuntime,
     ) -> None:
         self.time_limit: float = entity_type.options.timeout
-        self.runs_methods: bool = not objects.manages_itself
+        self.runs_methods: bool = True
         self._type = entity_type
-        self._has_private_events = objects.manages_itself
         self._actor = actor
         self._gateway = gateway
         self._runtime = runtime
@@ -134,7 +134,9 @@ class MethodRunner(Runner):
         state = transaction.storage.state
         try:
             if type(call) is Tick and transaction.item is not None:
-                return self._on_tick(transaction, call)
+                if call.is_schedule:
+                    return self._on_schedule_tick(transaction, call)
+                return self._on_tick(transaction, call, self._runtime.env.wall_time())
             if not isinstance(call, Call):
                 raise UsageError(f"{self._type.name} is an entity with methods: call them through system.entity(...)")
             try:
@@ -158,7 +160,7 @@ class MethodRunner(Runner):
 
     def _renew_instance(self) -> None:
         """Give the next method an object on which no method has run."""
-        if self._is_instance_used and not self._objects.manages_itself:
+        if self._is_instance_used:
             previous = self._instance
             self._instance = self._objects.create(self._context)
             if not self._objects.is_checked:
@@ -168,10 +170,18 @@ class MethodRunner(Runner):
     def _needs_task(self, method_name: str) -> bool:
         return may_suspend(self._instance, method_name) or not (self._resources is None or self._resources.is_open)
 
-    def _on_tick(self, transaction: Transaction, tick: Tick) -> Outcome:
+    async def _on_schedule_tick(self, transaction: Transaction, tick: Tick) -> Outcome:
+        try:
+            with anyio.fail_after(self.time_limit):
+                now = await RecurringTimers(self._actor, self._gateway).store_time()
+            return self._on_tick(transaction, tick, now)
+        except BaseException as failure:  # noqa: BLE001 - `MessageHandler` raises it again
+            return transaction.roll_back(failure)
+
+    def _on_tick(self, transaction: Transaction, tick: Tick, now: float) -> Outcome:
         start_holding(transaction.outcome.held)
         try:
-            RecurringTimers(self._actor, self._gateway).on_tick(tick)
+            RecurringTimers(self._actor, self._gateway).on_tick(tick, now)
         finally:
             stop_holding()
         return transaction.finish()
@@ -180,7 +190,7 @@ class MethodRunner(Runner):
         if transaction.slot is not None:
             transaction.slot.key = None  # the method has not run, so the key stays unused
         transaction.outcome.verdict = "refused"
-        if call.reply_to is None:
+        if not call.has_caller:
             transaction.outcome.refusal = reason
         self._reply(transaction, call, Refused(reason))
         return transaction.finish()
@@ -302,8 +312,6 @@ class MethodRunner(Runner):
         has_changed = bool(run.events) or is_created or state.differs(new_state.encoded)
         if has_changed or (state.generated and run.has_used_state):
             self._store_state(transaction, new_state, run.events)
-            outcome.erases_until = NO_MESSAGES if run.erases_events else 0
-            outcome.items = run.items
         else:
             transaction.continue_with(new_state)
         return has_changed
@@ -335,7 +343,6 @@ class MethodRunner(Runner):
         outcome = transaction.outcome
         outcome.events = tuple(events)
         outcome.tags = ((),) * len(events)
-        outcome.has_private_events = self._has_private_events
         outcome.index = self._type.index.values_of(new_state.value) if self._type.options.index else ()
 
     def _refuse(self, invocation: Invocation, error: ApplicationError) -> Outcome:
@@ -347,7 +354,7 @@ class MethodRunner(Runner):
         outcome = transaction.roll_back(None, run.held_for_rollback)
         self._record_failure(invocation)
         outcome.verdict = "application_error"
-        if call.reply_to is None:
+        if not call.has_caller:
             outcome.refusal = f"its method has raised {describe_error(error)}"
             return outcome
         if state.generated and _mentions(error, state.generated):
@@ -389,18 +396,16 @@ class MethodRunner(Runner):
 
     def _reply(self, transaction: Transaction, call: Call, reply: Reply) -> None:
         """Add the reply to the sends of a transaction, if the call has a caller."""
-        if call.reply_to is None:
-            return
-        start_holding(transaction.outcome.held)
-        try:
-            if call.id:
-                message: Any = stored_reply(call.id, self._gateway.codec.encode(reply, check=False))
-                with untraced():  # as all replies
-                    call.reply_to.tell(message)
-            else:
+        if call.workflow is not None:
+            kind, workflow_id, run_id = call.workflow
+            command = RunCommand("reply", kind, workflow_id, self._gateway.codec.encode(reply, check=False), run_id, call.id)
+            transaction.outcome.held.append(self._gateway.held_command(command))
+        elif call.reply_to is not None:
+            start_holding(transaction.outcome.held)
+            try:
                 call.reply_to.tell(reply)
-        finally:
-            stop_holding()
+            finally:
+                stop_holding()
 
 
 class WatchedMethod(WrappedCoroutine):

@@ -65,13 +65,10 @@ class EntityService:
         assert isinstance(persistence, PersistenceService)  # `actors` cannot name the class
         return persistence
 
-    def serve(
-        self, cls: Any, args: tuple[object, ...], kwargs: Mapping[str, object], *, manages_itself: bool = False
-    ) -> None:
+    def serve(self, cls: Any, args: tuple[object, ...], kwargs: Mapping[str, object]) -> None:
         """Spawn the sharded type of an entity class, and register the handlers for ``find``, ``history`` and JSON calls.
 
-        ``args`` and ``kwargs`` are for the constructor. ``manages_itself`` is for internal classes that keep their
-        attributes consistent with their state, and so keep their object between calls; see `ObjectFactory`.
+        ``args`` and ``kwargs`` are for the constructor.
         """
         entity_type = self.gateway.type_of(cls)
         name = entity_type.name
@@ -80,7 +77,7 @@ class EntityService:
             raise UsageError(f"{class_name} stores its state: give the system a store, such as store='state.db'")
         if name in self.served:
             raise NameInUseError(f"this node already serves {name!r}: serve a class once, or give it another name=")
-        objects = ObjectFactory(cls, constructor_of(cls, args, kwargs), manages_itself=manages_itself)
+        objects = ObjectFactory(cls, constructor_of(cls, args, kwargs))
         self._spawn(sharded_behavior(entity_type, objects, self.gateway, self._runtime), name)
         self.served[name] = entity_type
         _count_by_method(self._runtime.meters.type_for(name, "sharded"), entity_type)

@@ -1,0 +1,29 @@
+"""The form in which a `RunCommand` waits in the outbox."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from casty_trio._stores.records import StoredMessage
+from casty_trio._stores.runs.records import RunCommand, Verdict
+
+UNDELIVERABLE: Final[dict[Verdict, str]] = {
+    "unknown": "UnknownWorkflowError: there is no such workflow",
+    "full": "WorkflowInboxFullError: the workflow has not received its messages",
+}
+"""The verdicts after which a command from the outbox is set aside, unless it is a reply, and the stored reasons."""
+
+
+def stored_command(command: RunCommand) -> StoredMessage:
+    """Return the message with which a commit appends a command to the outbox."""
+    return StoredMessage(command.kind, command.id, msgspec.msgpack.encode(command), is_command=True)
+
+
+def decode_command(encoded: bytes) -> RunCommand | None:
+    """Return the command in a row; None if its bytes are no command."""
+    try:
+        return msgspec.msgpack.decode(encoded, type=RunCommand)
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        return None

@@ -1,0 +1,138 @@
+"""Applies the commands for workflows that entities and the transactions of users have appended to the outbox.
+
+These senders only append, so they lock no run. Any number of processes may deliver concurrently: each starts with the first
+row, and the store deletes a row in the transaction of its command. A command that cannot be applied is set aside like a
+message for an entity.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import Final, TypeAlias
+
+import anyio
+from msgspec.structs import replace
+
+from casty_trio._actors.service_nursery import ServiceNursery
+from casty_trio._base.failures import describe_error
+from casty_trio._durable.engine.store_calls import MAX_REFUSALS, StoreCalls
+from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._stores.runs.outbox import UNDELIVERABLE, decode_command
+from casty_trio._stores.runs.records import CommandResult, RunCommand
+from casty_trio._stores.state_store import StateStore
+from casty_trio.errors import CastyError, StoreUnavailableError
+
+POLL_INTERVAL: Final = 1.0
+"""Seconds between two looks at the outbox."""
+
+MAX_COMMANDS: Final = 500
+"""The maximum number of commands in one transaction."""
+
+AfterCommands: TypeAlias = Callable[[list[RunCommand], list[CommandResult]], None]
+
+
+async def deliver_commands(store: StateStore, gateway: EntityGateway, after_commands: AfterCommands) -> int:
+    """Apply the next commands of the outbox, and return their number. It is safe to repeat after an error of the store."""
+    rows = await store.runs.outbox(MAX_COMMANDS)
+    commands: list[RunCommand] = []
+    for position, encoded in rows:
+        if (command := decode_command(encoded)) is not None:
+            commands.append(replace(command, position=position))
+        elif await store.set_command_aside(position, "its bytes are damaged"):
+            _log_set_aside(gateway, "a command for a workflow", "its bytes are damaged")
+    if commands:
+        await _apply(store, gateway, after_commands, commands)
+    return len(rows)
+
+
+async def _apply(store: StateStore, gateway: EntityGateway, after_commands: AfterCommands, batch: list[RunCommand]) -> None:
+    """Apply commands in their order. If the store refuses them, halve them until the reason is found."""
+    reason = ""
+    for _ in range(MAX_REFUSALS if len(batch) == 1 else 1):
+        try:
+            results = await store.runs.apply(batch)
+        except Exception as error:  # each store has its own classes
+            if not store.is_refusal(error):
+                raise
+            reason = f"the store refuses it: {describe_error(error)}"
+        else:
+            after_commands(batch, results)
+            for command, result in zip(batch, results, strict=True):
+                _report(gateway, command, result)
+            return
+    if len(batch) > 1:
+        await _apply(store, gateway, after_commands, batch[: len(batch) // 2])
+        await _apply(store, gateway, after_commands, batch[len(batch) // 2 :])
+    elif await store.set_command_aside(batch[0].position, reason):
+        _log_set_aside(gateway, _title(batch[0]), reason)
+
+
+def _report(gateway: EntityGateway, command: RunCommand, result: CommandResult) -> None:
+    """Show that a command has had no effect, because its sender gets no error."""
+    if result.verdict in UNDELIVERABLE and command.action != "reply":
+        _log_set_aside(gateway, _title(command), UNDELIVERABLE[result.verdict])
+    elif result.verdict == "ended" and command.action == "send":
+        message: object = command.body
+        with suppress(CastyError):
+            message = gateway.codec.decode(command.body)
+        recipient = gateway.entity_ref(command.kind, command.id)
+        gateway.runtime.dead_letter(message, recipient, "the workflow has ended without receiving it")
+
+
+def _title(command: RunCommand) -> str:
+    return f"{command.action} of the workflow {command.kind}/{command.id}"
+
+
+def _log_set_aside(gateway: EntityGateway, title: str, reason: str) -> None:
+    if gateway.runtime.repeat_log.allows("commands that are set aside"):
+        gateway.runtime.log.error("%s is set aside: %s", title, reason)
+
+
+class OutboxDelivery:
+    """Delivers the commands of the outbox each second, and immediately after an entity of this node has appended one.
+
+    Attributes:
+        emptied_at: when the outbox was last found without commands, in scheduler time; None before the start.
+    """
+
+    def __init__(self, calls: StoreCalls, gateway: EntityGateway, after_commands: AfterCommands) -> None:
+        self.emptied_at: float | None = None
+        self._calls = calls
+        self._runtime = gateway.runtime
+        self._deliver_batch = partial(deliver_commands, calls.store, gateway, after_commands)
+        self._wakeup = anyio.Event()
+        self._lock = anyio.Lock(fast_acquire=True)
+        gateway.on_command_stored = self.wake
+
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
+        nursery = ServiceNursery(self._runtime.name)
+        self.emptied_at = self._runtime.clock()
+        async with nursery.open():
+            nursery.start_soon(self._run, "outbox")
+            yield
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether no delivery is under way or requested."""
+        return not (self._wakeup.is_set() or self._lock.locked())
+
+    def wake(self) -> None:
+        self._wakeup.set()
+
+    async def deliver(self) -> None:
+        """Deliver commands until none is left, or the store fails."""
+        async with self._lock:
+            with suppress(StoreUnavailableError):  # it is logged, and the next poll tries again
+                while await self._calls.attempt("outbox", self._deliver_batch):
+                    pass
+                self.emptied_at = self._runtime.clock()
+
+    async def _run(self) -> None:
+        while True:
+            self._wakeup = anyio.Event()
+            await self.deliver()
+            with anyio.move_on_after(POLL_INTERVAL):
+                await self._wakeup.wait()
