@@ -39,7 +39,7 @@ class HeldMessage(HeldCall):
 
 
 class HeldCommand(HeldCall):
-    """A command for a workflow. Its argument is stored with the state of its sender, and its function is called without it."""
+    """A command for a workflow. Its argument is stored with the state of its sender. Its function takes none."""
 
 
 class HeldTimer(HeldCall):

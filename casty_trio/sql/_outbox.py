@@ -218,17 +218,17 @@ class Outbox:
 
     def _encode(self, method: object, args: tuple[object, ...], kwargs: Mapping[str, object]) -> StoredMessage:
         with self._lock(), open_tracer(self._settings.traces, self._env, lambda: "outbox") as tracer:
-            self._gateway.runtime.tracer = tracer
+            self._gateway.runtime.tracer = tracer  # a handle takes the trace of a start from it
             if inspect.ismethod(method) and isinstance(method.__self__, ProxyWrapper):
                 self._check_own(method.__self__, method.__self__.gateway)
                 return stored_command(method.__self__.as_tell(method.__name__, args, kwargs))
-            if isinstance(method, RemoteMethod):
-                self._check_own(method, method.target.gateway)
-                return method.as_stored(method.method.bind(args, kwargs), tracer)
-        if inspect.iscoroutine(method):
-            method.close()
-            raise UsageError("the outbox takes the method and its arguments, as in (account.deposit, 30): no call")
-        refuse("method", method, "a method of outbox.entity(...) or outbox.workflow(...)")
+            if inspect.iscoroutine(method):
+                method.close()
+                raise UsageError("the outbox takes the method and its arguments, as in (account.deposit, 30): no call")
+            if not isinstance(method, RemoteMethod):
+                refuse("method", method, "a method of outbox.entity(...) or outbox.workflow(...)")
+            self._check_own(method, method.target.gateway)
+            return method.as_stored(method.method.bind(args, kwargs), tracer)
 
     def _check_own(self, target: object, gateway: EntityGateway) -> None:
         if gateway is not self._gateway:

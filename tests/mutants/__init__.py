@@ -387,7 +387,11 @@ MUTANTS = [
         "J10",
         "the rows of the outbox are delivered again and again",
         "sql/test_moving_rows.py::test_call_arrives_once_and_within_a_second",
-        ("_move_outbox", "database.execute('DELETE FROM casty_outbox WHERE position <= ?', (last,))", "pass"),
+        (
+            "_move_outbox",
+            "database.execute('DELETE FROM casty_outbox WHERE channel <> 0 AND position <= ?', (last,))",
+            "pass",
+        ),
     ),
     _mutant(
         "J11",
@@ -1099,7 +1103,7 @@ MUTANTS = [
         "E7",
         "an attribute outlives its call, and changes an old state",
         "durable/entities/test_programs.py::test_generated_programs_agree_with_the_model",
-        ("MethodRunner._renew_instance", "not self._objects.manages_itself", "False"),
+        ("MethodRunner._renew_instance", "if self._is_instance_used", "if False"),
     ),
     _mutant(
         "E7-shared",

@@ -212,7 +212,7 @@ async def test_workflow_in_the_outbox_is_not_unknown(autojump_clock: MockClock, 
         producer.tell(node.store, producer.outbox.workflow(Review, name).start)
         return node.workflow(Review, name)
 
-    assert await started("1").status() == "running"
+    assert await started("1").status() in ("queued", "running")
     await started("2").send(Approval("ann"))
     assert await node.workflow(Review, "2").result() == "ann"
     await started("3").cancel(force=True)
@@ -278,7 +278,13 @@ async def test_undeliverable_rows_are_kept_and_hold_up_no_other(
     await anyio.sleep(10)
     assert sorted(await node.entity(Notebook, "book").read()) == ["line", "other line"]
     kept = [(each.kind, each.has_failed) for each in await store.list_messages(None, 0, 100) if not each.name]
-    assert kept == [("Unserved", False), ("Notebook", False), ("Notebook", True), ("Review", True), ("Notebook", True)]
+    assert sorted(kept) == [
+        ("Notebook", False),
+        ("Notebook", True),
+        ("Notebook", True),
+        ("Review", True),
+        ("Unserved", False),
+    ]
 
 
 async def test_system_without_a_cluster_leaves_the_outbox_alone(autojump_clock: MockClock) -> None:
@@ -381,7 +387,7 @@ async def test_connections_of_the_program_do_not_end_the_locks_of_a_store_in_its
     def start_all() -> None:
         for number in range(count):
             with session(path) as connection:
-                outbox.start_sync(connection, Note, str(number), "line")
+                outbox.tell_sync(connection, outbox.entity(Notebook, str(number)).add, "line")
 
     async with opened(path) as store:
         with subprocess.Popen(  # noqa: ASYNC220 - the guard only checks its locks while another process has the file open

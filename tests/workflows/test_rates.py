@@ -139,7 +139,7 @@ async def test_long_period_outlasts_deploys_and_loses_nothing(autojump_clock: Mo
         assert anyio.current_time() - started_at < 1  # the waiting steps do not delay the shutdown
 
 
-class Mailing(Workflow[None, None], num_shards=1):
+class Mailing(Workflow[None, None]):
     def __init__(self, sent: list[str]) -> None:
         self.sent = sent
 
@@ -180,7 +180,7 @@ def test_check_workflow_does_not_wait_for_rates() -> None:
     check_workflow(scenario, orders=1, cancel=False)
 
 
-class Blocking(Workflow[None, None], num_shards=1):
+class Blocking(Workflow[None, None]):
     def __init__(self, times: list[float], may_end: threading.Event) -> None:
         self.times, self.may_end = times, may_end
 

@@ -19,6 +19,7 @@ from casty_trio._base.refs.address import ActorAddress
 from casty_trio._durable.entities.messages import Call
 from casty_trio._node.monitoring.inspector_results import MessageDetail, Value
 from casty_trio._stores.records import StoredMessage
+from casty_trio._stores.runs.outbox import COMMAND
 from casty_trio._stores.state_store import MAX_ATTEMPTS
 from casty_trio._wire.serialization import refs
 from casty_trio._wire.serialization.protocol_messages import MALFORMED
@@ -55,6 +56,10 @@ def plain_value(stored: bytes) -> dict[str, Any]:
         value = _decode(body)
         if name == CALL:
             value["arguments"] = {parameter: _decode(argument) for parameter, argument in value["arguments"].items()}
+        if name == COMMAND and value.get("body"):
+            value["body"] = _decode(value["body"])
+            if value["action"] == "start" and "argument" in value["body"]:
+                value["body"]["argument"] = _decode(value["body"]["argument"])
         return {"class": name, "version": version, "value": _as_json(value)}
     except (*MALFORMED, TypeError, KeyError, AttributeError) as error:  # also a call that has another structure
         raise DecodeError(f"a stored state is damaged: {error}") from error
@@ -64,6 +69,8 @@ def as_text(value: dict[str, Any]) -> str:
     """Format a decoded state, event or message as one line: the class and its fields, or a method and its arguments."""
     if value["class"] == CALL:
         return _call_text(value["value"]["method"], value["value"]["arguments"])
+    if value["class"] == COMMAND:
+        return f"{value['value'].get('action')} {json.dumps(value['value'].get('body', {}), ensure_ascii=False)}"
     version = f" (version {value['version']})" if value["version"] > 1 else ""
     return f"{value['class']}{version} {json.dumps(value['value'], ensure_ascii=False)}"
 

@@ -8,6 +8,10 @@ import msgspec
 
 from casty_trio._stores.records import StoredMessage
 from casty_trio._stores.runs.records import RunCommand, Verdict
+from casty_trio._wire.serialization.protocol_messages import MALFORMED
+
+COMMAND: Final = "casty_trio.RunCommand"
+"""A command starts with a name and a version like any stored message, so that tools can show it."""
 
 UNDELIVERABLE: Final[dict[Verdict, str]] = {
     "unknown": "UnknownWorkflowError: there is no such workflow",
@@ -18,12 +22,12 @@ UNDELIVERABLE: Final[dict[Verdict, str]] = {
 
 def stored_command(command: RunCommand) -> StoredMessage:
     """Return the message with which a commit appends a command to the outbox."""
-    return StoredMessage(command.kind, command.id, msgspec.msgpack.encode(command), is_command=True)
+    return StoredMessage(command.kind, command.id, msgspec.msgpack.encode((COMMAND, 1, command)), is_command=True)
 
 
 def decode_command(encoded: bytes) -> RunCommand | None:
     """Return the command in a row; None if its bytes are no command."""
     try:
-        return msgspec.msgpack.decode(encoded, type=RunCommand)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        return msgspec.msgpack.decode(encoded, type=tuple[str, int, RunCommand])[2]
+    except MALFORMED:
         return None

@@ -22,6 +22,7 @@ from typing import Final
 import msgspec
 
 from casty_trio._actors.base_runtime import BaseRuntime
+from casty_trio._durable.engine.store_calls import StoreCalls
 from casty_trio._durable.entities.entity import Entity
 from casty_trio._durable.entities.resources import resource
 from casty_trio._wire.serialization.types.type_names import message
@@ -49,7 +50,7 @@ A higher value saves commits, but steps wait longer after the limiter has moved 
 """
 
 CLOCK_SKEW: Final = 1.0
-"""Seconds by which the clock of the node that hosts the limiter next may be ahead of this node's clock."""
+"""Seconds by which the clock of the store may gain on that of the limiter while it runs."""
 
 MAX_DELAY: Final = 60.0
 """The maximum number of seconds between two requests of a node whose steps wait. So the limiter is not passivated."""
@@ -251,24 +252,35 @@ def _burst(rate: Rate) -> int:
 
 @dataclass
 class _LimiterMemory:
-    """The data that a limiter keeps between its calls. The first call creates the pool from the stored state."""
+    """The data that a limiter keeps between its calls. The first call creates the pool from the stored state.
 
+    The clock of the store is between ``min_lead`` and ``max_lead`` seconds ahead of the limiter's.
+    """
+
+    min_lead: float
+    max_lead: float
     pool: PermitPool | None = None
 
 
 class RateLimiterEntity(Entity[Reservation], name=RATE_TYPE, num_shards=16):
     """The cluster-wide limiter of one rate: it grants nodes permits to start step attempts. Its id is the rate's name.
 
-    Only the stored times depend on the wall clock, which may jump.
+    The stored times are those of the store, so the wall clocks of the nodes do not matter.
     """
 
-    def __init__(self, runtime: BaseRuntime, clock: Callable[[], float]) -> None:
+    def __init__(self, runtime: BaseRuntime, calls: StoreCalls, clock: Callable[[], float]) -> None:
         self._runtime = runtime
+        self._calls = calls
         self._clock = clock
 
     @resource
     async def _memory(self) -> AsyncIterator[_LimiterMemory]:
-        yield _LimiterMemory()
+        yield await self._calls.retry(self._compare_clocks)
+
+    async def _compare_clocks(self) -> _LimiterMemory:
+        before = self._clock()
+        now = await self._calls.store.runs.current_time()
+        return _LimiterMemory(now - self._clock(), now - before)
 
     async def lend(self, report: PermitReport) -> Grant:
         """Grant a node permits for its waiting steps.
@@ -276,12 +288,11 @@ class RateLimiterEntity(Entity[Reservation], name=RATE_TYPE, num_shards=16):
         Permits are stored as used in batches and in advance, so most calls need no commit.
         """
         now = self._clock()
-        offset = self._runtime.env.wall_time() - now
-        pool = self._memory.pool = self._memory.pool or PermitPool(self.state.shifted(-offset))
+        pool = self._memory.pool = self._memory.pool or PermitPool(self.state.shifted(-self._memory.min_lead))
         before = pool.reservation
         grant = pool.lend(report, now)
         if pool.reservation is not before:
-            self.state = pool.reservation.shifted(offset)
+            self.state = pool.reservation.shifted(self._memory.max_lead)
         if len(pool.rates) > 1 and self._runtime.repeat_log.allows("definitions of a rate"):
             self.ctx.log.warning(
                 "nodes define the rate %r as %s, so the lowest applies: unless a deploy runs, give it one definition",

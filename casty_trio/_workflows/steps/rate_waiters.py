@@ -221,7 +221,9 @@ class NodeRates:
 
     def serve(self) -> None:
         if RATE_TYPE not in self._entities.served:
-            self._entities.serve(RateLimiterEntity, (self._entities.gateway.runtime, self.clock), {})
+            self._entities.serve(
+                RateLimiterEntity, (self._entities.gateway.runtime, self._entities.persistence.calls, self.clock), {}
+            )
 
     def define(self, rate: Rate, step: str) -> str:
         """Register the rate of a step, and return its name. An unnamed rate has the step's name, like ``Document.enrich``.

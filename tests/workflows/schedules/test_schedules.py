@@ -7,6 +7,7 @@ import anyio
 import pytest
 
 from casty_trio import Cron, Every, MemoryStore, Queue, Workflow
+from casty_trio._stores.runs.records import RunCommand
 from casty_trio._workflows.schedules.schedule_info import ScheduleInfo
 from casty_trio.errors import InvalidCallError, SettingsError, UnknownActorError, UnknownScheduleError, WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
@@ -154,7 +155,7 @@ async def test_deleted_run_is_no_overlap(entity_system: TestSystem, runs: Runs) 
     runs.duration = 10 * 3600
     await entity_system.schedules.set("sales", Report, HOURLY)
     await entity_system.advance(HOUR)
-    assert await entity_system.store.delete("Report", runs.ids[0])
+    await entity_system.store.runs.apply([RunCommand("delete", "Report", runs.ids[0])])
     await entity_system.advance(HOUR)
     assert runs.times == [at(1), at(2)]
 

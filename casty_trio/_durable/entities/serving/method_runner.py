@@ -299,7 +299,6 @@ class MethodRunner(Runner):
     def _store_changes(self, transaction: Transaction, method: Method, run: RunningMethod) -> bool:
         """Add the state and the events of a method to its transaction. Returns whether it has changed anything."""
         state = transaction.storage.state
-        outcome = transaction.outcome
         if run.deletes:
             self._store_deletion(transaction, method, run)
             return True

@@ -60,7 +60,7 @@ class EntityService:
             runtime.meters.reply_outcomes |= {reply: outcome, wire_name(reply): outcome}
 
     @property
-    def _persistence(self) -> PersistenceService:
+    def persistence(self) -> PersistenceService:
         persistence = self._runtime.require_persistence()
         assert isinstance(persistence, PersistenceService)  # `actors` cannot name the class
         return persistence
@@ -87,7 +87,7 @@ class EntityService:
         self._serve_find(name, entity_type.index)
 
     def _serve_find(self, name: str, index: EntityIndex) -> None:
-        persistence = self._persistence
+        persistence = self.persistence
         self.gateway.codec.declare(FindQuery, FoundStates)
         self.add_query_handler(name, FindQuery, lambda _, query: read_page(persistence, name, query))
         if fields := list(index.stored_names.values()):
@@ -101,7 +101,7 @@ class EntityService:
     async def _read_events(self, name: str, entity_id: str, query: ReadEvents) -> object:
         if not is_storable(entity_id) or not 0 <= query.after < 2**63:  # the store would fail, and all actors would wait
             raise RequestRefusedError("the id or the number of an event cannot be stored")
-        return await self._persistence.events.histories.read(name, entity_id, query.after, query.seen)
+        return await self.persistence.events.histories.read(name, entity_id, query.after, query.seen)
 
 
 def constructor_of(cls: Any, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Callable[[object], None]:
