@@ -397,7 +397,7 @@ class ClientSettings(SettingsSection):
             for no limit.
         overflow: what happens to further messages, as in `Mailbox`.
         discovery_interval: time until a function given as ``contact_points`` is called again after it has found no nodes.
-        needs_node: whether a client with a ``store`` also needs a node to enter its block, and to start a workflow.
+        needs_node: whether a client with a ``store`` also needs a node to enter its block, and to use workflows.
     """
 
     establishing: PositiveSeconds = 3.0

@@ -26,7 +26,6 @@ from casty_trio._base.interfaces.member import Member
 from casty_trio._base.interfaces.pubsub import Topic, actor_path, topic_name
 from casty_trio._base.interfaces.services import Listing, ServiceKey
 from casty_trio._base.interfaces.shared_data import SharedData
-from casty_trio._base.interfaces.workflow_handle import WorkflowHandle
 from casty_trio._base.refs.address import ActorAddress, AddressMap, check_name
 from casty_trio._base.refs.entity import ShardEnvelope
 from casty_trio._base.refs.ref import ActorRef
@@ -62,6 +61,7 @@ from casty_trio._wire.transport.authentication import Secrets, StoredSecret
 from casty_trio._wire.transport.connector import Connector
 from casty_trio._wire.transport.link import LinkStatistics
 from casty_trio._wire.transport.messages import PUBLISH, RECEPTIONIST, SEND, SEND_LOCALLY, SEND_TO_ALL
+from casty_trio._workflows.handles.requests import RunGateway
 from casty_trio._workflows.schedules.access import ScheduleAccess
 
 M = TypeVar("M")
@@ -82,7 +82,6 @@ class ClientStatistics(msgspec.Struct, frozen=True):
         streams: direct connections to other nodes.
         actors: living local actors.
         topics: topics that the client follows.
-        stored_starts: starts of workflows that the client has stored, because no node could take them.
     """
 
     asks: int
@@ -93,7 +92,6 @@ class ClientStatistics(msgspec.Struct, frozen=True):
     streams: int = 0
     actors: int = 0
     topics: int = 0
-    stored_starts: int = 0
 
 
 class ClusterClient(ScheduleAccess, Asker):
@@ -118,8 +116,8 @@ class ClusterClient(ScheduleAccess, Asker):
         tls: the certificate of this client and the authorities that it trusts, if the nodes have ``tls``.
         secret: the ``secret`` of the nodes, if they have one; or a list of the new one and the old one.
         store: the ``store`` of the nodes. The client reads their addresses there, and their secret unless it has ``tls`` or
-            ``secret``. It connects to the database only when it knows no node that accepts it. Then it also stores the
-            starts of workflows there, so a program starts and accepts work while no node runs.
+            ``secret``. It also starts, reads and changes workflows there, which works while no node runs. It has at most
+            one connection to the database, and closes it after five idle seconds.
         connect_timeout: the seconds that entering the block may take.
         link: limits and timeouts of connections; replaces the section in ``settings``.
         settings: all `Settings`, or one section of them, such as `ClientSettings`. A client uses ``client``, ``link``
@@ -190,8 +188,9 @@ class ClusterClient(ScheduleAccess, Asker):
     def _entities(self) -> EntityGateway:
         return self._parts.system.gateway
 
-    def _new_handle(self, cls: Any, workflow_id: str, timeout: float | None) -> WorkflowHandle[Any, Any]:
-        return self._parts.system.workflow(cls, workflow_id, timeout=timeout)
+    @property
+    def _runs(self) -> RunGateway:
+        return self._parts.runs
 
     def __repr__(self) -> str:
         link = self._parts.contact.link
@@ -642,7 +641,6 @@ class ClusterClient(ScheduleAccess, Asker):
             streams=len(parts.router),
             actors=local.meters.actors,
             topics=len(parts.topics),
-            stored_starts=0 if parts.starts is None else parts.starts.count,
         )
 
 

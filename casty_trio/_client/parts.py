@@ -17,11 +17,12 @@ from casty_trio._client.contact_points import SERVING, ContactFinder, accepting_
 from casty_trio._client.incoming import IncomingMessages
 from casty_trio._client.listings import ClientListings
 from casty_trio._client.refs import ClientData, ClientRef, ClientRefs
+from casty_trio._client.runs import ClientRuns
 from casty_trio._client.runtime import ClientRuntime
-from casty_trio._client.stored_starts import StoredStarts
 from casty_trio._client.streams import ContactStream, Stream, StreamRouter
 from casty_trio._client.system import ClientSystem
 from casty_trio._client.topics import FollowedTopics
+from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import Link
@@ -49,8 +50,9 @@ class ClientParts:
         self.refs: ClientRefs = ClientRefs(runtime, self.router)
         self.data: ClientData = ClientData(self.refs)
         directory = None if runtime.settings.client.needs_node else runtime.directory
-        self.starts: StoredStarts | None = None if directory is None else StoredStarts(runtime, self.contact, directory)
-        self.system: ClientSystem = ClientSystem(self.refs, self.data, self.starts)
+        gateway = EntityGateway(runtime.actors, self.refs.state_codec, runtime.ask, self.refs.entity_ref)
+        self.runs: ClientRuns = ClientRuns(self.refs, gateway, directory)
+        self.system: ClientSystem = ClientSystem(self.refs, self.data, gateway, self.runs)
         self.incoming: IncomingMessages = IncomingMessages(runtime, self.refs.read_ref)
         self.topology: TopologySnapshot = TopologySnapshot()
         self.ready: anyio.Event = anyio.Event()
@@ -59,11 +61,15 @@ class ClientParts:
         )
         self.topics: FollowedTopics = FollowedTopics(runtime, self.refs.read_ref)
         self._connect_timeout = connect_timeout
-        self.contact.on_connect = self.topics.on_connect
+        self.contact.on_connect = self._on_connect
         self.contact.on_disconnect = self._on_disconnect
         runtime.actors.system = self.system
         runtime.actors.services.remote = self.listings
         runtime.events.initial_events = self._initial_events
+
+    def _on_connect(self, link: Link) -> None:
+        self.topics.on_connect(link)
+        self.runs.on_connect()
 
     def _on_disconnect(self) -> None:
         self.listings.on_disconnect()
@@ -76,7 +82,7 @@ class ClientParts:
     async def enter(self) -> None:
         """Connect to a node, and wait until it has sent the state of the cluster; see `ClusterClient.__aenter__`."""
         deadline = anyio.current_time() + self._connect_timeout
-        self._life = in_own_task(self.runtime.open(), "casty_trio client (host)")
+        self._life = in_own_task(self.runtime.open(self.runs.open()), "casty_trio client (host)")
         await self._life.__aenter__()
         try:
             connection = await self.finder.connect(self._connect_timeout, is_first=True)
@@ -87,8 +93,7 @@ class ClientParts:
             await self.leave(error)
             raise
         self.runtime.actors.shutdown.add_step("connections", self._close_connections)
-        if self.starts is not None and not self.ready.is_set():
-            self.starts.expect_late_nodes()
+        if not self.ready.is_set():
             log.warning("no node of %s replies: the client starts without one, and connects later", self.runtime.system_name)
 
     async def _wait_for_state(self, link: Link, deadline: float) -> None:

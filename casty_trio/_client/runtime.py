@@ -116,8 +116,8 @@ class ClientRuntime:
         self.asks.last_number = int.from_bytes(self.env.token(7), "big")
 
     @asynccontextmanager
-    async def open(self) -> AsyncGenerator[None]:
-        """Run the tasks of the connections, and the actors. The actors stop first. One task enters and leaves this block."""
+    async def open(self, runs: AbstractAsyncContextManager[None]) -> AsyncGenerator[None]:
+        """Run the connections, the block ``runs``, and the actors, which stop first. One task enters and leaves this."""
         actors = self.actors
         identity = self.identity
         actors.rename(identity.node_id)
@@ -126,7 +126,7 @@ class ClientRuntime:
             actors.host = identity.host
             actors.port = identity.port
             try:
-                async with self._nursery.open(), actors.run_actors():
+                async with self._nursery.open(), runs, actors.run_actors():
                     yield
             finally:
                 self.asks.fail_all(ClosedDuringAskError("the client has left its block"))

@@ -219,6 +219,8 @@ class Stream(ABC):
         if link is not None:
             unsent = [(kind, bytes(body)) for kind, body in link.take_unsent() if kind in messages.ASK_FRAMES]
             waiting = [buffered_message(*frame) for frame in unsent if not ends_node_ask(*frame)]
+            # A request about workflows fails like a sent one, because its caller may be able to use the store instead.
+            waiting = [message for message in waiting if message.kind != FrameKind.RUN_REQUEST]
             self._buffer.put_first(message for message in waiting if not message.ask or message.ask in self._asks.open)
             # After a planned end, messages are lost only if the node has not read them in time. After an error, they may be
             # lost, unless the node was leaving: then it still handles them.
@@ -313,17 +315,6 @@ class ContactStream(Stream):
                 self.flushed_at: float = anyio.current_time()
                 body = self._update_num_shards(kind, body)
         self.write(kind, body)
-
-    async def wait_for_next_contact(self, seconds: float) -> None:
-        """Wait for a new contact until ``seconds`` after the previous one was lost. Do not wait if there never was one."""
-        while self._active_link is None and self.connections and not self._closing:
-            is_leaving = self.link is not None and self._node_leaves
-            with anyio.CancelScope(
-                deadline=(anyio.current_time() if is_leaving else self._finder.lost_at) + seconds
-            ) as scope:
-                await self._changed.wait()
-            if scope.cancelled_caught:
-                return
 
     def _has_room(self, message: BufferedMessage) -> bool:
         """Whether the buffer takes a message without dropping another one."""
@@ -423,8 +414,8 @@ class ContactStream(Stream):
         The client then connects to another node.
         """
         self._node_leaves = True
-        # A client that follows a shared value or an entity asks the next contact again.
-        repeated = messages.FollowValue, messages.ShardQuery
+        # A client that follows a shared value or an entity, or uses a workflow, asks the next contact again.
+        repeated = messages.FollowValue, messages.ShardQuery, messages.RunFrame
         asks = [ask for ask in self._asks.open.values() if not isinstance(ask.message, repeated)]
         if timeout > 0 and any(map(self._has_written, asks)):
             self._timer = self._runtime.call_later(IDLE_CHECK, partial(self._redirect_later, timeout - IDLE_CHECK))

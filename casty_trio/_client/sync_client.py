@@ -43,7 +43,7 @@ from casty_trio._wire.transport.authentication import Secrets
 from casty_trio._workflows.queues.queue_options import QueueInfo
 from casty_trio._workflows.schedules.access import NO_ARGUMENT
 from casty_trio._workflows.schedules.schedule_info import ScheduleInfo
-from casty_trio._workflows.workflow import Workflow
+from casty_trio._workflows.workflow import Workflow, is_workflow
 from casty_trio.errors import CastyError, SettingsError, WaitTimeoutError
 
 A = TypeVar("A")
@@ -197,7 +197,10 @@ class SyncClient:
             >>> open_orders = dict(client.find(Order, status="open"))
         """
         return _SyncIterator(
-            self._connection, lambda client, last: client.find(cls, prefix=prefix, after=last, **fields), after
+            self._connection,
+            lambda client, last: client.find(cls, prefix=prefix, after=last, **fields),
+            after,
+            needs_node=not is_workflow(cls),
         )
 
     def history(self, entity: SyncEntity[Any], /, *event_types: type[T], after: int = 0) -> Iterator[tuple[int, T]]:
@@ -311,7 +314,7 @@ class SyncWorkflowHandle(Generic[A, R]):
     def start(self, argument: A, /, **options: Unpack[StartKeywords]) -> bool: ...
     def start(self, argument: Any = None, /, **options: Unpack[StartKeywords]) -> bool:
         """Start the workflow, and return False if it exists already; see `WorkflowHandle.start`."""
-        return self._call(lambda handle: handle.start(argument, **options), needs_node=False)
+        return self._call(lambda handle: handle.start(argument, **options))
 
     def send(self, message: object, /) -> None:
         """Store a message for the workflow; see `WorkflowHandle.send`."""
@@ -330,7 +333,7 @@ class SyncWorkflowHandle(Generic[A, R]):
                 return await client.workflow(self._cls, self.id).result()
             raise WaitTimeoutError(f"there is no result of the workflow {self._cls.__name__}/{self.id} after {timeout:g} s")
 
-        return self._connection.call(wait, timeout)
+        return self._connection.call(wait, timeout, needs_node=False)
 
     def info(self) -> WorkflowInfo:
         """Read the status and its details from the store."""
@@ -348,11 +351,11 @@ class SyncWorkflowHandle(Generic[A, R]):
         """Continue a paused workflow; see `WorkflowHandle.resume`."""
         self._call(lambda handle: handle.resume(force=force, accept_stored=accept_stored))
 
-    def _call(self, function: Callable[[WorkflowHandle[A, R]], Awaitable[T]], *, needs_node: bool = True) -> T:
+    def _call(self, function: Callable[[WorkflowHandle[A, R]], Awaitable[T]]) -> T:
         def call(client: ClusterClient) -> Awaitable[T]:
             return function(client.workflow(self._cls, self.id, timeout=self._timeout))
 
-        return self._connection.call(call, self._timeout, needs_node=needs_node)
+        return self._connection.call(call, self._timeout, needs_node=False)
 
 
 class SyncQueues:
@@ -365,19 +368,19 @@ class SyncQueues:
 
     def info(self, queue: str | type[WorkflowShape[Any, Any]], /) -> QueueInfo:
         """Return the limits of a queue, and the numbers of its workflows; see `Queues.info`."""
-        return self._connection.call(lambda client: client.queues.info(queue))
+        return self._connection.call(lambda client: client.queues.info(queue), needs_node=False)
 
     def list(self) -> builtins.list[QueueInfo]:
         """Return all queues that have been used; see `Queues.list`."""
-        return self._connection.call(lambda client: client.queues.list())
+        return self._connection.call(lambda client: client.queues.list(), needs_node=False)
 
     def pause(self, queue: str | type[WorkflowShape[Any, Any]], /) -> None:
         """Admit no workflows until `resume`; see `Queues.pause`."""
-        self._connection.call(lambda client: client.queues.pause(queue))
+        self._connection.call(lambda client: client.queues.pause(queue), needs_node=False)
 
     def resume(self, queue: str | type[WorkflowShape[Any, Any]], /) -> None:
         """Admit workflows again; see `Queues.resume`."""
-        self._connection.call(lambda client: client.queues.resume(queue))
+        self._connection.call(lambda client: client.queues.resume(queue), needs_node=False)
 
     def set_limits(
         self,
@@ -391,11 +394,13 @@ class SyncQueues:
 
         ``...`` leaves a limit unchanged, and None means no limit. See `Queues.set_limits`.
         """
-        self._connection.call(lambda client: client.queues.set_limits(queue, limit=limit, limit_per_key=limit_per_key))
+        self._connection.call(
+            lambda client: client.queues.set_limits(queue, limit=limit, limit_per_key=limit_per_key), needs_node=False
+        )
 
     def reset_limits(self, queue: str | type[WorkflowShape[Any, Any]], /) -> None:
         """Undo `set_limits`: the queue has the limits that its workflow class declares again."""
-        self._connection.call(lambda client: client.queues.reset_limits(queue))
+        self._connection.call(lambda client: client.queues.reset_limits(queue), needs_node=False)
 
 
 class SyncSchedules:
@@ -472,8 +477,14 @@ class _SyncIterator(Iterator[tuple[K, T]]):
     """
 
     def __init__(
-        self, connection: SyncConnection, start: Callable[[ClusterClient, K], AsyncIterator[tuple[K, T]]], after: K
+        self,
+        connection: SyncConnection,
+        start: Callable[[ClusterClient, K], AsyncIterator[tuple[K, T]]],
+        after: K,
+        *,
+        needs_node: bool = True,
     ) -> None:
+        self._needs_node = needs_node
         self._connection = connection
         self._start = start
         self._after = after
@@ -481,7 +492,7 @@ class _SyncIterator(Iterator[tuple[K, T]]):
 
     def __next__(self) -> tuple[K, T]:
         try:
-            pair = self._connection.call(self._read)
+            pair = self._connection.call(self._read, needs_node=self._needs_node)
         except BaseException as error:
             if not isinstance(error, CastyError):  # the async iterator may have delivered a pair that nobody has got
                 self._source = None

@@ -22,12 +22,11 @@ from casty_trio._base.interfaces.events import EventStream
 from casty_trio._base.interfaces.pubsub import PubSub
 from casty_trio._base.interfaces.services import Listing, ReceptionistMessage, ServiceKey
 from casty_trio._base.interfaces.shared_data import SharedData
-from casty_trio._base.interfaces.workflow_handle import WorkflowHandle
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._base.settings import ASK_TIMEOUT
 from casty_trio._client.refs import ClientData, ClientRefs
-from casty_trio._client.stored_starts import StoredStarts, StoringHandle
 from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._workflows.handles.requests import RunGateway
 from casty_trio._workflows.schedules.access import ScheduleAccess
 
 M = TypeVar("M")
@@ -38,22 +37,21 @@ NEEDS_NODE = (Broadcasted, Durable, Projection, Sharded, Singleton)
 class ClientSystem(ScheduleAccess, System):
     """The ``ctx.system`` of actors that run in a client. Its methods work as those of `ClusterClient`."""
 
-    def __init__(self, refs: ClientRefs, data: ClientData, starts: StoredStarts | None) -> None:
-        self._starts = starts
+    def __init__(self, refs: ClientRefs, data: ClientData, gateway: EntityGateway, runs: RunGateway) -> None:
+        self._run_gateway = runs
         self._refs = refs
         self._data = data
         self._runtime = refs.runtime
         self._actors = refs.runtime.actors
-        self.gateway: EntityGateway = EntityGateway(self._actors, refs.state_codec, refs.runtime.ask, refs.entity_ref)
+        self.gateway: EntityGateway = gateway
 
     @property
     def _entities(self) -> EntityGateway:
         return self.gateway
 
-    def _new_handle(self, cls: Any, workflow_id: str, timeout: float | None) -> WorkflowHandle[Any, Any]:
-        if self._starts is None:
-            return super()._new_handle(cls, workflow_id, timeout)
-        return StoringHandle[Any, Any](self._starts, self.gateway, cls, workflow_id, timeout)
+    @property
+    def _runs(self) -> RunGateway:
+        return self._run_gateway
 
     @property
     def name(self) -> str:

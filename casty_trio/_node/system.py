@@ -67,6 +67,7 @@ from casty_trio._wire.serialization.stored.state_codec import StateCodec
 from casty_trio._wire.tls import Config
 from casty_trio._wire.transport.authentication import Secrets, StoredSecret
 from casty_trio._wire.transport.connector import Connector
+from casty_trio._workflows.handles.requests import RunGateway
 from casty_trio._workflows.schedules.access import ScheduleAccess, Schedules
 from casty_trio._workflows.workflow import Workflow, is_workflow
 from casty_trio.errors import DecodeError, UnknownActorError
@@ -689,6 +690,10 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
     @property
     def _entities(self) -> EntityGateway:
         return self._cluster.entities.gateway
+
+    @property
+    def _runs(self) -> RunGateway:
+        return self._cluster.runs
 
     @property
     def node_id(self) -> str:

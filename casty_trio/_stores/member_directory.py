@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
 from os import PathLike
-from typing import Final
+from typing import Final, TypeVar
 
 import anyio
 
@@ -16,6 +16,8 @@ from casty_trio._stores.state_store import StateStore
 from casty_trio._stores.store_urls import parse_store
 from casty_trio._stores.system_name import wrong_store_error
 from casty_trio.errors import CastyError, SettingsError
+
+T = TypeVar("T")
 
 CLOSE_TIMEOUT: Final = 2.0
 
@@ -29,7 +31,7 @@ class StoreDirectory:
     """Reads the addresses of the nodes and their secrets from a store.
 
     Each read opens a connection and closes it again, because a database allows far fewer connections than there may be
-    clients.
+    clients. Only `call` leaves its connection open. There is never more than one.
 
     Parameters:
         store: the store, the path of a SQLite file, or a connection string of PostgreSQL.
@@ -47,7 +49,8 @@ class StoreDirectory:
         self._system = system
         self._on_secrets = on_secrets
         self._secrets: tuple[str, ...] = ()
-        self._turn = anyio.Lock()
+        self._turn = anyio.Lock(fast_acquire=True)
+        self._open_store: StateStore | None = None
         self.has_cluster: bool = False
 
     @property
@@ -55,9 +58,19 @@ class StoreDirectory:
         """The shared secrets with which nodes accept connections, as they were last read from the store."""
         return self._secrets
 
-    def without_connection(self) -> AbstractAsyncContextManager[object]:
-        """Return the lock that each read holds. While the caller holds it, this object has no connection to the store."""
-        return self._turn
+    @asynccontextmanager
+    async def without_connection(self) -> AsyncGenerator[None]:
+        """Close the connection to the store after its current call, and open none during the block."""
+        async with self._turn:
+            await self._close()
+            yield
+
+    async def disconnect(self) -> None:
+        """Close the connection that `call` has left open, even if the caller is cancelled."""
+        if self._open_store is not None:
+            with anyio.CancelScope(shield=True):
+                async with self._turn:
+                    await self._close()
 
     async def addresses(self) -> list[tuple[str, int]]:
         """Return the addresses of the members. Some may have died.
@@ -106,17 +119,31 @@ class StoreDirectory:
                     return False  # the caller reports the refusal
         return self._secrets != refused
 
-    @asynccontextmanager
-    async def open_for_cluster(self) -> AsyncGenerator[StateStore]:
-        """Open the store for reading, and check that this cluster has used it. Other reads wait until the block ends.
+    async def call(self, function: Callable[[StateStore], Awaitable[T]]) -> T:
+        """Call a function with the store, which is open for writing. The connection stays open unless the call fails.
 
-        The errors are those of `existing_table`.
+        The errors are those of the database and of `existing_table`.
         """
-        async with self._turn, _opened(self._store) as store:
-            await existing_table(store, self._system)
-            yield store
+        async with self._turn:
+            try:
+                if self._open_store is None:
+                    self._open_store = self._store.duplicate() or self._store
+                    await self._open_store.open_existing()
+                    await existing_table(self._open_store, self._system)
+                return await function(self._open_store)
+            except BaseException:
+                await self._close()
+                raise
+
+    async def _close(self) -> None:
+        store = self._open_store
+        self._open_store = None
+        if store is not None:
+            with anyio.move_on_after(CLOSE_TIMEOUT, shield=True), suppress(Exception):  # it may be broken already
+                await store.close()
 
     async def _read(self) -> MemberTable:
+        await self._close()
         try:
             async with _opened(self._store) as store:
                 table = await store.members(self._system)

@@ -125,6 +125,11 @@ class StateStore(MemberStore):
         """
         return await self.open()
 
+    async def open_existing(self) -> str:
+        """Like `open_read_only`, for a client that also writes rows. It never migrates."""
+        await self.open_read_only()
+        return await self.open()  # the layout is current, so this changes no table
+
     @abstractmethod
     async def close(self) -> None:
         """Disconnect. `open` may be called again."""

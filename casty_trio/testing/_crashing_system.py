@@ -20,7 +20,7 @@ from casty_trio._durable.entities.entity_type import EntityType
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.options import EntityBase, options_of as entity_options_of
 from casty_trio._wire.transport.messages import ShardQuery
-from casty_trio._workflows.access import WorkflowAccess
+from casty_trio._workflows.handles.access import WorkflowAccess
 from casty_trio._workflows.result_queries import ReadWorkflow, WorkflowReply
 from casty_trio._workflows.steps.decorator import as_seconds
 from casty_trio._workflows.workflow import Workflow, is_workflow, options_of

@@ -87,6 +87,8 @@ class WorkflowHandle(ABC, Generic[A, R]):
     async def start(self, argument: Any = None, /, **options: Unpack[StartKeywords]) -> bool:
         """Store the argument for ``run``. From then on, the workflow continues until it ends.
 
+        If no node serves its class, it waits for one with the status ``"queued"``.
+
         Parameters:
             argument: the argument of ``run``.
 
@@ -99,12 +101,11 @@ class WorkflowHandle(ABC, Generic[A, R]):
             reuse_id: start a new run if the workflow with this id has ended. Its journal and its result are deleted.
 
         Returns:
-            False if a workflow with this id exists. Then nothing changes. A client that reaches no node stores the start in
-            its ``store``. Then True only means that the start is stored: an earlier one with this id still wins.
+            False if a workflow with this id exists. Then nothing changes.
 
         Raises:
             InvalidCallError: the argument does not fit the annotation of ``run``, or a keyword does not fit the queue.
-            StoreUnavailableError: a client reaches neither a node nor its store. The start may have been stored.
+            StoreUnavailableError: the store has not confirmed the start in time. The start may have been stored.
             SettingsError: the value of a keyword is not allowed.
 
         Examples:

@@ -56,6 +56,8 @@ CLIENT_KINDS: Final = frozenset(
         FrameKind.ENTITY,
         FrameKind.FOLLOW,
         FrameKind.LEAVING,
+        FrameKind.RUN_HINT,
+        FrameKind.RUN_REQUEST,
         FrameKind.SEND,
         FrameKind.SUBSCRIBE,
         FrameKind.TERMINATED,
@@ -219,6 +221,16 @@ class RemoteReplyRef(ReplySlot):
                 connection.runtime.meters.asks[self._outcome] += 1
         if self.carrier is not None:  # the reply may have come in another way
             self.carrier.ask_ended(self)
+
+
+class RequestTask(Carrier):
+    """Cancels the task of a request when its client gives up."""
+
+    def __init__(self) -> None:
+        self.scope: anyio.CancelScope = anyio.CancelScope()
+
+    def ask_ended(self, slot: ReplySlot) -> None:
+        self.scope.cancel()
 
 
 def unsent_ask_error(ref: ActorRef[Any], error: LinkClosedError | LinkFullError | PeerLimitError) -> AskError:

@@ -726,6 +726,10 @@ class Peers:
             return address.uid == self.runtime.uid
         return address.host is None or self.lives_at(address.host, address.port or 0)
 
+    def connections(self) -> list[PeerConnection]:
+        """The current connections to other nodes."""
+        return [peer.connection for peer in self._by_address.values() if peer.connection is not None]
+
     def connection_to(self, address: tuple[str, int], uid: int) -> PeerConnection | None:
         """The connection to the process ``uid`` at an address (0: any process there), if there is one."""
         peer = self._by_address.get(address)

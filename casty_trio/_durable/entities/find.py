@@ -79,6 +79,14 @@ async def read_page(persistence: PersistenceService, kind: str, query: FindQuery
     return FoundStates(tuple((row.entity_id, row.state) for row in found), is_ready=False)
 
 
+def check_id_range(prefix: str, after: str) -> None:
+    """Check these two arguments of ``find``."""
+    for name, text in (("prefix", prefix), ("after", after)):
+        if not isinstance(text, str) or not is_storable(text):
+            allowed = f"a string of at most {MAX_KEY_BYTES} bytes without NUL characters"
+            raise UnstorableIdError(f"{name} must be {allowed}, not {text!r:.200}")
+
+
 class FoundEntities(AsyncIterator[tuple[str, S]]):
     """The async iterator that ``find`` returns. It buffers one page of states, and need not be closed.
 
@@ -90,10 +98,7 @@ class FoundEntities(AsyncIterator[tuple[str, S]]):
         self._gateway = gateway
         self._type = gateway.type_of(cls)
         gateway.codec.declare(FindQuery, FoundStates)
-        for name, text in (("prefix", prefix), ("after", after)):
-            if not isinstance(text, str) or not is_storable(text):
-                allowed = f"a string of at most {MAX_KEY_BYTES} bytes without NUL characters"
-                raise UnstorableIdError(f"{name} must be {allowed}, not {text!r:.200}")
+        check_id_range(prefix, after)
         self._fields = fields
         self._query: FindQuery | None = FindQuery(self._type.index.wanted_values(fields), prefix, after)  # of the next page
         self._absent = self._type.index.absent_values(fields)  # the further searches that have not ended

@@ -9,12 +9,11 @@ from weakref import WeakValueDictionary
 
 import anyio
 
-from casty_trio._actors.refs import Carrier, ReplySlot
 from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._actors.service_nursery import ServiceNursery
 from casty_trio._base.interfaces.shared_data import Level, Position, ValueChange, ValueChanges
 from casty_trio._base.refs.ref import ActorRef
-from casty_trio._cluster.remote.connection import PeerConnection, RemoteReplyRef
+from casty_trio._cluster.remote.connection import PeerConnection, RemoteReplyRef, RequestTask
 from casty_trio._durable.shared_data.crdt_replica import Replica
 from casty_trio._wire.serialization import refs
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
@@ -68,10 +67,10 @@ class ClientRequests:
         """
         frame = messages.unpack(messages.DataRequest, body)
         slot = connection.accept_ask(frame, "shared values")
-        slot.carrier = task = _RequestTask()
+        slot.carrier = task = RequestTask()
         self._nursery.start_soon(partial(self._serve, slot, task, frame.request), "shared values of a client")
 
-    async def _serve(self, slot: RemoteReplyRef, task: _RequestTask, request: messages.ValueRequest) -> None:
+    async def _serve(self, slot: RemoteReplyRef, task: RequestTask, request: messages.ValueRequest) -> None:
         with task.scope:
             try:
                 self._check_access(request)
@@ -153,13 +152,3 @@ class ClientRequests:
         if self._last_reply is None or self._last_reply[0] != arguments:
             self._last_reply = arguments, messages.pack(self._replica.delta(*arguments))
         return self._last_reply[1]
-
-
-class _RequestTask(Carrier):
-    """Cancels the task of a request when its client gives up."""
-
-    def __init__(self) -> None:
-        self.scope: anyio.CancelScope = anyio.CancelScope()
-
-    def ask_ended(self, slot: ReplySlot) -> None:
-        self.scope.cancel()

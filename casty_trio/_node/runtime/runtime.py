@@ -15,7 +15,8 @@ Programs use it through `ClusteredActorSystem`.
 | `DataService` | values of which each node has a copy |
 | `ShardingService`, `SingletonService` | entities, daemons and singletons |
 | `EntityService` | entities with methods |
-| `WorkflowService` | workflows |
+| `NodeRuns`, `RunHints` | the calls of workflow handles, and the hints that wake other nodes |
+| `WorkflowService` | the worker that runs workflows |
 | `ScheduleService` | schedules |
 | `MemberLifeCycle` | leaving the cluster, and joining it again |
 """
@@ -25,7 +26,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
-from typing import Literal
+from typing import Any, Literal
 
 from casty_trio._actors.mailbox.items import InDoubtMessage, MessagesWaiting
 from casty_trio._actors.runtime import ActorRuntime
@@ -56,6 +57,9 @@ from casty_trio._stores.state_store import StateStore
 from casty_trio._wire.discovery.lookups import Addresses
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
 from casty_trio._wire.transport.messages import RoomQuery
+from casty_trio._workflows.handles.handle import RunHandle
+from casty_trio._workflows.handles.hints import RunHints
+from casty_trio._workflows.handles.node_runs import NodeRuns
 from casty_trio._workflows.schedules.service import ScheduleService
 from casty_trio._workflows.service import WorkflowService
 from casty_trio.errors import (
@@ -97,8 +101,11 @@ class ClusterRuntime:
         self.entities: EntityService = EntityService(
             node.runtime, codec, self.actors.spawn, self.actors.entity_ref, self.sharding.queries
         )
+        self.hints: RunHints = RunHints(node)
+        self.runs: NodeRuns = NodeRuns(node, self.entities.gateway, calls, self.hints)
+        handle = partial(RunHandle[Any, Any], self.entities.gateway, self.runs)
         self.workflows: WorkflowService = WorkflowService(
-            self.entities, calls, self.sharding.resolve_stored, node.runtime.meters
+            cluster, self.entities, calls, self.sharding.resolve_stored, self.hints, handle
         )
         self.schedules: ScheduleService = ScheduleService(cluster, self.entities, calls, self.sharding.resolve_stored)
         self.clients: ClientSubscriptions = ClientSubscriptions(
@@ -119,6 +126,7 @@ class ClusterRuntime:
             self.node.listen() as listener,
             runtime.open(),
             runtime.open_persistence(),
+            self.runs.open(),
             self.node.open(listener),
             self.cluster.open(),
             nullcontext() if self._discovery is None else self._discovery.open(),
@@ -131,6 +139,7 @@ class ClusterRuntime:
             self._singletons.open(),
             self.schedules.open(),
             self.workflows.limits.rates.open(),
+            self.workflows.open(),
             self.life_cycle.open(),
             runtime.run_actors(),
         ):

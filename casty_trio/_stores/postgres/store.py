@@ -734,6 +734,9 @@ class PostgresStore(SqlStore):
     async def open_read_only(self) -> str:
         return await self._connection.open(self._check_tables, read_only=True)
 
+    async def open_existing(self) -> str:
+        return await self._connection.open(self._check_tables)
+
     def connect(self, read_only: bool) -> PostgresConnection:
         """Open a separate connection that the caller has to close, for commands such as ``state copy``. This blocks."""
         connection = self._connect(read_only)

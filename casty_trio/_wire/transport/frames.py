@@ -81,6 +81,8 @@ class FrameKind:
     FOLLOW = 64
     FOLLOWING = 65
     PUBLISHED = 66
+    RUN_REQUEST = 67
+    RUN_HINT = 68
 
 
 # Upper case only, because classes have other integer attributes since Python 3.13.

@@ -236,6 +236,15 @@ class DataRequest(msgspec.Struct, array_like=True, frozen=True):
     watch: bool = False
 
 
+class RunFrame(msgspec.Struct, array_like=True, frozen=True):
+    """A client's encoded request about workflows, as the body of a ``RUN_REQUEST`` frame. The reply is encoded, too."""
+
+    ask: int
+    budget: float | None
+    request: bytes
+    watch: bool = False
+
+
 class ReplyFrame(msgspec.Struct, array_like=True, frozen=True):
     """The reply to an ask, on its way back to the node or client that has asked."""
 
@@ -471,11 +480,12 @@ unpack_entity: Final[StrictDecoder[EntityFrame]] = _decoder_of(EntityFrame)
 unpack_actor: Final[StrictDecoder[ActorFrame]] = _decoder_of(ActorFrame)
 unpack_reply: Final[StrictDecoder[ReplyFrame]] = _decoder_of(ReplyFrame)
 
-ASK_FRAMES: Final[dict[int, type[EntityFrame | ActorFrame | SendFrame | DataRequest]]] = {
+ASK_FRAMES: Final[dict[int, type[EntityFrame | ActorFrame | SendFrame | DataRequest | RunFrame]]] = {
     FrameKind.ENTITY: EntityFrame,
     FrameKind.ACTOR: ActorFrame,
     FrameKind.SEND: SendFrame,
     FrameKind.DATA: DataRequest,
+    FrameKind.RUN_REQUEST: RunFrame,
 }
 """The frames whose message may belong to an ask."""
 

@@ -4,24 +4,22 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import Callable
+from datetime import UTC, datetime
 from types import EllipsisType
 from typing import Any
 
 from casty_trio._base.interfaces.workflow_handle import WorkflowShape
-from casty_trio._durable.entities.find import FoundEntities
-from casty_trio._durable.entities.gateway import EntityGateway
-from casty_trio._durable.entities.proxy import new_proxy
-from casty_trio._workflows.queues.queue_entity import QueueEntity
+from casty_trio._stores.runs.records import QueueChange, QueueLimits, QueueRow
+from casty_trio._workflows.handles.requests import ChangeQueue, ListQueues, RunGateway
 from casty_trio._workflows.queues.queue_options import Queue, QueueInfo, check_limit, check_stored_text
-from casty_trio._workflows.queues.records import Limits, QueueState
-from casty_trio.errors import UsageError
+from casty_trio.errors import UnknownQueueError, UsageError
 
 
 class Queues:
     """Shows and changes the queues of a cluster while it runs. The changes are stored.
 
     The parameter ``queue`` is the name of a queue, or a workflow class that has one. The methods raise an
-    `UnknownQueueError` if there is no such queue, and an `AskError` if no node replies.
+    `UnknownQueueError` if there is no such queue, and an `AskError` if there is no reply.
 
     Examples:
         >>> await client.queues.set_limits(Document, limit=10)
@@ -29,30 +27,32 @@ class Queues:
         1990
     """
 
-    __slots__ = ("_gateway", "_queue_of")
+    __slots__ = ("_queue_of", "_runs")
 
-    def __init__(self, gateway: EntityGateway, queue_of: Callable[[Any], Queue | None]) -> None:
-        self._gateway = gateway
+    def __init__(self, runs: RunGateway, queue_of: Callable[[Any], Queue | None]) -> None:
+        self._runs = runs
         self._queue_of = queue_of
 
     async def info(self, queue: str | type[WorkflowShape[Any, Any]], /) -> QueueInfo:
         """Return the limits of a queue, and the numbers of its workflows."""
-        host, default = self._host(queue)
-        return await host.info(default)
+        name, default = self._name_and_limits(queue)
+        if rows := (await self._runs.request(ListQueues(name))).queues:
+            return queue_info(rows[0])
+        if default is None:
+            raise await self._unknown(name)
+        return queue_info(QueueRow(name=name, limits=default))
 
     async def list(self) -> builtins.list[QueueInfo]:
-        """Return all queues that have been used, in the order of their names."""
-        return [state.info(name) async for name, state in FoundEntities[QueueState](self._gateway, QueueEntity, "", "", {})]
+        """Return all queues that have been served or used, in the order of their names."""
+        return [queue_info(row) for row in (await self._runs.request(ListQueues())).queues]
 
     async def pause(self, queue: str | type[WorkflowShape[Any, Any]], /) -> None:
         """Admit no workflows until `resume`. Those that have a place continue, and starts are still accepted."""
-        host, default = self._host(queue)
-        await host.set_paused(True, default)
+        await self._change(QueueChange(*self._name_and_limits(queue), is_paused=True))
 
     async def resume(self, queue: str | type[WorkflowShape[Any, Any]], /) -> None:
         """Admit workflows again, after `pause`."""
-        host, default = self._host(queue)
-        await host.set_paused(False, default)
+        await self._change(QueueChange(*self._name_and_limits(queue), is_paused=False))
 
     async def set_limits(
         self,
@@ -81,18 +81,43 @@ class Queues:
             raise UsageError("set_limits needs limit= or limit_per_key=; reset_limits returns to those of the class")
         for name, value in limits.items():
             check_limit(name, value)
-        host, default = self._host(queue)
-        await host.override(limits, default)
+        await self._change(QueueChange(*self._name_and_limits(queue), overrides=limits))
 
     async def reset_limits(self, queue: str | type[WorkflowShape[Any, Any]], /) -> None:
         """Return to the limits of the class, after `set_limits`."""
-        host, default = self._host(queue)
-        await host.override(None, default)
+        await self._change(QueueChange(*self._name_and_limits(queue), resets=True))
 
-    def _host(self, queue: str | type[WorkflowShape[Any, Any]]) -> tuple[QueueEntity, Limits | None]:
+    async def _change(self, change: QueueChange) -> None:
+        if (await self._runs.request(ChangeQueue(change))).verdict == "unknown":
+            raise await self._unknown(change.name)
+
+    async def _unknown(self, name: str) -> UnknownQueueError:
+        known = ", ".join(each.name for each in await self.list()) or "none"
+        return UnknownQueueError(f"there is no queue {name!r}: pass its name or its class (known here: {known})")
+
+    def _name_and_limits(self, queue: str | type[WorkflowShape[Any, Any]]) -> tuple[str, QueueLimits | None]:
         if isinstance(queue, str):
             check_stored_text("the name of a queue", queue)
-            return new_proxy(self._gateway, QueueEntity, queue, None, None), None
+            return queue, None
         if (declared := self._queue_of(queue)) is None or declared.name is None:
             raise UsageError(f"{queue.__name__} has no queue: add queue=Queue(limit=...) to the keywords of its class")
-        return new_proxy(self._gateway, QueueEntity, declared.name, None, None), Limits.of(declared)
+        return declared.name, QueueLimits(declared.limit, declared.limit_per_key)
+
+
+def queue_info(row: QueueRow) -> QueueInfo:
+    """Describe a queue for users."""
+    return QueueInfo(
+        name=row.name,
+        limit=row.limits.limit,
+        limit_per_key=row.limits.limit_per_key,
+        is_overridden=row.is_overridden,
+        is_paused=row.is_paused,
+        queued=row.queued,
+        running=row.running,
+        paused=row.paused,
+        oldest=None if row.oldest is None else datetime.fromtimestamp(row.oldest, UTC),
+        last_admitted=None if row.last_admitted is None else datetime.fromtimestamp(row.last_admitted, UTC),
+        admitted=row.admitted,
+        retrying=row.retrying,
+        blocked_keys=row.blocked_keys,
+    )

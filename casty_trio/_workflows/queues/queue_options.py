@@ -52,10 +52,12 @@ class QueueInfo:
         is_paused: whether ``pause`` has stopped the admission of workflows.
         queued: the number of workflows that wait for a place. It excludes those whose ``delay=`` is not over.
         running: the number of workflows that have a place.
-        paused: the number of paused workflows, which keep only the place of their key.
+        paused: the number of paused workflows, which have no place. They keep their key if ``limit_per_key`` is 1.
         oldest: the time since which the oldest workflow waits; None if none does.
         last_admitted: the time at which a workflow last got a place; None if none ever has.
         admitted: how often a workflow has got a place.
+        retrying: the number of workflows that have given up their place until the next attempt of a step.
+        blocked_keys: up to ten keys whose workflows wait behind one that is paused, is retrying, or that no node serves.
     """
 
     name: str
@@ -69,6 +71,8 @@ class QueueInfo:
     oldest: datetime | None = None
     last_admitted: datetime | None = None
     admitted: int = 0
+    retrying: int = 0
+    blocked_keys: tuple[str, ...] = ()
 
 
 def check_limit(what: str, limit: object) -> None:

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
+from collections import deque
 from collections.abc import AsyncIterator
-from typing import Any, Self, TypeVar, overload
+from typing import Any, Self, TypeVar, get_args, overload
 
-from casty_trio._base.interfaces.workflow_handle import WorkflowHandle, WorkflowInfo, WorkflowShape
+from anyio.lowlevel import checkpoint
+from msgspec.structs import replace
+
+from casty_trio._base.interfaces.workflow_handle import WorkflowHandle, WorkflowInfo, WorkflowShape, WorkflowStatus
+from casty_trio._base.validation import check_choice
 from casty_trio._durable.entities.access import EntityAccess
 from casty_trio._durable.entities.entity import Entity
-from casty_trio._durable.entities.find import FoundEntities
-from casty_trio._workflows.handle import ProxyHandle, hosted_type
+from casty_trio._durable.entities.find import FoundEntities, check_id_range
+from casty_trio._stores.runs.records import RunQuery
+from casty_trio._workflows.handles.handle import RunHandle
+from casty_trio._workflows.handles.requests import Find, RunGateway
 from casty_trio._workflows.queues.access import Queues
-from casty_trio._workflows.records import WorkflowState
 from casty_trio._workflows.workflow import Workflow, is_workflow, options_of
 from casty_trio.errors import UsageError
 
@@ -25,13 +32,17 @@ class WorkflowAccess(EntityAccess):
 
     __slots__ = ()
 
+    @property
+    @abstractmethod
+    def _runs(self) -> RunGateway: ...
+
     def workflow(self, cls: type[WorkflowShape[A, R]], id: str, /, *, timeout: float | None = None) -> WorkflowHandle[A, R]:  # noqa: A002 - the usual name
         """Return the handle of a workflow on any node. This sends nothing, and the workflow need not exist.
 
         Parameters:
             cls: the class that a node serves.
             id: the id of the workflow: a string of 1 to 1 000 bytes.
-            timeout: seconds for which ``start``, ``send``, ``cancel`` and ``resume`` wait; 35 by default.
+            timeout: seconds for which each method but ``result`` waits; 35 by default.
 
         Raises:
             UsageError: the class cannot be served, or the id cannot be stored.
@@ -42,15 +53,12 @@ class WorkflowAccess(EntityAccess):
             >>> await checkout.start(order)
             >>> await checkout.result()
         """
-        return self._new_handle(cls, id, timeout)
-
-    def _new_handle(self, cls: Any, workflow_id: str, timeout: float | None) -> WorkflowHandle[Any, Any]:
-        return ProxyHandle[Any, Any](self._entities, cls, workflow_id, timeout)
+        return RunHandle(self._entities, self._runs, cls, id, timeout)
 
     @property
     def queues(self) -> Queues:
         """Shows, pauses and changes the queues of the cluster."""
-        return Queues(self._entities, lambda cls: options_of(cls).queue)
+        return Queues(self._runs, lambda cls: options_of(cls).queue)
 
     @overload
     def find(
@@ -77,7 +85,7 @@ class WorkflowAccess(EntityAccess):
             UsageError: a field is not indexed, or a value has the wrong type.
             IndexNotReadyError: from the iterator, if a field is new in ``index=``, and is still being added to old states.
             DecodeError: from the iterator, if a state cannot be read. For one of a newer program, `StateVersionError`.
-            AskError: from the iterator, if no node serves the type, or there is no reply for 30 seconds.
+            AskError: from the iterator, if no node serves the entity type, or there is no reply for about 30 seconds.
 
         Examples:
             >>> async for order_id, state in system.find(Order, prefix="acme/", status="open"):
@@ -87,17 +95,29 @@ class WorkflowAccess(EntityAccess):
             return FoundEntities[Any](self._entities, cls, prefix, after, fields)
         for name in fields.keys() - {"status"}:
             raise UsageError(f"find({cls.__name__}, ...) searches workflows by status= and prefix=, and not by {name}=")
-        host = hosted_type(self._entities, cls).host
-        return _FoundWorkflows(FoundEntities[WorkflowState](self._entities, host, prefix, after, fields))
+        check_id_range(prefix, after)
+        statuses: tuple[Any, ...] = tuple(fields.values())
+        for status in statuses:
+            check_choice("status", status, get_args(WorkflowStatus))
+        return _FoundWorkflows(self._runs, RunQuery(options_of(cls).name, statuses, prefix=prefix, after=after))
 
 
 class _FoundWorkflows(AsyncIterator[tuple[str, WorkflowInfo]]):
-    def __init__(self, states: AsyncIterator[tuple[str, WorkflowState]]) -> None:
-        self._states = states
+    def __init__(self, runs: RunGateway, query: RunQuery) -> None:
+        self._runs = runs
+        self._query: RunQuery | None = query  # of the next page
+        self._page = deque[tuple[str, WorkflowInfo]]()
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> tuple[str, WorkflowInfo]:
-        workflow_id, state = await anext(self._states)
-        return workflow_id, state.info()
+        await checkpoint()
+        while not self._page:
+            if (query := self._query) is None:
+                raise StopAsyncIteration
+            found = (await self._runs.request(Find(query))).found
+            if self._query is query:  # otherwise, another task has got this page meanwhile
+                self._page.extend(found)
+                self._query = replace(query, after=found[-1][0]) if found else None
+        return self._page.popleft()

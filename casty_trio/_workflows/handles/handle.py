@@ -1,0 +1,215 @@
+"""`RunHandle` turns the methods of a `WorkflowHandle` into commands and reads of the store."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from hashlib import sha256
+from typing import Any, Final, TypeVar, Unpack, cast
+
+from msgspec.structs import replace
+
+from casty_trio._actors.asks.idempotency_keys import KEY_LIFETIME, AskKey, fingerprint
+from casty_trio._base.failures import UnstorableIdError
+from casty_trio._base.interfaces.workflow_handle import StartKeywords, WorkflowHandle, WorkflowInfo
+from casty_trio._base.refs.entity import check_entity_message
+from casty_trio._base.validation import check_seconds
+from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._durable.entities.messages import Returned
+from casty_trio._durable.entities.nested_calls import CalledMethod, NestedCalls
+from casty_trio._durable.entities.proxy import OTHER_ARGUMENTS, ProxyWrapper, stored_calls
+from casty_trio._durable.entities.running_method import current_method
+from casty_trio._stores.runs.records import Action, RunCommand, Verdict
+from casty_trio._stores.state_store import check_key
+from casty_trio._workflows.awaited_calls import ChildType, WorkflowCalls
+from casty_trio._workflows.commands import error_of, start_command, unknown_workflow
+from casty_trio._workflows.handles.requests import (
+    REQUEST_TIMEOUT,
+    Apply,
+    AwaitEnd,
+    Describe,
+    RunGateway,
+    RunReply,
+    RunRequest,
+)
+from casty_trio._workflows.records import Order, RunStart, decode_error, decode_outcome, encode_record
+from casty_trio._workflows.steps.attempts import current_step
+from casty_trio._workflows.steps.decorator import check_size
+from casty_trio._workflows.workflow_type import workflow_type_of
+from casty_trio.errors import (
+    DecodeError,
+    InvalidCallError,
+    KeyReusedError,
+    ReplyDecodeError,
+    UsageError,
+    WorkflowEndedError,
+    WorkflowPausedError,
+)
+
+A = TypeVar("A")
+R = TypeVar("R")
+
+RETENTION_MARGIN: Final = 600.0
+"""Seconds by which the retention must exceed the timeout of a start, so that a repetition still finds its run."""
+
+
+class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
+    """The `WorkflowHandle` of nodes and clients. In the ``run`` of a workflow, its calls go into that journal."""
+
+    __slots__ = ("_id", "_kind", "_runs", "_timeout", "_type", "gateway")
+
+    def __init__(
+        self, gateway: EntityGateway, runs: RunGateway, cls: Any, workflow_id: str, timeout: float | None = None
+    ) -> None:
+        self.gateway: EntityGateway = gateway
+        self._runs = runs
+        self._type = workflow_type_of(gateway, cls)
+        self._kind = self._type.options.name
+        self._id = workflow_id
+        self._timeout = REQUEST_TIMEOUT if timeout is None else timeout
+        try:
+            check_entity_message(self._kind, workflow_id)
+        except UsageError as error:
+            raise UnstorableIdError(str(error)) from None
+        check_key(self._kind, "the id", workflow_id, UnstorableIdError)
+        check_seconds("timeout", self._timeout)
+
+    def __repr__(self) -> str:
+        return f"<workflow {self._name}>"
+
+    @property
+    def id(self) -> str:
+        return self._id
+
+    async def start(self, argument: object = None, /, **options: Unpack[StartKeywords]) -> bool:
+        return await self._apply(self._start(argument, options), [argument])
+
+    async def send(self, message: object, /) -> None:
+        if not await self._apply(self._send(message), [message]):
+            raise WorkflowEndedError(f"the workflow {self._name} has ended, so it receives no more messages")
+
+    async def cancel(self, *, force: bool = False) -> None:
+        await self._apply(self._order("cancel", force=force), [force])
+
+    async def resume(self, *, force: bool = False, accept_stored: bool = False) -> None:
+        await self._apply(self._order("resume", force=force, accept_stored=accept_stored), [force, accept_stored])
+
+    async def info(self) -> WorkflowInfo:
+        if (calls := _calls_of_run()) is not None:
+            return await calls.info(self.gateway, self._kind, self._id)
+        reply = await self._runs.request(Describe(self._kind, self._id), self._timeout)
+        if reply.info is None:
+            raise unknown_workflow(self._name)
+        return reply.info
+
+    async def result(self) -> R:
+        decode = self._type.run.result.decode
+        if (calls := _calls_of_run()) is not None:
+            return cast("R", await calls.result(self.gateway, self._kind, self._id, decode))
+        if (step := current_step.get()) is not None and step.admission is not None:
+            step.admission.leave_place_on_node()
+        reply = await self._runs.request(AwaitEnd(self._kind, self._id), math.inf)
+        if reply.verdict == "unknown":
+            raise unknown_workflow(self._name)
+        if reply.pause is not None:
+            raise WorkflowPausedError(f"the workflow {self._name} is paused, because {reply.pause}")
+        try:
+            outcome = decode_outcome(self._kind, reply.outcome)
+            if isinstance(outcome, Returned):
+                return cast("R", decode(outcome.value))
+        except DecodeError as error:
+            raise ReplyDecodeError(f"the workflow {self._name} has ended, but its result cannot be read: {error}") from error
+        raise decode_error(self.gateway.errors, outcome)
+
+    def as_tell(self, name: str, args: tuple[object, ...], kwargs: Mapping[str, object]) -> RunCommand:
+        """Translate ``ctx.tell(handle.<name>, ...)`` into the command that the sender has to store.
+
+        This sends nothing. It raises an `InvalidCallError` unless ``name`` is start, send, cancel or resume.
+        """
+        if name == "start" and len(args) <= 1:
+            return self._start(args[0] if args else None, kwargs)
+        if name == "send" and len(args) == 1 and not kwargs:
+            return self._send(*args)
+        if name == "cancel" and not args and kwargs.keys() <= {"force"}:
+            return self._order("cancel", **kwargs)
+        if name == "resume" and not args and kwargs.keys() <= {"force", "accept_stored"}:
+            return self._order("resume", **kwargs)
+        raise InvalidCallError(
+            f"self.ctx.tell takes start, send, cancel or resume of a workflow with their arguments: {name}"
+        )
+
+    def as_child(self) -> ChildType:
+        """Return the options and codecs of the workflow class, which ``ctx.child`` needs to start it."""
+        return ChildType(self._type.options, self._type.run, self._type.encode_argument)
+
+    @property
+    def _name(self) -> str:
+        return f"{self._kind}/{self._id}"
+
+    def _start(self, argument: object, keywords: Mapping[str, Any]) -> RunCommand:
+        for name in keywords.keys() - StartKeywords.__annotations__:
+            raise InvalidCallError(f"start has no option {name}=: it has {', '.join(StartKeywords.__annotations__)}")
+        encoded = self._type.encode_argument(argument)
+        if _calls_of_run() is not None:  # each replay has to make the same command, so its worker adds the rest
+            return start_command(self._type.options, self._id, "", RunStart(encoded), **keywords)
+        runtime = self.gateway.runtime
+        start = RunStart(encoded, trace=None if runtime.tracer is None else runtime.tracer.current())
+        return start_command(self._type.options, self._id, runtime.env.token(16).hex(), start, **keywords)
+
+    def _send(self, message: object) -> RunCommand:
+        codec = self.gateway.codec
+        codec.declare(type(message))  # only `receive` decodes it, and that names the classes
+        return RunCommand("send", self._kind, self._id, check_size(codec.encode_message(message)))
+
+    def _order(self, action: Action, /, **flags: Any) -> RunCommand:
+        for name, value in flags.items():
+            if not isinstance(value, bool):
+                raise InvalidCallError(f"{action} takes True or False for {name}=, not {value!r:.100}")
+        return RunCommand(action, self._kind, self._id, encode_record(Order(**flags)))
+
+    async def _apply(self, command: RunCommand, identity: object) -> bool:
+        """Apply a command once, and return whether it had an effect. A repeated caller must pass the same ``identity``."""
+        if (calls := _calls_of_run()) is not None:
+            return await calls.command(self.gateway, command, identity)
+        if (method := current_method.get()) is not None and method.is_open:
+            verdict = await self._apply_nested(method.nested, command, identity)
+        else:
+            # The run id identifies a plain start. That saves a row for each job.
+            if command.action != "start" or command.reuse_id or command.retention <= self._timeout + RETENTION_MARGIN:
+                token = self.gateway.runtime.env.token(16).hex()
+                command = replace(command, token=token, keep=int(min(self._timeout, KEY_LIFETIME)))
+            verdict = (await self._runs.request(Apply(command), self._timeout)).verdict
+        if (error := error_of(command.action, self._name, verdict)) is not None:
+            raise error
+        return verdict == "done"
+
+    async def _apply_nested(self, nested: NestedCalls, command: RunCommand, identity: object) -> Verdict:
+        """Apply the command of a method or a step, with a token that is the same in each of its attempts (E2)."""
+        target = CalledMethod(self._kind, self._id, command.action)
+
+        async def apply(key: AskKey) -> Returned:
+            token = sha256("\0".join((*target, key.text)).encode()).hexdigest()
+            keep = min(key.keep, KEY_LIFETIME)
+            keyed = replace(command, token=token, fingerprint=key.fingerprint, keep=keep, message=key.message)
+            verdict = (await self._runs.request(Apply(keyed), self._timeout)).verdict
+            if verdict == "mismatch":
+                raise KeyReusedError(f"{self._kind}.{command.action} {OTHER_ARGUMENTS}")
+            return Returned(verdict.encode(), has_effect=verdict == "done")
+
+        call = nested.add(target, fingerprint(identity), None)
+        call.coroutine = nested.send(call, apply)
+        return cast("Verdict", cast("Returned", await call.coroutine).value.decode())
+
+
+def _calls_of_run() -> WorkflowCalls | None:
+    return cast("WorkflowCalls | None", stored_calls.get())
+
+
+class _NoStore:
+    async def request(self, request: RunRequest, timeout: float = REQUEST_TIMEOUT) -> RunReply:
+        raise UsageError("this handle cannot be awaited: pass its method to outbox.tell, or use the handle of a client")
+
+
+def offline_handle(gateway: EntityGateway, cls: Any, workflow_id: str) -> RunHandle[Any, Any]:
+    """Return a handle without a store, which only builds commands."""
+    return RunHandle(gateway, _NoStore(), cls, workflow_id)

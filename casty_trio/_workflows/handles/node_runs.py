@@ -1,0 +1,138 @@
+"""Performs the requests of a node's own handles, and those of its clients."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from functools import partial
+from typing import Final, TypeVar
+from weakref import WeakKeyDictionary
+
+import anyio
+
+from casty_trio._actors.asks.idempotency_keys import DIGEST_BYTES, KEY_LIFETIME
+from casty_trio._cluster.remote.connection import PeerConnection, RemoteReplyRef, RequestTask
+from casty_trio._cluster.remote.node import Node
+from casty_trio._durable.engine.store_calls import StoreCalls
+from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._stores.runs.records import QueueLimits, RunCommand, RunQuery
+from casty_trio._stores.state_store import is_storable
+from casty_trio._wire.serialization.memory_limit import MemoryLimit
+from casty_trio._wire.serialization.protocol_messages import StrictDecoder, strict_decoder
+from casty_trio._wire.transport import messages
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._workflows.commands import MAX_PRIORITY
+from casty_trio._workflows.handles.hints import RunHints
+from casty_trio._workflows.handles.requests import Apply, AwaitEnd, ChangeQueue, Describe, Find, ListQueues, RunRequest
+from casty_trio._workflows.handles.stored_runs import StoreCall, StoredRuns
+from casty_trio._workflows.queues.queue_options import check_limit
+from casty_trio._workflows.records import Order, RunStart, decode_record
+from casty_trio._workflows.steps.decorator import check_size
+from casty_trio.errors import RequestRefusedError, SystemClosedError, UnknownActorError
+
+T = TypeVar("T")
+
+_unpack_request: Final[StrictDecoder[RunRequest]] = strict_decoder(RunRequest, "a request about workflows")
+
+
+class NodeRuns(StoredRuns):
+    """The `RunGateway` of a node. A task serves each request of a client, until that gives up or disconnects."""
+
+    def __init__(self, node: Node, gateway: EntityGateway, calls: StoreCalls | None, hints: RunHints) -> None:
+        super().__init__(gateway, _NodeConnection(calls), hints.spread)
+        self._node = node
+        self._replying = WeakKeyDictionary[PeerConnection, anyio.Lock]()
+        hints.on_changed = self.wake
+        hints.on_missed = self.wake_type
+        node.handlers[FrameKind.RUN_REQUEST] = self._on_frame
+
+    def _on_frame(self, connection: PeerConnection, body: memoryview) -> None:
+        frame = messages.unpack(messages.RunFrame, body)
+        request = _unpack_request(frame.request)
+        slot = connection.accept_ask(frame, "workflows", is_query=isinstance(request, AwaitEnd))
+        slot.carrier = task = RequestTask()
+        # The error of this node names the problem of the store, so it should come before the client's own timeout.
+        timeout = math.inf if frame.budget is None else frame.budget - min(1.0, frame.budget / 10)
+        self._node.nursery.start_soon(partial(self._serve, slot, task, request, timeout), "workflows of a client")
+
+    async def _serve(self, slot: RemoteReplyRef, task: RequestTask, request: RunRequest, timeout: float) -> None:
+        with task.scope:
+            try:
+                _check_request(request, self._node.codec.memory_limit)
+                reply = await self.request(request, timeout)
+                # Replies are encoded one at a time, because many callers may wait for the same large result.
+                async with self._replying.setdefault(slot.connection, anyio.Lock(fast_acquire=True)):
+                    await slot.send(messages.pack(reply))
+            except SystemClosedError:
+                pass  # the connection ends soon, and the client asks another node
+            except Exception as error:  # noqa: BLE001 - no request may end this node
+                slot.connection.fail_ask(slot.number, error)
+                slot.end()
+
+
+class _NodeConnection:
+    def __init__(self, calls: StoreCalls | None) -> None:
+        self._calls = calls
+
+    @property
+    def problem(self) -> str:
+        return "" if self._calls is None else self._calls.problem
+
+    async def attempt(self, call: StoreCall[T]) -> T:
+        if self._calls is None:
+            raise UnknownActorError("workflows are stored: give the nodes a store, such as store='state.db'")
+        return await self._calls.attempt("handles", partial(call, self._calls.store))
+
+
+def _check_request(request: RunRequest, limit: MemoryLimit) -> None:
+    """Refuse a request that no handle makes (K7). If the store failed because of it, all actors would wait."""
+    match request:
+        case Apply(command):
+            _check_command(command, limit)
+        case Describe() | AwaitEnd():
+            _check_strings([request.kind, request.id])
+        case Find(query):
+            _check_strings([query.kind, query.prefix, query.after or ""])
+            if query != RunQuery(query.kind, query.statuses[:1], prefix=query.prefix, after=query.after or ""):
+                raise RequestRefusedError("a client searches workflows by their type, a status and a prefix")
+        case ListQueues(name):
+            _check_strings([name or ""])
+        case ChangeQueue(change):
+            _check_strings([change.name])
+            if not change.name:
+                raise RequestRefusedError("a queue needs a name")
+            for limits in (change.default or QueueLimits(), QueueLimits(**change.overrides)):
+                check_limit("limit", limits.limit)
+                check_limit("limit_per_key", limits.limit_per_key)
+
+
+def _check_command(command: RunCommand, limit: MemoryLimit) -> None:
+    _check_strings([command.kind, command.id, command.run_id, command.queue, command.key, command.token])
+    is_internal = command.call_id or command.waits or command.held_queues or command.position
+    if is_internal or command.action not in ("start", "send", "cancel", "resume"):
+        raise RequestRefusedError("a client can only start, cancel and resume workflows, and send messages to them")
+    if not (
+        command.kind
+        and command.id
+        and abs(command.priority) <= MAX_PRIORITY
+        and math.isfinite(command.delay + command.not_before)
+        and command.retention >= 0
+        and 0 <= command.keep <= KEY_LIFETIME
+        and 0 <= command.message < 2**63
+        and len(command.fingerprint) <= DIGEST_BYTES
+    ):
+        raise RequestRefusedError("a value of the command is out of range")
+    value = command.body
+    if command.action == "start":
+        start = decode_record(RunStart, command.body)
+        value = start.argument
+        if not command.run_id or start != RunStart(value, trace=start.trace):
+            raise RequestRefusedError("the start of a client needs a run id, and has neither a parent nor a schedule")
+    elif command.action != "send":
+        decode_record(Order, command.body)
+    limit.check_body("the value", check_size(value))  # workers apply no limit to stored values
+
+
+def _check_strings(strings: Iterable[str]) -> None:
+    if not all(map(is_storable, strings)):
+        raise RequestRefusedError("an id or a name in the request cannot be stored")

@@ -1,0 +1,95 @@
+"""The requests that handles make about runs and queues. Each is safe to repeat, and can be sent to a node."""
+
+from __future__ import annotations
+
+from typing import Final, Protocol, TypeAlias
+
+import msgspec
+
+from casty_trio._base.interfaces.workflow_handle import WorkflowInfo
+from casty_trio._stores.runs.records import QueueChange, QueueRow, RunCommand, RunQuery, Verdict
+
+REQUEST_TIMEOUT: Final = 35.0
+"""Seconds for which a caller waits by default. That is as long as for the call of an entity."""
+
+RunKey: TypeAlias = tuple[str, str]
+"""The type and the id of a workflow."""
+
+
+class Apply(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Requests the ``verdict`` of a command."""
+
+    command: RunCommand
+
+    def __str__(self) -> str:
+        return f"the {self.command.action} of {self.command.kind}/{self.command.id}, which may still take effect,"
+
+
+class Describe(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """Requests the ``info`` of a workflow."""
+
+    kind: str
+    id: str
+
+    def __str__(self) -> str:
+        return f"reading the workflow {self.kind}/{self.id}"
+
+
+class AwaitEnd(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """Requests the ``outcome`` or the ``pause`` of a workflow, as soon as it has one."""
+
+    kind: str
+    id: str
+
+
+class Find(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """Requests the next workflows that are ``found``."""
+
+    query: RunQuery
+
+    def __str__(self) -> str:
+        return f"find({self.query.kind})"
+
+
+class ListQueues(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    """Requests the ``queues``: all, or the one with a name."""
+
+    name: str | None = None
+
+    def __str__(self) -> str:
+        return "reading the queues"
+
+
+class ChangeQueue(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    """Requests the ``verdict`` of the change of a queue."""
+
+    change: QueueChange
+
+    def __str__(self) -> str:
+        return f"the change of the queue {self.change.name}, which may still take effect,"
+
+
+RunRequest: TypeAlias = Apply | Describe | AwaitEnd | Find | ListQueues | ChangeQueue
+
+
+class RunReply(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The reply to any request. Its verdict is ``unknown`` if the workflow or the changed queue does not exist.
+
+    Attributes:
+        pause: the reason why the workflow is paused; None if it has ended.
+    """
+
+    verdict: Verdict = "done"
+    info: WorkflowInfo | None = None
+    outcome: bytes | None = None
+    pause: str | None = None
+    found: tuple[tuple[str, WorkflowInfo], ...] = ()
+    queues: tuple[QueueRow, ...] = ()
+
+
+class RunGateway(Protocol):
+    """The way from a node or a client to the runs in the store."""
+
+    async def request(self, request: RunRequest, timeout: float = REQUEST_TIMEOUT) -> RunReply:
+        """Perform a request, and repeat it after failures. Raises an `AskError` after ``timeout`` seconds."""
+        ...

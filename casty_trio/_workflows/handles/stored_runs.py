@@ -1,0 +1,276 @@
+"""Performs the requests of handles on the store, for a node or for a client that has a store."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Final, Protocol, TypeAlias, TypeVar, cast
+
+import anyio
+import msgspec
+
+from casty_trio._actors.service_nursery import ServiceNursery
+from casty_trio._base.failures import ClosedDuringAskError
+from casty_trio._base.logs import ThrottledLogger
+from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._stores.runs.records import CommandResult, RunCommand, RunLookup, RunRow, Verdict
+from casty_trio._stores.state_store import StateStore
+from casty_trio._workflows.handles.batches import BackgroundBatches
+from casty_trio._workflows.handles.hints import Hint, hint_after
+from casty_trio._workflows.handles.requests import (
+    REQUEST_TIMEOUT,
+    Apply,
+    AwaitEnd,
+    ChangeQueue,
+    Describe,
+    Find,
+    ListQueues,
+    RunKey,
+    RunReply,
+    RunRequest,
+)
+from casty_trio._workflows.outbox_delivery import deliver_commands
+from casty_trio._workflows.records import ENDED_STATUSES, info_of
+from casty_trio.errors import CastyError, StoreUnavailableError
+
+T = TypeVar("T")
+
+StoreCall: TypeAlias = Callable[[StateStore], Awaitable[T]]
+
+BATCH: Final = 100
+"""The maximum number of commands or reads in one call of the store. Each may have 2 MiB."""
+
+POLL_INTERVAL: Final = 1.0
+"""Seconds between two reads of the runs for whose ends callers wait."""
+
+REACTION_TIME: Final = 1.0
+"""Seconds after a command for which ``info`` waits until a worker has reacted to it."""
+
+UNSERVED_TIME: Final = 5.0
+"""Seconds after its start from which an awaited run without a worker is logged. Nodes may still be starting before."""
+
+FIRST_DELAY: Final = 0.002
+"""Seconds until a run is read again while a command is on its way. Each further delay is twice as long."""
+
+
+class RunConnection(Protocol):
+    """The connection of a process to its store."""
+
+    @property
+    def problem(self) -> str:
+        """The reason why calls fail; empty if none is known."""
+        ...
+
+    async def attempt(self, call: StoreCall[T]) -> T:
+        """Make a call once, as `StoreCalls.attempt` does. Any other `CastyError` than its errors ends the request."""
+        ...
+
+
+class _Waiter(msgspec.Struct, eq=False):
+    """A call of ``result``. ``ended`` is the row with which this node has ended a run of its workflow."""
+
+    woken: anyio.Event
+    ended: RunRow | None = None
+
+
+class StoredRuns:
+    """A `RunGateway` that batches the commands and the reads of its process on one connection."""
+
+    def __init__(self, gateway: EntityGateway, connection: RunConnection, send_hint: Callable[[Hint], None]) -> None:
+        runtime = gateway.runtime
+        self._gateway = gateway
+        self._runtime = runtime
+        self._connection = connection
+        self._send_hint = send_hint
+        self._log = ThrottledLogger(runtime.log, runtime.env.now)
+        self._nursery = ServiceNursery(runtime.name)
+        self._commands = BackgroundBatches(self._nursery, self._apply_batch, BATCH)
+        self._reads = BackgroundBatches(self._nursery, self._read_batch, BATCH)
+        self._deliveries = BackgroundBatches(self._nursery, self._deliver_outbox, BATCH)
+        self._other_calls = BackgroundBatches(self._nursery, self._call_each, 1)
+        self._requests: dict[anyio.CancelScope, None] = {}
+        self._waiters: dict[RunKey, dict[_Waiter, None]] = {}
+        self._awaited_kinds: set[str] = set()  # other nodes report their ends; `_poll` runs while there are any
+        self._is_closed = False
+
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
+        """Perform requests during the block. Those that are open at its end fail."""
+        async with self._nursery.open():
+            try:
+                yield
+            finally:
+                self._is_closed = True
+                for scope in self._requests:
+                    scope.cancel()
+
+    async def request(self, request: RunRequest, timeout: float = REQUEST_TIMEOUT) -> RunReply:
+        self._runtime.check_running()
+        self._runtime.check_loop()
+        with anyio.move_on_after(0 if self._is_closed else timeout) as scope:
+            self._requests[scope] = None
+            try:
+                return await self._perform(request, timeout)
+            finally:
+                del self._requests[scope]
+        if self._is_closed:
+            raise ClosedDuringAskError(f"{self._runtime.name} has left its block")
+        problem = self._connection.problem or "the store has not replied"
+        raise StoreUnavailableError(f"{request} has timed out after {timeout:.3g} s: {problem}")
+
+    async def _perform(self, request: RunRequest, timeout: float) -> RunReply:
+        match request:
+            case Apply(command):
+                return RunReply(await self._apply(command))
+            case Describe():
+                return await self._describe((request.kind, request.id), min(REACTION_TIME, timeout / 2))
+            case AwaitEnd():
+                row = await self._wait_for_end((request.kind, request.id))
+                if row is None:
+                    return RunReply("unknown")
+                return RunReply(outcome=row.outcome, pause=row.reason if row.status == "paused" else None)
+            case Find(query):
+                rows = await self._call(lambda store: store.runs.find(query))
+                now = await self._call(lambda store: store.runs.current_time()) if rows else 0.0
+                return RunReply(found=tuple((row.id, info_of(row, now)) for row in rows))
+            case ListQueues(name):
+                return RunReply(queues=tuple(await self._call(lambda store: store.runs.queues(name))))
+            case ChangeQueue(change):
+                exists = await self._call(lambda store: store.runs.change_queue(change))
+                self._send_hint(Hint(has_work=True))
+                return RunReply("done" if exists else "unknown")
+
+    async def _apply(self, command: RunCommand) -> Verdict:
+        verdict = (await self._commands.get(command)).verdict
+        if verdict in ("unknown", "ended"):  # the start may have been in the outbox (J10)
+            row = (await self._look_up((command.kind, command.id))).row
+            if row is not None:
+                return "ended" if row.status in ENDED_STATUSES else (await self._commands.get(command)).verdict
+        return verdict
+
+    async def _look_up(self, key: RunKey) -> RunLookup:
+        """Read a run, after its commands in the outbox have been applied (J10)."""
+        found = await self._reads.get(key)
+        while found.has_commands:
+            has_delivered = await self._deliveries.get(None)
+            found = await self._reads.get(key)
+            if not has_delivered or _is_under_way(found.row):  # a stream of messages must not hold up the caller
+                break
+        return found
+
+    async def _describe(self, key: RunKey, patience: float) -> RunReply:
+        """Read a workflow. Wait up to ``patience`` seconds until it shows the effect of the latest commands."""
+        found = await self._look_up(key)
+        asked = found.now
+        with anyio.move_on_after(patience):
+            if _expects_reaction(found, asked) and key[0] in await self._served_kinds():
+                delay = FIRST_DELAY
+                while _expects_reaction(found := await self._reads.get(key), asked):
+                    await anyio.sleep(delay)
+                    delay *= 2
+        return RunReply("unknown") if found.row is None else RunReply(info=info_of(found.row, found.now))
+
+    # --- Waiting for ends ---------------------------------------------------------------------------------------------
+
+    def wake(self, key: RunKey, row: RunRow | None = None) -> None:
+        """Let the callers that wait for a workflow read it again. The ``row`` of an ended run saves them the read."""
+        for waiter in self._waiters.get(key, ()):
+            if row is not None and row.status in ENDED_STATUSES:
+                waiter.ended = row
+            waiter.woken.set()
+
+    def wake_type(self, kind: str) -> None:
+        """Let the callers that wait for any workflow of a type read it again."""
+        for key in self._waiters:
+            if key[0] == kind:
+                self.wake(key)
+
+    async def _wait_for_end(self, key: RunKey) -> RunRow | None:
+        waiter = _Waiter(anyio.Event())
+        waiters = self._waiters.setdefault(key, {})
+        waiters[waiter] = None
+        if not self._awaited_kinds:
+            self._nursery.start_soon(self._poll, "results of workflows")
+        if key[0] not in self._awaited_kinds:
+            self._awaited_kinds.add(key[0])
+            self._send_hint(Hint(awaited=[key[0]]))
+        try:
+            while (row := (await self._look_up(key)).row) is not None and _is_under_way(row):
+                number = row.number
+                del row  # its argument may be large
+                await waiter.woken.wait()
+                if waiter.ended is not None and waiter.ended.number == number:  # and not a previous run with this id
+                    return waiter.ended
+                waiter.woken = anyio.Event()
+            return row or waiter.ended
+        finally:
+            del waiters[waiter]
+            if not waiters:
+                del self._waiters[key]
+
+    async def _poll(self) -> None:
+        while True:
+            await anyio.sleep(POLL_INTERVAL)
+            self._awaited_kinds = {kind for kind, _ in self._waiters}
+            if not self._awaited_kinds:
+                return
+            self._send_hint(Hint(awaited=sorted(self._awaited_kinds)))
+            keys = list(self._waiters)
+            for start in range(0, len(keys), BATCH):
+                with suppress(CastyError):  # the next poll tries again
+                    await self._poll_batch(keys[start : start + BATCH])
+
+    async def _poll_batch(self, keys: list[RunKey]) -> None:
+        untaken = set[str]()
+        for key, found in zip(keys, await self._read_batch(keys), strict=True):
+            if found.row is None or not _is_under_way(found.row):
+                self.wake(key)
+            elif found.row.status == "queued" and found.now >= found.row.started + UNSERVED_TIME:
+                untaken.add(key[0])
+        if untaken:
+            for kind in sorted(untaken - await self._served_kinds()):
+                self._log.warning(kind, "result() waits, but no node serves %s: pass its class to serve on a node", kind)
+
+    # --- Calls of the store -------------------------------------------------------------------------------------------
+
+    async def _served_kinds(self) -> set[str]:
+        return {kind for worker in await self._call(lambda store: store.runs.workers()) for kind in worker.kinds}
+
+    async def _call(self, call: StoreCall[T]) -> T:
+        return cast("T", await self._other_calls.get(call))
+
+    async def _call_each(self, calls: list[StoreCall[Any]]) -> list[Any]:
+        return [await self._connection.attempt(call) for call in calls]
+
+    async def _read_batch(self, keys: list[RunKey]) -> list[RunLookup]:
+        return await self._connection.attempt(lambda store: store.runs.read(keys))
+
+    async def _apply_batch(self, commands: list[RunCommand]) -> list[CommandResult]:
+        results = await self._connection.attempt(lambda store: store.runs.apply(commands))
+        self._after_commands(commands, results)
+        return results
+
+    async def _deliver_outbox(self, callers: list[None]) -> list[bool]:
+        count = await self._connection.attempt(lambda store: deliver_commands(store, self._gateway, self._after_commands))
+        return [bool(count)] * len(callers)
+
+    def _after_commands(self, commands: Sequence[RunCommand], results: Sequence[CommandResult]) -> None:
+        self._send_hint(hint_after(commands, results))
+
+
+def _is_under_way(row: RunRow | None) -> bool:
+    """Whether a run continues by itself. A paused one does if its worker has yet to see a resume or a cancellation."""
+    if row is None or row.status in ENDED_STATUSES:
+        return False
+    return row.status != "paused" or any(mail.action in ("resume", "cancel") for mail in row.mail)
+
+
+def _expects_reaction(found: RunLookup, asked: float) -> bool:
+    """Whether a worker is about to handle a start or mail from shortly before the time ``asked``."""
+    row = found.row
+    if row is None or row.status in ENDED_STATUSES:
+        return False
+    if row.state is None and not row.owner and (row.queue or (row.due or 0.0) > found.now):
+        return False
+    times = [mail.at for mail in row.mail] + ([row.started] if row.state is None else [])
+    return any(found.now - REACTION_TIME < time <= asked for time in times)
