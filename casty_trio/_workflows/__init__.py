@@ -1,5 +1,5 @@
-"""Workflows: entities whose events are their journal.
+"""Workflows: rows of the store that free nodes take, and continue from their journals.
 
-Start with `workflow`, the base class, then `workflow_entity`. Each method of that entity commits one `transaction`.
-`replay` drives ``run`` without I/O, `steps` does the I/O, and `handle` is the side of the caller.
+Start with `workflow`, the base class. `handles` is the side of the caller, and `worker` the side of the node. `replay`
+drives ``run`` without I/O, and `steps` does the I/O.
 """

@@ -7,14 +7,17 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, NamedTuple, cast
 
+import msgspec
+
 from casty_trio._actors.asks.idempotency_keys import fingerprint
+from casty_trio._base.interfaces.workflow_handle import WorkflowInfo
 from casty_trio._durable.entities.entity_type import Method
 from casty_trio._durable.entities.gateway import EntityGateway
-from casty_trio._durable.entities.proxy import EntityTarget, RemoteMethod
+from casty_trio._durable.entities.proxy import RemoteMethod
+from casty_trio._stores.runs.records import RunCommand
 from casty_trio._wire.serialization.stored.state_codec import encode
-from casty_trio._workflows.queue_place import start_options
-from casty_trio._workflows.queues.queue_options import Queue
-from casty_trio._workflows.records import PLAIN_START, StartOptions
+from casty_trio._workflows.commands import start_command
+from casty_trio._workflows.records import RunStart
 from casty_trio._workflows.replay.execution import Execution, Request
 from casty_trio._workflows.replay.matching import Arguments
 from casty_trio._workflows.workflow_options import WorkflowOptions
@@ -22,21 +25,12 @@ from casty_trio.errors import UsageError
 
 
 class CallWork(NamedTuple):
-    """The recipient, the method and the arguments of a message that ``run`` sends.
-
-    It calls an entity, starts a child, or asks for the result of another workflow. The id of a child is in its `Operation`.
-
-    Attributes:
-        queue: the queue of a child.
-        start: the key and the priority of a child in that queue.
-    """
+    """The recipient, the method and the encoded arguments of a call from ``run`` to an entity."""
 
     type_name: str
     entity_id: str
     method: str
     arguments: dict[str, bytes]
-    queue: Queue | None = None
-    start: StartOptions = PLAIN_START
 
 
 class ChildType(NamedTuple):
@@ -72,7 +66,9 @@ class WorkflowCalls:
         method = remote.method
         target = remote.target
         with self.checking():
-            self._check(target)
+            self._check(target.gateway, target.type.name)
+            if target.key is not None:
+                raise UsageError("a call of run takes effect once anyway: leave idempotency_key= out")
             encoded = method.encode_arguments(method.bind(args, kwargs), check=True)
             if identity is None:
                 arguments = Arguments.of(encoded, method)
@@ -82,17 +78,37 @@ class WorkflowCalls:
         request = Request("call", f"{target.type.name}/{target.id}.{method.name}", arguments, work)
         return self.perform(method.title, request, method.result.decode)
 
-    def result(self, target: EntityTarget, decode: Callable[[bytes], Any]) -> Coroutine[Any, Any, Any]:
-        """Return the coroutine that waits for the result of an independent workflow."""
-        name = target.type.name
+    def command(self, gateway: EntityGateway, command: RunCommand, identity: object) -> Coroutine[Any, Any, bool]:
+        """Return the coroutine that starts or changes an independent workflow, and returns whether that had an effect.
+
+        A replay finds it by ``identity``, or by the body of the command if that is None.
+        """
         with self.checking():
-            self._check(target)
-            if self._own == (name, target.id):
+            self._check(gateway, command.kind)
+            digest = fingerprint(command.body if identity is None else identity)
+        name = f"{command.kind}/{command.id}.{command.action}"
+        request = Request("call", name, Arguments.of({"fingerprint": encode(digest.hex())}), command)
+        return self.perform(f"{command.kind}.{command.action}", request, msgspec.msgpack.decode)
+
+    def info(self, gateway: EntityGateway, kind: str, workflow_id: str) -> Coroutine[Any, Any, WorkflowInfo]:
+        """Return the coroutine that reads the status of a workflow once. Replays get the same value."""
+        with self.checking():
+            self._check(gateway, kind)
+        decode = partial(msgspec.msgpack.decode, type=WorkflowInfo)
+        return self.perform(f"{kind}.info", Request("call", f"{kind}/{workflow_id}.info"), decode)
+
+    def result(
+        self, gateway: EntityGateway, kind: str, workflow_id: str, decode: Callable[[bytes], Any]
+    ) -> Coroutine[Any, Any, Any]:
+        """Return the coroutine that waits for the result of an independent workflow."""
+        with self.checking():
+            self._check(gateway, kind)
+            if self._own == (kind, workflow_id):
                 raise UsageError(
                     "run waits for its own result, which would never come: use another id for the other workflow"
                 )
-        request = Request("result", f"{name}/{target.id}.result", work=CallWork(name, target.id, "watch", {}))
-        return self.perform(name, request, decode)
+        request = Request("result", f"{kind}/{workflow_id}.result", work=RunCommand("watch", kind, workflow_id))
+        return self.perform(kind, request, decode)
 
     def child(
         self, child: ChildType, argument: object, child_id: str, key: str | None, priority: int
@@ -105,8 +121,7 @@ class WorkflowCalls:
         name = child.options.name
         encoded = child.encode_argument(argument)
         arguments = Arguments.of(dict.fromkeys(child.run.parameters, encoded), child.run)
-        start = start_options(child.options, key, priority, None)
-        work = CallWork(name, child_id, "start_child", {"argument": encode(encoded)}, child.options.queue, start)
+        work = start_command(child.options, child_id, "", RunStart(encoded), key=key, priority=priority)
         request = Request("child", f"{name}/{child_id}" if child_id else name, arguments, work, (name, child_id))
         return self.perform(name, request, child.run.result.decode)
 
@@ -141,8 +156,6 @@ class WorkflowCalls:
         except UsageError as error:
             self._execution.refuse(str(error), error)
 
-    def _check(self, target: EntityTarget) -> None:
-        if target.gateway is not self._gateway:
-            raise UsageError(f"run calls {target.type.name} through a client or another system: do that in a step")
-        if target.key is not None:
-            raise UsageError("a call of run takes effect once anyway: leave idempotency_key= out")
+    def _check(self, gateway: EntityGateway, type_name: str) -> None:
+        if gateway is not self._gateway:
+            raise UsageError(f"run calls {type_name} through a client or another system: do that in a step")

@@ -202,6 +202,22 @@ class WorkflowContext:
             self._refuse("run uses self.ctx.attempt, which belongs to a step")
         return step.attempt
 
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the running step should end: it was cancelled, its time limit is over, or its node cannot wait for it.
+
+        Nothing can interrupt the thread of a plain ``def``. So a long one reads this now and then, and raises an exception.
+
+        Examples:
+            >>> for page in pages:
+            ...     if self.ctx.is_cancelled:
+            ...         raise InterruptedError
+            ...     convert(page)
+        """
+        if (step := current_step.get()) is None:
+            self._refuse("run uses self.ctx.is_cancelled, which belongs to a step: catch WorkflowCancelled, or use a saga")
+        return step.is_cancelled
+
     def record_usage(self, /, **amounts: int) -> None:
         """Add to the named counts of the running step, such as tokens. `WorkflowInfo.usage` and the dashboard show them.
 

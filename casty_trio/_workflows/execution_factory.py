@@ -1,4 +1,4 @@
-"""Creates executions of a workflow class: for its entities, and for the check of a deploy."""
+"""Creates executions of a workflow class: for its runs, and for the check of a deploy."""
 
 from __future__ import annotations
 

@@ -240,6 +240,10 @@ class RunOutcome(msgspec.Struct, frozen=True, omit_defaults=True):
     result: Returned | None = None
     error: Raised | None = None
 
+    @classmethod
+    def of(cls, outcome: Returned | Raised) -> RunOutcome:
+        return cls(result=outcome) if isinstance(outcome, Returned) else cls(error=outcome)
+
 
 class WorkflowState(msgspec.Struct, omit_defaults=True):
     """The content of `RunRow.state`. Times are seconds since 1970.
@@ -258,7 +262,7 @@ class WorkflowState(msgspec.Struct, omit_defaults=True):
         set_aside: whether the message of a call is set aside.
         inbox: the messages that were not received yet.
         cancels: 1 after ``cancel`` was called.
-        resume: a resume that takes effect when the workflow has a place in its queue again.
+        tried_by: the uids of the nodes on which it has paused since its last progress.
         warnings: the newest `MAX_WARNINGS` different warnings.
         usage: the sums of ``ctx.record_usage`` in all attempts that have ended.
     """
@@ -277,7 +281,7 @@ class WorkflowState(msgspec.Struct, omit_defaults=True):
     set_aside: bool = False
     inbox: list[Message] = []
     cancels: int = 0
-    resume: Order | None = None
+    tried_by: tuple[int, ...] = ()
     warnings: tuple[str, ...] = ()
     usage: dict[str, int] = {}
 
@@ -349,9 +353,9 @@ CANCELLED: Final = ("casty_trio.WorkflowCancelled",)
 
 
 def short_text(text: str) -> str:
-    """Cut a string to `MAX_CHARACTERS`, and escape lone surrogates, so that any error message can be stored and sent."""
+    """Cut a string to `MAX_CHARACTERS`, and escape NUL and lone surrogates, so that any error message can be stored."""
     short = text if len(text) <= MAX_CHARACTERS else text[:MAX_CHARACTERS] + "..."
-    return short.encode(errors="backslashreplace").decode()
+    return short.replace("\0", "\\0").encode(errors="backslashreplace").decode()
 
 
 def cancelled(text: str) -> Raised:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import inspect
 from datetime import datetime
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 from casty_trio._base.recurrence import local_time
 from casty_trio._durable.entities.entity_type import Method
+from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCodec
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
 from casty_trio._wire.serialization.types.message_types import union_members
@@ -102,6 +103,17 @@ class WorkflowType:
             raise InvalidCallError(
                 f"a schedule passes the planned time or None to {self.run}: let it take a datetime or None, or {remedy}"
             ) from None
+
+
+def workflow_type_of(gateway: EntityGateway, cls: Any) -> WorkflowType:
+    """Return the `WorkflowType` of a class for one node or client. The first use checks the class.
+
+    Raises:
+        UsageError: it is no workflow class, or one that cannot be served.
+    """
+    if not (isinstance(cls, type) and cls in gateway.wrapped_types):
+        gateway.wrapped_types[cls] = WorkflowType(cls, gateway.codec)
+    return cast("WorkflowType", gateway.wrapped_types[cls])
 
 
 def _run_method(cls: type[Workflow[Any, Any]], codec: StateCodec) -> Method:

@@ -1,4 +1,1 @@
-"""Queues: limits for the number of workflows that run, and the order of those that wait.
-
-Start with `queue_entity`, then `dequeue_order`. `_workflows.queue_place` is the side of the workflow.
-"""
+"""`Queue` and ``system.queues``. The store applies the limits and the order; see `_stores.runs.contract`."""

@@ -1,7 +1,7 @@
 """One pass through the program's ``run``, as a state machine without I/O: entries go in; operations and one timer come out.
 
 `Execution.apply` changes something on the private loop, and lets it run until all tasks wait. Then it looks at the new
-`Request`s of the tasks. Each one is found in the journal, or is *wanted*: the entity stores it with `Execution.open_wanted`.
+`Request`s of the tasks. Each one is found in the journal, or is *wanted*: the worker stores it with `Execution.open_wanted`.
 
 | Phase | Meaning | Next phases |
 | --- | --- | --- |
@@ -114,7 +114,7 @@ class Request:
     """A step, a call, a child or a ``receive`` that a task of ``run`` has requested, and whose outcome it awaits.
 
     Attributes:
-        work: tells the entity how to perform it. The execution does not look at it.
+        work: tells the worker how to perform it. The execution does not look at it.
         target: the type and the id of a child; the id is empty if it is derived.
         number: the number of its `Operation`; 0 until it is stored or found.
         cancels: how often it was asked to end: by the cancellation of its task, and by its deadline.
@@ -139,20 +139,20 @@ class Execution:
     """One pass through ``run`` on a private event loop. It takes journal entries, and collects the requested operations.
 
     Parameters:
-        journal: the stored entries. The entity appends further ones, and then calls `apply`.
+        journal: the stored entries. The worker appends further ones, and then calls `apply`.
         main: calls ``run`` with the encoded argument, and returns the encoded result.
         errors: encodes and decodes errors.
         retired: the names of the operations that a deploy has removed; see `Workflow`.
 
     Attributes:
-        waits: the sleeps and timeouts, which the entity writes into each entry.
-        found_late: open requests that were found only after the replay, as after a forced resume. The entity takes them.
+        waits: the sleeps and timeouts, which the worker writes into each entry.
+        found_late: open requests that were found only after the replay, as after a forced resume. The worker takes them.
         open: the requests whose operations are stored and have not ended, by number.
         wanted: the requests that are not stored yet.
-        cancelled: the open requests that were cancelled since the entity has last cleared this.
+        cancelled: the open requests that were cancelled since the worker has last cleared this.
         end: how ``run`` has ended, in the phase `ENDED`.
         pause: the reason, in the phase `PAUSED`.
-        warnings: lines for the log and for `WorkflowInfo`, each with its exception, if any. The entity takes them.
+        warnings: lines for the log and for `WorkflowInfo`, each with its exception, if any. The worker takes them.
     """
 
     def __init__(
@@ -453,7 +453,7 @@ class Execution:
     def _find_fresh(self) -> None:
         """Look up in the journal the operations that the tasks have requested since the last call.
 
-        Those that are not found are new. They go to `wanted`, from where the entity stores and starts them.
+        Those that are not found are new. They go to `wanted`, from where the worker stores and starts them.
         """
         fresh, self._fresh = self._fresh, {}
         if not fresh:
@@ -567,7 +567,7 @@ class Execution:
             collection.clear()
         self._task = None
 
-    # --- For the entity -----------------------------------------------------------------------------------------------
+    # --- For the worker -----------------------------------------------------------------------------------------------
 
     def pause_if_bug_escapes(self) -> None:
         """Pause the workflow if a task has raised an unexpected exception that ``run`` will not catch (F7).
@@ -615,10 +615,7 @@ class Execution:
             self._set_pause(PauseReason(str(error), error))
             return []
         journal = self.journal
-        opened = list[Operation]()
-        for name in self._new_patches:
-            opened.append(Operation(len(journal.operations) + 1, "patch", name))
-            journal.add_operation(opened[-1], at)
+        opened = self.open_patches(at)
         for request, stored_form in zip(self.wanted, stored_forms, strict=True):
             in_doubt = self._in_doubt.get((request.name, request.arguments.key)) if self._in_doubt else None
             number = len(journal.operations) + 1
@@ -635,6 +632,14 @@ class Execution:
             if is_retired(opened[-1], self._retired):
                 self._stored.optional.add(number)
         self.wanted.clear()
+        return opened
+
+    def open_patches(self, at: float) -> list[Operation]:
+        """Like `open_wanted`, for the new patches only. They cannot wait, because a replay would take the old branch."""
+        opened = list[Operation]()
+        for name in self._new_patches:
+            opened.append(Operation(len(self.journal.operations) + 1, "patch", name))
+            self.journal.add_operation(opened[-1], at)
         self._new_patches.clear()
         return opened
 

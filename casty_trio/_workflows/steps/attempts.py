@@ -1,18 +1,16 @@
-"""The attempts of steps. Each is a background task of the workflow's entity, on the event loop of the node.
+"""The attempts of steps. Each is a task of the worker, on the event loop of the node.
 
-An attempt first waits for its limits; see `step_limits.py`. Meanwhile it is no open work, so its workflow can move or stop.
+An attempt first waits for its limits; see `limits.py`. Meanwhile, its run can be released.
 
-An attempt changes nothing itself: it leaves its result, and notifies the entity. After its time limit, it has failed, but it
+An attempt changes nothing itself: it leaves its result, and notifies its run. After its time limit, it has failed, but it
 *lingers* until its clean-up and its threads have ended. The next attempt waits for that, and so does the compensation:
 a thread cannot be cancelled, and might charge a card after the refund.
-
-A workflow is a *suspect* if crashes have interrupted its steps more than `HARMLESS_CRASHES` times without progress. Its
-attempts wait for a *turn*, which only a few suspects have at a time; see `GROUP_SIZES`.
 """
 
 from __future__ import annotations
 
 import inspect
+import logging
 import math
 from collections.abc import Awaitable, Callable
 from contextvars import Context, ContextVar
@@ -21,17 +19,15 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import anyio
-from anyio.lowlevel import checkpoint_if_cancelled
 
-from casty_trio._actors.cell import ActorCell
-from casty_trio._actors.hosting.hosted_actor import HostedActor
-from casty_trio._actors.supervision.children import BackgroundTask
+from casty_trio._actors.base_runtime import BaseRuntime
+from casty_trio._actors.metrics.meters import WorkflowMeter
 from casty_trio._actors.tracing.switch import leave_trace
-from casty_trio._base.event_loop import StopScope, allow_clean_up, current_time
+from casty_trio._base.deadlines import ScheduledCall
+from casty_trio._base.event_loop import ParkingLot, StopScope, allow_clean_up, current_time
 from casty_trio._base.event_loop.worker_threads import has_worker_thread
 from casty_trio._base.failure_guards import catch_task_failures, fail_on_exit
 from casty_trio._base.failures import leaf_errors
-from casty_trio._base.held_calls import hold
 from casty_trio._base.refs.traced_message import TraceContext
 from casty_trio._durable.entities.application_errors import ErrorCodec, application_error_in
 from casty_trio._durable.entities.entity_type import Method
@@ -43,9 +39,9 @@ from casty_trio._durable.entities.serving.django_connections import close_broken
 from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCodec
 from casty_trio._workflows.loop.workflow_loop import LoopMistake
 from casty_trio._workflows.steps.decorator import StepOptions, encode_error, encode_result
-from casty_trio._workflows.steps.limits import GROUP_SIZES, Admission, NodeLimits
+from casty_trio._workflows.steps.limits import Admission, NodeLimits
+from casty_trio._workflows.steps.telemetry import step_span
 from casty_trio._workflows.steps.usage import Usage, UsageRecorder
-from casty_trio._workflows.telemetry import count_attempt, step_meter, step_span
 from casty_trio.errors import RetryAfter, UsageError
 
 THREAD_INTERVAL: Final = 0.1
@@ -56,11 +52,11 @@ CALL_LIFETIME: Final = 30 * 24 * 60 * 60
 
 ROUNDS_PER_STEP: Final = 10_000
 
-HARMLESS_CRASHES: Final = 2
-"""The number of node crashes that may interrupt a workflow without progress before it is suspected of causing them."""
+SLOT_PATIENCE: Final = 0.02
+"""Seconds for which a run waits for a slot in memory. Short steps free theirs sooner than another node could take it."""
 
-MAX_TURN: Final = 300.0
-"""Seconds for which a workflow that is suspected of crashing nodes may make other suspects wait."""
+STATUS_DELAY: Final = 5.0
+"""Seconds after which a run stores that a step waits for any other limit, so that its status shows it."""
 
 
 class StepWork(NamedTuple):
@@ -108,7 +104,9 @@ class Attempt:
         started: the time at which its task has started; 0 before.
         admission: holds its concurrency slots and its rate permit; None before its task runs.
         is_admitted: whether it has passed the limits.
-        has_turn: whether a commit has allowed it to run, although its workflow is suspected of crashing nodes.
+        needs_record: whether it may run only after a commit has recorded that it has passed the limits.
+        is_cancelled: the value of ``ctx.is_cancelled``.
+        is_interrupted: whether a stopping node has cancelled it. Then its failure uses up no attempt.
         result: None while it runs, and if it was cancelled.
         usage: the usage that is stored together with the result.
         is_taken: whether a transaction has seen the result.
@@ -126,10 +124,11 @@ class Attempt:
     recorder: UsageRecorder
     scope: StopScope = field(default_factory=StopScope)
     started: float = 0.0
-    task: BackgroundTask | None = None
     admission: Admission | None = None
     is_admitted: bool = False
-    has_turn: bool = False
+    needs_record: bool = False
+    is_cancelled: bool = False
+    is_interrupted: bool = False
     result: Returned | Raised | Failed | None = None
     usage: Usage | None = None
     is_taken: bool = False
@@ -143,13 +142,19 @@ class Attempt:
     def waits_for(self) -> str:
         return "" if self.admission is None else self.admission.waits_for
 
+    @property
+    def slot(self) -> str:
+        return "" if self.admission is None else self.admission.slot
+
     def cancel(self) -> None:
         """Cancel the attempt if it can be interrupted.
 
         An attempt that runs in a thread continues. So does an attempt with ``shield=True`` that has already started.
         """
-        if not (self.is_in_thread or (self.work.options.shield and self.is_admitted)):
-            self.scope.cancel()
+        if not (self.work.options.shield and self.is_admitted):
+            self.is_cancelled = True
+            if not self.is_in_thread:
+                self.scope.cancel()
 
 
 RunStep: TypeAlias = Callable[[Attempt, Callable[[], Awaitable[None]]], Awaitable[None]]
@@ -165,12 +170,37 @@ class _PermitExpiredError(Exception):
     """
 
 
+class StepNode(NamedTuple):
+    """The parts of a node that attempts use.
+
+    Attributes:
+        start_task: runs an async function under a name.
+        wait_confirmed: waits while the node is suspended (C6). If it was removed meanwhile, all attempts are cancelled.
+    """
+
+    runtime: BaseRuntime
+    limits: NodeLimits
+    start_task: Callable[[Callable[[], Any], str], None]
+    wait_confirmed: Callable[[], Awaitable[None]]
+    is_stopping: Callable[[], bool]
+
+
+class StepOwner(NamedTuple):
+    """The workflow to which attempts belong. ``run_step`` wraps each, so that ``check_workflow`` can crash around it."""
+
+    type_name: str
+    workflow_id: str
+    log: logging.LoggerAdapter[logging.Logger]
+    meter: WorkflowMeter
+    errors: ErrorCodec
+    run_step: RunStep
+
+
 class StepAttempts:
     """Runs the attempts of one workflow's steps. They continue while ``run`` is discarded and replayed.
 
     Parameters:
-        run_step: wraps each attempt, so that ``check_workflow`` can crash before and after it.
-        notify: wakes the workflow's entity, so that it commits the results.
+        notify: wakes the run, so that it commits the results.
 
     Attributes:
         active: by the number of the operation: the attempts that are planned, or whose task has not ended.
@@ -178,39 +208,55 @@ class StepAttempts:
         lingering: the attempts that have reported their result, but whose threads or clean-up still run.
         freed: the operations whose attempts have stopped lingering since the last transaction.
         unstarted: the open steps with limits of their own whose function has certainly never run. No shield protects them.
+        unrecorded: the attempts that wait for the record of their start, each with the event that ends the wait.
         usage_names: the names that the workflow has passed to ``record_usage``.
     """
 
-    def __init__(
-        self,
-        cell: ActorCell[Any],
-        errors: ErrorCodec,
-        limits: NodeLimits,
-        run_step: RunStep,
-        notify: Callable[[], None],
-    ) -> None:
+    def __init__(self, node: StepNode, owner: StepOwner, notify: Callable[[], None]) -> None:
         self.active: dict[int, Attempt] = {}
         self.ended: dict[Attempt, None] = {}
         self.lingering: dict[int, Attempt] = {}
         self.freed: list[int] = []
         self.unstarted: set[int] = set()
         self.usage_names: set[str] = set()
-        self._cell = cell
-        self._errors = errors
-        self._limits = limits
-        self._run_step = run_step
+        self.unrecorded: dict[Attempt, anyio.Event] = {}
+        self._node = node
+        self._runtime = node.runtime
+        self._owner = owner
         self._notify = notify
-        self._crashes = 0  # as stored
-        self._turn: StopScope | None = None
-        self._has_turn = False
-        self._want_turn: dict[Attempt, anyio.Event] = {}
+        self._planned: list[Attempt] = []
+        self._timers: dict[float, ScheduledCall] = {}
+        self._has_ended = ParkingLot()
 
-    def start(self, attempts: list[Attempt]) -> None:
-        """Start a background task for each attempt. Call it only after the commit that has opened their steps (F1)."""
-        for attempt in attempts:
-            if self.active.get(attempt.number) is attempt and not self._cell.stopping:
-                attempt.started = self._cell.runtime.env.wall_time() or math.ulp(0.0)
-                attempt.task = self._cell.ensure_children().start_task(partial(self._run, attempt), attempt.name, math.inf)
+    @property
+    def is_hung(self) -> bool:
+        """Whether an attempt has failed, as at its time limit, and its thread or its clean-up goes on."""
+        return any(isinstance(each.result, Failed) for each in self.lingering.values())
+
+    @property
+    def may_be_running(self) -> bool:
+        """Whether a function of a step may run before the next commit, so that a crash counts against the workflow."""
+        return any(not each.needs_record for each in self.active.values())
+
+    def only_waiting(self, *, for_anything: bool) -> Attempt | None:
+        """Return the first attempt if all wait for slots, or with ``for_anything``, if none has started; otherwise None."""
+        if not all(each.is_taken for each in self.ended):
+            return None
+        all_wait = all(not each.is_admitted and (for_anything or each.slot) for each in self.active.values())
+        return next(iter(self.active.values()), None) if all_wait else None
+
+    def plan(self, attempt: Attempt) -> None:
+        self.active[attempt.number] = attempt
+        self._planned.append(attempt)
+
+    def start_planned(self) -> None:
+        """Start a task for each planned attempt. Call it only after the commit that has opened their steps (F1)."""
+        planned, self._planned = self._planned, []
+        for attempt in planned:
+            if self.active.get(attempt.number) is attempt:
+                attempt.started = self._runtime.env.wall_time() or math.ulp(0.0)
+                name = f"{self._owner.type_name}/{self._owner.workflow_id}: {attempt.name}"
+                self._node.start_task(partial(self._run, attempt), name)
 
     def roll_back(self) -> None:
         """Undo a failed transaction: drop the attempts that have not started, and mark all finished results as not stored.
@@ -222,91 +268,54 @@ class StepAttempts:
             attempt.is_taken = False
 
     def cancel_all(self) -> None:
-        self.roll_back()
-        self.ended.clear()
+        """Cancel all attempts, and ignore their results."""
+        self.active = {number: each for number, each in self.active.items() if each.started}
         for attempt in self.active.values():
             attempt.scope.cancel()
-            attempt.is_taken = True
+            attempt.is_taken = attempt.is_cancelled = True
 
-    # --- Suspects -----------------------------------------------------------------------------------------------------
+    def interrupt(self) -> None:
+        """Cancel all attempts, also shielded ones. A thread goes on, and its result counts."""
+        for attempt in self.active.values():
+            attempt.is_interrupted = attempt.is_cancelled = True
+            if not attempt.is_in_thread:
+                attempt.scope.cancel()
 
-    def may_run(self, crashes: int) -> bool:
-        """Return whether a step may be running after the current commit, so that a crash would count against the workflow.
+    async def wait_ended(self) -> None:
+        while self.active:
+            await self._has_ended.park()
 
-        ``crashes`` is the number of node crashes that have interrupted steps since the workflow's last progress. Above
-        `HARMLESS_CRASHES`, its attempts wait for one of the node's few slots for workflows suspected of causing crashes.
+    def close(self) -> None:
+        """Drop all references to the run, so that it leaves the memory without the garbage collector."""
+        self._notify = lambda: None
+        for timer in self._timers.values():
+            timer.close()
 
-        As a side effect, the waiting attempts are released after the commit if the workflow has a slot or needs none.
-        """
-        is_suspect = crashes > HARMLESS_CRASHES
-        chosen = list(self._want_turn) if self._has_turn or not is_suspect else []
-        if chosen:
-            hold(self._give_turn, chosen)
-        # A suspect's attempts without a slot do not count. Otherwise, deploys could pause a workflow that waits for a rate.
-        return bool(chosen) or any(each.has_turn or not is_suspect for each in self.active.values())
+    def _on_wait(self, is_for_slot: bool) -> None:
+        delay = SLOT_PATIENCE if is_for_slot else STATUS_DELAY
+        if delay not in self._timers:
+            self._timers[delay] = self._runtime.call_later(delay, partial(self._report_wait, delay))
 
-    def on_stored(self, crashes: int, *, is_working: bool) -> None:
-        """After a commit, request or release one of the node's few slots for workflows that are suspected of crashing nodes.
-
-        ``is_working`` is whether the workflow has steps to run. ``crashes`` is the number of node crashes that have
-        interrupted steps since its last progress. It needs a slot while ``is_working and crashes > HARMLESS_CRASHES``.
-        """
-        self._crashes = crashes
-        if not is_working or crashes <= HARMLESS_CRASHES:
-            if self._turn is not None:
-                self._turn.cancel()
-            self._turn = None
-            self._has_turn = False
-        elif self._want_turn:
-            self._request_turn()
-
-    def _give_turn(self, attempts: list[Attempt]) -> None:
-        for attempt in attempts:
-            if attempt in self._want_turn:
-                attempt.has_turn = True
-                self._want_turn.pop(attempt).set()
-
-    def _request_turn(self) -> None:
-        if self._turn is None and not self._cell.stopping:
-            self._turn = StopScope()
-            size = GROUP_SIZES[min(self._crashes - HARMLESS_CRASHES, len(GROUP_SIZES)) - 1]
-            self._cell.ensure_children().start_task(partial(self._hold_turn, self._turn, size), "turn", 0.0)
-
-    async def _hold_turn(self, scope: StopScope, group_size: int) -> None:
-        with scope:
-            async with self._limits.turn(group_size):
-                self._has_turn = True
-                self._notify()
-                await anyio.sleep(MAX_TURN)
-
-    async def _wait_for_turn(self, attempt: Attempt) -> None:
-        has_turn = self._want_turn[attempt] = anyio.Event()
-        self._request_turn()
-        self._notify()
-        try:
-            await has_turn.wait()
-        finally:
-            self._want_turn.pop(attempt, None)
+    def _report_wait(self, delay: float) -> None:
+        del self._timers[delay]
+        if any(each.waits_for for each in self.active.values()):
+            self._notify()
 
     # --- In the task of an attempt ------------------------------------------------------------------------------------
 
     async def _run(self, attempt: Attempt) -> None:
-        cell = self._cell
-        task = attempt.task
-        assert task is not None  # see `start`
-
-        def on_wait() -> None:
-            task.patience = 0.0
-
-        with Admission(self._limits, step_meter(cell, attempt.name), attempt.since, on_wait) as attempt.admission:
+        meter = self._owner.meter.steps[attempt.name]
+        started_at = current_time()
+        with Admission(self._node.limits, meter, attempt.since, self._on_wait) as attempt.admission:
             with attempt.scope:
                 await self._admit(attempt, attempt.admission)
                 if attempt.is_admitted:
                     self.unstarted.discard(attempt.number)
-                    task.patience, task.started_at = math.inf, current_time()
-                    await self._run_step(attempt, partial(self._attempt, attempt))
-            if attempt.is_admitted:
-                count_attempt(cell, attempt.name, _outcome_of(attempt.result), current_time() - task.started_at)
+                    started_at = current_time()
+                    await self._owner.run_step(attempt, partial(self._attempt, attempt))
+            if attempt.is_admitted or attempt.result is not None:
+                meter.attempts[_outcome_of(attempt.result)] += 1
+                meter.durations.add(current_time() - started_at)
                 await self._linger(attempt)
         current_step.set(None)  # both variables lead to the attempt, which refers to this task: break the cycle
         current_method.set(None)
@@ -318,48 +327,52 @@ class StepAttempts:
         elif not attempt.is_taken:
             attempt.usage = attempt.recorder.take()
             self.ended[attempt] = None
+        else:
+            self.freed.append(attempt.number)
+        self._has_ended.unpark_all()
         self._notify()
 
     async def _admit(self, attempt: Attempt, admission: Admission) -> None:
         """Wait until the rate and concurrency limits let an attempt start, and set ``attempt.is_admitted``.
 
-        An invalid rate sets ``attempt.result`` to a failure. So does a timeout of the wait for a thread. If the shard has
-        started to move during the wait, neither field is set, and the step gets a new attempt later.
+        An invalid rate sets ``attempt.result`` to a failure. If the node has started to stop, neither field is set, and
+        the step gets a new attempt elsewhere.
         """
-        policy = self._cell.policy
-        options = attempt.work.options
-        assert isinstance(policy, HostedActor)  # it is an entity
         try:
-            await admission.pass_own_limits(f"{self._cell.context.entity.shard_type}.{attempt.name}", options)
-            # After the rate, so that the deploys during a long wait for a permit do not count as crashes.
-            if self._crashes > HARMLESS_CRASHES:
-                await admission.wait("crashes", "its turn after crashes", partial(self._wait_for_turn, attempt))
-            if not attempt.work.is_async:
-                await admission.take_thread(options.timeout)
-            await admission.take_place_on_node()
-        except (UsageError, TimeoutError) as error:
-            attempt.result = Failed(error, isinstance(error, UsageError))
-            count_attempt(self._cell, attempt.name, "failed", 0.0)
+            await admission.pass_own_limits(f"{self._owner.type_name}.{attempt.name}", attempt.work.options)
+        except UsageError as error:
+            attempt.result = Failed(error, True)
             return
-        await policy.wait_resumed()  # another node may have the workflow by now (C6)
-        if admission.has_waited or options.has_limits or attempt.is_taken:  # the commit may have ended the workflow, too
-            await checkpoint_if_cancelled()
-        attempt.is_admitted = not admission.has_waited or policy.may_start_work
+        if not attempt.work.is_async:
+            await admission.take_thread()
+        await admission.take_place_on_node()
+        if attempt.needs_record:
+            await self._wait_for_record(attempt)
+        await self._node.wait_confirmed()  # another node may have the workflow by now, so no wait may follow this one
+        attempt.is_admitted = not (attempt.is_cancelled or self._node.is_stopping())
+
+    async def _wait_for_record(self, attempt: Attempt) -> None:
+        is_stored = self.unrecorded[attempt] = anyio.Event()
+        self._notify()
+        try:
+            await is_stored.wait()
+        finally:
+            del self.unrecorded[attempt]
 
     async def _linger(self, attempt: Attempt) -> None:
         """Wait for the threads that a failed or cancelled attempt has left running.
 
-        If there are any, ``attempt.result`` is passed to the workflow's entity first.
+        If there are any, ``attempt.result`` is passed to the run first.
         """
         if not isinstance(attempt.result, Returned) and has_worker_thread(current_step, attempt):
             self._report(attempt, attempt.result)
             text = "the step %s has left a thread running, for which its workflow waits"
-            self._cell.context.log.warning(text, attempt.title)
+            self._owner.log.warning(text, attempt.title)
             while has_worker_thread(current_step, attempt):  # noqa: ASYNC110 - nothing reports the end of a thread
                 await anyio.sleep(THREAD_INTERVAL)
 
     def _report(self, attempt: Attempt, result: Returned | Raised | Failed | None) -> None:
-        """Pass ``result`` to the workflow's entity early, while the clean-up or the threads of ``attempt`` still run.
+        """Pass ``result`` to the run early, while the clean-up or the threads of ``attempt`` still run.
 
         ``result`` is None for a cancelled attempt. Retries and compensations wait until the attempt has really ended.
         """
@@ -371,7 +384,7 @@ class StepAttempts:
     async def _attempt(self, attempt: Attempt) -> None:
         work = attempt.work
         failures = list[Exception]()
-        leave_trace()  # of the message that has woken the workflow
+        leave_trace()  # the worker itself is not traced
         for variable, value in work.context.items():
             variable.set(value)
         first_round = (
@@ -382,19 +395,25 @@ class StepAttempts:
             return attempt.calls or None
 
         nested = NestedCalls(attempt.call_id, CALL_LIFETIME, 0, first_round, read_record)
-        nested.task_id = id(self._cell.runtime.loop.current_task())
+        nested.task_id = id(self._runtime.loop.current_task())
         running = RunningMethod(self, None, [], lambda: nested)  # gives its calls of entities their keys
         current_step.set(attempt)
         current_method.set(running)
         stored_calls.set(None)
         result: Returned | Raised | Failed | None = None
+        owner = self._owner
+        span = step_span(
+            self._runtime, attempt.trace, f"{owner.type_name}.{attempt.name}", owner.workflow_id, attempt.attempt
+        )
         try:
-            with catch_task_failures(failures.append), step_span(self._cell, attempt.trace, attempt.name, attempt.attempt):
+            with catch_task_failures(failures.append), span:
                 result = await self._call(attempt, nested)
         finally:
             running.is_open = False
         if attempt.number not in self.lingering:
             attempt.result = self._result_of(failures[0], nested) if failures else result
+            if attempt.is_interrupted and isinstance(attempt.result, Failed):
+                attempt.result = None
 
     async def _call(self, attempt: Attempt, nested: NestedCalls) -> Returned | Failed | None:
         """Call the function of a step, and return its encoded result. Exceptions of the function propagate.
@@ -440,10 +459,11 @@ class StepAttempts:
             return TimeoutError(f"it took more than {timeout:g} s: if it needs more time, raise timeout= of its @step")
 
         def time_out() -> None:  # the function has not ended after its cancellation
+            attempt.is_cancelled = True
             self._report(attempt, Failed(timeout_error(), False, nested.record_failure(None)))
 
         deadline = current_time() + timeout if attempt.work.is_async else math.inf
-        limit = self._cell.runtime.call_later(timeout + THREAD_INTERVAL * attempt.work.is_async, time_out)
+        limit = self._runtime.call_later(timeout + THREAD_INTERVAL * attempt.work.is_async, time_out)
         try:
             with StopScope(deadline), allow_clean_up():
                 try:
@@ -462,7 +482,7 @@ class StepAttempts:
         attempt.is_in_thread = True
         try:
             # The list is for Trio, which refuses a bare coroutine.
-            [value] = await self._cell.runtime.env.run_sync(lambda: [with_working_connections(function)])
+            [value] = await self._runtime.env.run_sync(lambda: [with_working_connections(function)])
         finally:
             attempt.is_in_thread = False
         if not inspect.isawaitable(value):
@@ -475,7 +495,7 @@ class StepAttempts:
             return Failed(nested.refusal, True, nested.record_failure(failure))
         if (application_error := application_error_in(failure)) is not None:
             try:
-                return encode_error(self._errors, application_error)
+                return encode_error(self._owner.errors, application_error)
             except UsageError as error:
                 return Failed(error, True, nested.record_failure(failure))
         leaves = list(leaf_errors(failure))

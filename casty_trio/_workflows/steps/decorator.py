@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import ContextVar
 from datetime import timedelta
 from functools import partial, wraps
-from typing import Any, Final, Literal, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
+from typing import Any, Final, Literal, NamedTuple, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
 
 import anyio
 import msgspec
@@ -53,12 +53,21 @@ class StepKeywords(TypedDict, total=False):
     limit_per_node: int | None
 
 
+class RetryPolicy(NamedTuple):
+    attempts: float
+    backoff: Backoff
+
+
+FOR_A_DAY: Final = RetryPolicy(154, Backoff(1.0, 600.0))
+FOR_TEN_MINUTES: Final = RetryPolicy(16, Backoff(1.0, 60.0))
+
+
 class StepOptions(msgspec.Struct, frozen=True):
     """The options of one step; `step` describes them."""
 
-    attempts: float = 16
+    attempts: float | None = None
     timeout: float = 300.0
-    backoff: Backoff = Backoff(1.0, 60.0)
+    backoff: Backoff | None = None
     shield: bool = False
     on_failure: str = "pause"
     rate: Rate | None = None
@@ -68,6 +77,11 @@ class StepOptions(msgspec.Struct, frozen=True):
     def has_limits(self) -> bool:
         return self.rate is not None or self.limit_per_node is not None
 
+    def retry_policy(self, *, is_scheduled: bool) -> RetryPolicy:
+        """Fill in the defaults. They are short if ``run`` waits for the failure, or if the next scheduled run does."""
+        default = FOR_TEN_MINUTES if is_scheduled or self.on_failure == "raise" else FOR_A_DAY
+        return RetryPolicy(self.attempts or default.attempts, self.backoff or default.backoff)
+
     @classmethod
     def of(cls, keywords: Mapping[str, Any]) -> StepOptions:
         """Check the keywords of a step, or raise a `SettingsError`."""
@@ -75,9 +89,9 @@ class StepOptions(msgspec.Struct, frozen=True):
             raise SettingsError(f"a step has no option {name!r}: its options are {', '.join(cls.__struct_fields__)}")
         given: dict[str, Any] = {**keywords, "timeout": as_seconds(keywords.get("timeout", 300.0))}
         options = cls(**given)
-        check_count("attempts", options.attempts, 1, math.inf)
+        check_count("attempts", keywords.get("attempts", 1), 1, math.inf)
         check_seconds("timeout", options.timeout, positive=True)
-        check_given("backoff", options.backoff, Backoff)
+        check_given("backoff", keywords.get("backoff", FOR_A_DAY.backoff), Backoff)
         check_flag("shield", options.shield)
         if options.on_failure not in ("pause", "raise"):
             refuse("on_failure", options.on_failure, '"pause" or "raise"')
@@ -148,12 +162,14 @@ def step(
         key: gets the arguments, without ``self``, and returns a value that a replay compares instead of the arguments.
 
     Other Parameters:
-        attempts: the number of failures after which it gives up; 16 by default, which last about ten minutes.
-            ``math.inf`` is no limit. A crash and a `RetryAfter` are no failures.
+        attempts: the number of failures after which it gives up; ``math.inf`` is no limit. By default, the attempts last
+            about a day. With ``on_failure="raise"`` and in scheduled runs, there are 16, which last about ten minutes.
+            A `RetryAfter` and an interruption are no failures. But with ``attempts=1``, an interruption pauses the step.
         timeout: seconds or a `timedelta` after which an attempt is cancelled, and has failed; five minutes by default.
-        backoff: the delays between attempts, from one second to a minute by default. They are stored, so they may be long.
+        backoff: the delays between attempts, by default from one second to ten minutes, or to one minute where the
+            default is 16 attempts. They are stored, so they may be long.
         shield: whether the step finishes although its task is cancelled. The cancellation then comes at the next wait.
-        on_failure: after the last attempt, ``"pause"`` (the default) keeps the step open until ``resume()`` or a deploy.
+        on_failure: after the last attempt, ``"pause"`` (the default) keeps the step open until ``resume()``.
             With ``"raise"``, ``run`` gets a `StepFailedError`.
         rate: a `Rate` that limits the attempts in the whole cluster.
         limit_per_node: the number of attempts of this step that run on one node at the same time. A thread counts until it

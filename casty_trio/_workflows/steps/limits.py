@@ -4,21 +4,23 @@
 | --- | --- |
 | ``limit_per_node`` | a place among the attempts of its step on this node |
 | ``rate`` | a permit; see `rate_waiters.py` |
-| ``crashes`` | the turn of its workflow, if that is suspected of crashing nodes; see `StepAttempts` |
 | ``thread`` | a place among the plain functions |
 | ``max_steps`` | a place among all attempts on this node |
 
 An attempt keeps what it has got while it waits for the rest. The limits that many steps share come last, so the steps that
 wait for one rate take nothing from others. The places for threads are only counted: no thread waits.
+
+The places of ``limit_per_node``, of threads and in the line of a rate are *slots*, which have names. A run that waits only
+for a slot is released, and a node takes it again when it has a free slot of that name.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import partial
 from itertools import count
 from typing import Final
 
@@ -27,6 +29,7 @@ import anyio
 from casty_trio._actors.base_runtime import BaseRuntime
 from casty_trio._actors.metrics.meters import StepMeter
 from casty_trio._base.deadlines import ScheduledCall
+from casty_trio._base.event_loop import current_time
 from casty_trio._workflows.steps.decorator import StepOptions
 from casty_trio._workflows.steps.rate_waiters import NodeRates
 
@@ -36,19 +39,20 @@ MAX_THREADS: Final = 40
 STALL_TIME: Final = 30.0
 """A deadlock is suspected if steps wait for a concurrency limit, and no running attempt ends for this many seconds."""
 
-GROUP_SIZES: Final = (64, 16, 4, 1, 1)
-"""How many workflows that are suspected of crashing nodes may run on one node together (F11).
+MAX_RATE_WAITERS: Final = 1_000
+"""The maximum number of attempts in the line of one rate on one node. Further runs wait in the store."""
 
-The first size applies after ``HARMLESS_CRASHES + 1`` crashes, and each further crash selects the next size. A crash at the
-last size pauses the workflow. A crash interrupts all running workflows, so only shrinking groups find its cause.
-"""
+MAX_SLOT_NAMES: Final = 1_000
+"""The number of slot names at which unused ones are forgotten. ``ctx.step`` may compute any number of names."""
+
+THREAD: Final = "thread"
 
 
 @dataclass(order=True)
 class _Waiter:
     since: float
     number: int
-    has_place: anyio.Event = field(default_factory=anyio.Event, compare=False)
+    has_place: anyio.Event = field(compare=False)
 
 
 class OrderedSemaphore:
@@ -57,34 +61,46 @@ class OrderedSemaphore:
     Parameters:
         limit: the number of places.
         runtime: has the timers.
+        on_room: called when a place has become free, and none was before.
         on_stall: called each `STALL_TIME` in which attempts wait, and no place is given back.
 
     Attributes:
         extra: further places, until nobody waits any more.
-        released: how often a place was given back.
+        moved_at: when a place was last taken or given back, or ``on_stall`` was called, in scheduler time.
     """
 
     def __init__(
-        self, limit: int, runtime: BaseRuntime, on_stall: Callable[[OrderedSemaphore], None] = lambda _: None
+        self,
+        limit: int,
+        runtime: BaseRuntime,
+        on_room: Callable[[], None],
+        on_stall: Callable[[OrderedSemaphore], None] = lambda _: None,
     ) -> None:
         self.limit: int = limit
         self.extra: int = 0
         self.taken: int = 0
-        self.released: int = 0
+        self.moved_at: float = 0.0
+        self._on_room = on_room
         self.waiting: list[_Waiter] = []
         self._runtime = runtime
         self._on_stall = on_stall
         self._numbers = count()
         self._timer: ScheduledCall | None = None
 
+    @property
+    def free(self) -> int:
+        return max(0, self.limit - self.taken)
+
     def take_if_free(self) -> bool:
         is_free = self.taken < self.limit and not self.waiting
-        self.taken += is_free
+        if is_free:
+            self.taken += 1
+            self.moved_at = current_time()
         return is_free
 
-    async def wait(self, since: float) -> None:
-        """Wait for a place, and take it. Waiters with an earlier ``since`` go first."""
-        waiter = _Waiter(since, next(self._numbers))
+    async def wait(self, since: float, has_place: anyio.Event) -> None:
+        """Wait for a place, take it, and set ``has_place``. Waiters with an earlier ``since`` go first."""
+        waiter = _Waiter(since, next(self._numbers), has_place)
         insort(self.waiting, waiter)
         self._hand_out()
         try:
@@ -99,23 +115,27 @@ class OrderedSemaphore:
 
     def release(self) -> None:
         self.taken -= 1
-        self.released += 1
+        self.moved_at = current_time()
         self._hand_out()
+        if self.free == 1:
+            self._on_room()
 
     def _hand_out(self) -> None:
         while self.waiting and self.taken < self.limit + self.extra:
             self.taken += 1
             self.waiting.pop(0).has_place.set()
         if self.waiting and self._timer is None:
-            self._timer = self._runtime.call_later(STALL_TIME, partial(self._check_progress, self.released))
+            delay = max(0.0, self.moved_at + STALL_TIME - current_time())
+            self._timer = self._runtime.call_later(delay, partial(self._check_progress, self.moved_at))
         elif not self.waiting and self._timer is not None:
             self._timer.close()
             self._timer = None
         self.extra = self.extra if self.waiting else 0
 
-    def _check_progress(self, released_before: int) -> None:
+    def _check_progress(self, moved_before: float) -> None:
         self._timer = None
-        if self.released == released_before:
+        if self.moved_at == moved_before:
+            self.moved_at = current_time()
             self._on_stall(self)
         self._hand_out()
 
@@ -125,65 +145,39 @@ class NodeLimits:
 
     Attributes:
         waits_for_rates: False in ``check_workflow``, where a crash must not change the times at which steps run.
-        threads: limits the steps that run in threads.
+        on_room: called when a full limit has a free place again.
         steps: limits all running attempts to ``max_steps``.
     """
 
     def __init__(self, runtime: BaseRuntime, rates: NodeRates) -> None:
         self.rates: NodeRates = rates
         self.waits_for_rates: bool = True
-        self.threads: OrderedSemaphore = OrderedSemaphore(MAX_THREADS, runtime)
-        self.steps: OrderedSemaphore = OrderedSemaphore(
-            runtime.all_settings.workflows.max_steps, runtime, self._raise_max_steps
-        )
+        self.on_room: Callable[[], None] = lambda: None
+        max_steps = runtime.all_settings.workflows.max_steps
+        self.steps: OrderedSemaphore = OrderedSemaphore(max_steps, runtime, self._report_room, self._raise_max_steps)
         self._runtime = runtime
-        self._by_step: dict[str, OrderedSemaphore] = {}
+        self._slots: dict[str, OrderedSemaphore] = {}
 
-    @cached_property
-    def _turns(self) -> tuple[anyio.Lock, anyio.Semaphore]:
-        return anyio.Lock(), anyio.Semaphore(GROUP_SIZES[0], fast_acquire=True)
+    def slots_of(self, name: str, limit: int) -> OrderedSemaphore:
+        """Return the semaphore of the slots with a name. The caller has to acquire it before its next checkpoint."""
+        if name not in self._slots:
+            if len(self._slots) >= MAX_SLOT_NAMES:
+                self._slots = {key: each for key, each in self._slots.items() if each.taken}
+            self._slots[name] = OrderedSemaphore(limit, self._runtime, self._report_room, partial(self._report_stall, name))
+        self._slots[name].limit = limit
+        return self._slots[name]
 
-    @property
-    def has_suspects(self) -> bool:
-        """Whether a workflow that is suspected of crashing nodes is allowed to run steps now, or waits for that permission.
+    def free_slots(self) -> dict[str, int]:
+        return {name: each.free for name, each in self._slots.items()}
 
-        Such workflows run only a few at a time, to find the one that causes the crashes.
-        """
-        return self._turns[0].locked() or self._turns[1].value < GROUP_SIZES[0]
+    def free_steps(self) -> int:
+        """The number of further steps that the node would start. If no step ends, the limit grows for them."""
+        steps = self.steps
+        is_stalled = not (steps.free or steps.waiting) and current_time() >= steps.moved_at + STALL_TIME
+        return steps.limit if is_stalled else steps.free
 
-    @asynccontextmanager
-    async def turn(self, group_size: int) -> AsyncGenerator[None]:
-        """Hold a slot in which a workflow that is suspected of crashing nodes may run its steps.
-
-        Entering waits until this node would run at most ``group_size`` suspected workflows, including the caller.
-        """
-        (queue, places), taken = self._turns, 0
-        try:
-            async with queue:
-                while taken < GROUP_SIZES[0] // group_size:
-                    await places.acquire()
-                    taken += 1
-            yield
-        finally:
-            for _ in range(taken):
-                places.release()
-
-    @contextmanager
-    def places_of(self, step: str, limit: int) -> Generator[OrderedSemaphore]:
-        """Yield the semaphore that lets at most ``limit`` attempts of ``step`` run on this node: its ``limit_per_node``.
-
-        The caller has to acquire it.
-        """
-        if step not in self._by_step:
-            self._by_step[step] = OrderedSemaphore(limit, self._runtime, partial(self._report_stall, step))
-        places = self._by_step[step]
-        places.limit = limit
-        try:
-            yield places
-        finally:
-            # `ctx.step` may compute any number of names, so unused semaphores must not pile up.
-            if not (places.taken or places.waiting) and self._by_step.get(step) is places:
-                del self._by_step[step]
+    def _report_room(self) -> None:
+        self.on_room()
 
     def _raise_max_steps(self, places: OrderedSemaphore) -> None:
         """Raise the node's limit of running steps by another ``max_steps``, and log a warning.
@@ -200,7 +194,7 @@ class NodeLimits:
             )
 
     def _report_stall(self, step: str, places: OrderedSemaphore) -> None:
-        if self._runtime.repeat_log.allows("limit_per_node"):
+        if step != THREAD and "/" not in step and self._runtime.repeat_log.allows("limit_per_node"):
             self._runtime.log.warning(
                 "%d attempts of the step %s wait for its limit_per_node=%d, and no running one has ended for %g s. If "
                 "these hang, or wait for the others, give their I/O a timeout, raise the limit, or let run do the waiting",
@@ -217,7 +211,7 @@ class Admission(ExitStack):
         limits: those of the node.
         meter: counts the waiting attempts of the step.
         since: the time from which the attempt counts as waiting. The oldest one passes a limit first.
-        on_wait: called before each wait.
+        on_wait: called before each wait, with whether it is for a slot.
 
     Attributes:
         waits_for: describes the current wait; empty if there is none.
@@ -225,7 +219,7 @@ class Admission(ExitStack):
         use_permit: has to be called immediately before the function, also in its thread. False means: wait again.
     """
 
-    def __init__(self, limits: NodeLimits, meter: StepMeter, since: float, on_wait: Callable[[], None]) -> None:
+    def __init__(self, limits: NodeLimits, meter: StepMeter, since: float, on_wait: Callable[[bool], None]) -> None:
         super().__init__()
         self.waits_for: str = ""
         self.has_waited: bool = False
@@ -235,6 +229,12 @@ class Admission(ExitStack):
         self._since = since
         self._on_wait = on_wait
         self._has_place_on_node = False
+        self._awaited_slot: tuple[str, anyio.Event] | None = None
+
+    @property
+    def slot(self) -> str:
+        """The name of the slot for which the attempt waits; empty for none."""
+        return "" if self._awaited_slot is None or self._awaited_slot[1].is_set() else self._awaited_slot[0]
 
     async def pass_own_limits(self, step: str, options: StepOptions) -> None:
         """Wait until ``limit_per_node`` and ``rate`` of a step, such as ``Document.enrich``, let this attempt start.
@@ -245,37 +245,34 @@ class Admission(ExitStack):
         rate = options.rate
         name = "" if rate is None else limits.rates.define(rate, step)
         if options.limit_per_node is not None:
-            places = self.enter_context(limits.places_of(step, options.limit_per_node))
-            if not places.take_if_free():
-                await self.wait("limit_per_node", "limit_per_node", partial(places.wait, self._since))
-            self.callback(places.release)
+            self.callback(await self._take_slot(step, options.limit_per_node, "limit_per_node", "limit_per_node"))
         if rate is not None and limits.waits_for_rates:
-            line = limits.rates.line_of(name, rate)
-            permit = line.join(self._since)
-            self.callback(line.leave, permit)
-            self.use_permit = partial(line.use, permit)
-            await self.wait("rate", f"rate {name}", permit.granted.wait)
+            leave_slot = await self._take_slot(f"rate/{name}", MAX_RATE_WAITERS, "rate", f"rate {name}")
+            try:
+                line = limits.rates.line_of(name, rate)
+                permit = line.join(self._since)
+                self.callback(line.leave, permit)
+                self.use_permit = partial(line.use, permit)
+                await self.wait("rate", f"rate {name}", permit.granted.wait)
+            finally:
+                leave_slot()
 
-    async def take_thread(self, timeout: float) -> None:
-        """Reserve one of the node's `MAX_THREADS` threads for a sync step, and wait if all are busy.
+    async def take_thread(self) -> None:
+        """Reserve one of the node's `MAX_THREADS` threads for a sync step, and wait if all are busy."""
+        self.callback(await self._take_slot(THREAD, MAX_THREADS, "thread", "a thread"))
 
-        Raises a `TimeoutError` if no step releases a thread for ``timeout`` seconds.
-        """
-        threads = self._limits.threads
-        has_place = threads.take_if_free()
-        while not has_place:
-            released = threads.released
-            with anyio.move_on_after(timeout):
-                await self.wait("thread", "a thread", partial(threads.wait, self._since))
-                has_place = True
-            if not has_place and released == threads.released:
-                raise TimeoutError(f"all {MAX_THREADS} threads for steps have been busy for {timeout:g} s")
-        self.callback(threads.release)
+    async def _take_slot(self, name: str, limit: int, label: str, description: str) -> Callable[[], None]:
+        """Wait for a slot, and return the function that frees it."""
+        slots = self._limits.slots_of(name, limit)
+        if not slots.take_if_free():
+            self._awaited_slot = name, anyio.Event()
+            await self.wait(label, description, partial(slots.wait, self._since, self._awaited_slot[1]))
+        return slots.release
 
     async def take_place_on_node(self) -> None:
         places = self._limits.steps
         if not places.take_if_free():
-            await self.wait("max_steps", "max_steps of its node", partial(places.wait, self._since))
+            await self.wait("max_steps", "max_steps of its node", partial(places.wait, self._since, anyio.Event()))
         self._has_place_on_node = True
         self.callback(self.leave_place_on_node)
 
@@ -298,7 +295,7 @@ class Admission(ExitStack):
         self.waits_for = description
         self.has_waited = True
         self._meter.waiting[label] += 1
-        self._on_wait()
+        self._on_wait(bool(self.slot))
         try:
             await until()
         finally:

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, Final, cast
+from typing import Final, cast
 
-from casty_trio._actors.cell import ActorCell
+from casty_trio._actors.base_runtime import BaseRuntime
+from casty_trio._actors.mailbox.dead_letters import DeadLetterRef
 from casty_trio._actors.metrics.meters import WorkflowMeter
 from casty_trio._base.failures import notify_failure_observers
+from casty_trio._base.logs import PrefixedLog, library_logger
+from casty_trio._base.refs.address import ActorAddress, quote_name
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
-from casty_trio._workflows.records import WorkflowState
-from casty_trio._workflows.replay.execution import PauseReason
+from casty_trio._workflows.records import WorkflowState, count_by_class
+from casty_trio._workflows.replay.execution import End, PauseReason
 from casty_trio._workflows.steps.attempts import Attempt
 from casty_trio.errors import CastyError, WorkflowPausedError
+
+_log = library_logger("actor")
 
 LONG_CALL: Final = 60.0
 """Seconds without a reply after which a workflow warns about its call to an entity: twice a method's default time limit."""
@@ -21,8 +26,12 @@ LONG_CALL: Final = 60.0
 class WorkflowFailureReporter:
     """Reports the problems of one workflow to the log, the metrics and the dead letters. Repeated lines are throttled."""
 
-    def __init__(self, cell: ActorCell[Any], type_name: str, meter: WorkflowMeter, codec: StateCodec) -> None:
-        self._cell = cell
+    def __init__(
+        self, runtime: BaseRuntime, type_name: str, workflow_id: str, meter: WorkflowMeter, codec: StateCodec
+    ) -> None:
+        self.path: str = f"/{type_name}/{quote_name(workflow_id)}"
+        self.log: PrefixedLog = PrefixedLog(_log, "actor", self.path)
+        self._runtime = runtime
         self._type_name = type_name
         self._meter = meter
         self._codec = codec
@@ -31,33 +40,43 @@ class WorkflowFailureReporter:
         self._meter.count("paused")
         failure = WorkflowPausedError(f"the workflow is paused, because {pause.reason}")
         failure.__cause__ = pause.error
-        notify_failure_observers(self._cell.ref, failure)
-        if self._cell.runtime.repeat_log.allows(f"paused workflows of {self._type_name}"):
-            self._cell.context.log.error("the workflow is paused, because %s", pause.reason, exc_info=pause.error)
+        notify_failure_observers(self._ref(), failure)
+        if self._runtime.repeat_log.allows(f"paused workflows of {self._type_name}"):
+            self.log.error("the workflow is paused, because %s", pause.reason, exc_info=pause.error)
 
     def report_failure(self, attempt: Attempt, error: BaseException, then: str) -> None:
-        if self._cell.runtime.repeat_log.allows_failure(self._cell.path, cast("Exception", error)):
+        if self._runtime.repeat_log.allows_failure(self.path, cast("Exception", error)):
             text = "attempt %d of the step %s has failed, and %s"
-            self._cell.context.log.warning(text, attempt.attempt, attempt.title, then, exc_info=error)
+            self.log.warning(text, attempt.attempt, attempt.title, then, exc_info=error)
 
-    def report_unread_at_end(self, counts: dict[str, int]) -> None:
-        if self._cell.runtime.repeat_log.allows(f"unread messages of {self._type_name}"):
+    def report_end(self, end: End, unread: list[bytes]) -> None:
+        self._meter.count(end.status)
+        self.report_unread(unread)
+
+    def report_unread(self, messages: list[bytes]) -> None:
+        """Turn the messages that an ended workflow has not received into dead letters."""
+        if messages and self._runtime.repeat_log.allows(f"unread messages of {self._type_name}"):
             text = "the workflow has ended without receiving the messages %s: send the classes that run passes to receive"
-            self._cell.context.log.warning(text, str(counts))
+            self.log.warning(text, str(count_by_class(messages)))
+        for encoded in messages:
+            message: object = encoded
+            with suppress(CastyError):
+                message = self._codec.decode(encoded)
+            self._runtime.dead_letter(message, self._ref(), "the workflow has ended without receiving it")
 
-    def report_unreceived(self, encoded: bytes) -> None:
-        message: object = encoded
-        with suppress(CastyError):
-            message = self._codec.decode(encoded)
-        self._cell.runtime.dead_letter(message, self._cell.ref, "the workflow has ended without receiving it")
+    def _ref(self) -> DeadLetterRef:
+        """Return a ref with the path of the workflow, by which events name it."""
+        runtime = self._runtime
+        address = ActorAddress(runtime.name, self.path)
+        return DeadLetterRef(lambda *_: address, runtime.check_thread, runtime.dead_letter)
 
-    def report_long_calls(self, state: WorkflowState) -> None:
+    def report_long_calls(self, state: WorkflowState, now: float) -> None:
         """Warn about the calls to entities that have had no reply for `LONG_CALL` seconds."""
         topic = f"long calls of {self._type_name}"
         for call in state.open:
-            waited = self._cell.runtime.env.wall_time() - call.started
-            if call.kind == "call" and waited >= LONG_CALL and self._cell.runtime.repeat_log.allows(topic):
-                self._cell.context.log.warning(
+            waited = now - call.started
+            if call.kind == "call" and waited >= LONG_CALL and self._runtime.repeat_log.allows(topic):
+                self.log.warning(
                     "the workflow has waited %.0f s for its call of %s: check that a node serves this type. "
                     "If the message was discarded, only cancel(force=True) ends the workflow",
                     waited,

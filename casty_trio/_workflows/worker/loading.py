@@ -1,172 +1,103 @@
-"""Loads the journal of a workflow, replays it, and passivates the entity when the workflow only waits.
+"""Loads the state and the journal of a run, and replays it.
 
-The memory is ahead of the store, and an event loop cannot be rolled back. So after a failed method, the memory no longer
-matches `WorkflowState.turn`, and the next transaction loads and replays the journal again.
+The memory is ahead of the store, and an event loop cannot be rolled back. So after a refused commit, the next transaction
+loads and replays the journal again.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final
+from functools import cached_property, partial
+from typing import Final
 
 from anyio.lowlevel import checkpoint
 
-from casty_trio._actors.cell import ActorCell
-from casty_trio._actors.mailbox.items import PipedResult
-from casty_trio._base.deadlines import ScheduledCall
-from casty_trio._base.interfaces.workflow_handle import UNDER_WAY, WorkflowStatus
-from casty_trio._base.refs.ref import ActorRef
-from casty_trio._durable.engine.durable_actor import DurableActor
-from casty_trio._durable.entities.context import EntityContext
-from casty_trio._durable.entities.messages import Call
-from casty_trio._workflows.journal import Journal, call_prefix
-from casty_trio._workflows.phase_transitions import CRASHED
-from casty_trio._workflows.records import JournalEntry, PendingStart, Phase, WorkflowState
+from casty_trio._durable.engine.store_calls import BATCH, StoreCalls
+from casty_trio._stores.runs.records import RunCommit, RunRow
+from casty_trio._workflows.journal import Journal
+from casty_trio._workflows.records import JournalEntry, Phase, RunStart, WorkflowState, decode_record
 from casty_trio._workflows.replay.execution import Execution
-from casty_trio._workflows.served_type import ServedType
-from casty_trio._workflows.steps.attempts import HARMLESS_CRASHES, StepAttempts
-from casty_trio._workflows.steps.limits import GROUP_SIZES
-from casty_trio._workflows.transaction import Effects, LoadedRun, WorkflowTransaction
-from casty_trio.errors import CastyError
-
-IDLE_TIME: Final = 5.0
-"""Seconds after its last commit for which a workflow without running steps stays in memory."""
+from casty_trio._workflows.steps.attempts import StepAttempts
+from casty_trio._workflows.worker.failure_reports import WorkflowFailureReporter
+from casty_trio._workflows.worker.served_type import ServedType
+from casty_trio._workflows.worker.transaction import LoadedRun, RunParts, WorkflowTransaction
+from casty_trio.errors import DecodeError
 
 ENTRIES_PER_TURN: Final = 20
 """Entries that a replay applies before it lets other tasks run."""
 
-ADVANCE: Final = PipedResult(Call("advance", {}, id="advance"))
-
 
 class RunLoader:
-    """Loads and replays the journal of one workflow, keeps the result in memory, and creates transactions on it.
+    """Keeps the state, the journal and the execution of one run in memory, and creates transactions on them.
 
-    Attributes:
-        run: the journal and the execution; None if they are not loaded.
-        turn: the version of the state that ``run`` matches; -1 during a transaction, and after one that has failed.
-        attempts: the attempts of its steps. They continue while the journal is loaded again.
-        is_notified: whether a call of `WorkflowEntity.advance` is in the mailbox.
+    Parameters:
+        journal: the first entries, if the take has returned them.
     """
 
-    def __init__(self, cell: ActorCell[Any], ctx: EntityContext, served: ServedType, effects: Effects) -> None:
-        self._cell = cell
-        self._ctx = ctx
-        self._served = served
-        self._effects = effects
-        self._id = effects.workflow_id
-        self._idle_timer: ScheduledCall | None = None
-        self.run: LoadedRun | None = None
-        self.turn: int = -1
-        self.attempts: StepAttempts = self._new_attempts()
-        self.is_notified: bool = False
-
-    def reset(self) -> None:
-        """Drop the journal from memory, and cancel all step attempts, so that a new workflow can reuse the id."""
-        self._unload()
-        self.attempts.cancel_all()
-        self.attempts = self._new_attempts()
-
-    def _new_attempts(self) -> StepAttempts:
-        return StepAttempts(self._cell, self._effects.errors, self._served.limits, self._served.type.run_step, self.notify)
-
-    def notify(self) -> None:
-        """Send ``advance`` to the workflow's entity, so that it commits the results of finished steps.
-
-        Nothing is sent if that message is already in the mailbox. The entity handles it even while its shard is about to
-        move.
-        """
-        if not self.is_notified and not self._cell.stopping:
-            self.is_notified = True
-            self._cell.ref.put(ADVANCE)
-
-    # --- Transactions and replays -------------------------------------------------------------------------------------
-
-    def new_transaction(self, state: WorkflowState, run: LoadedRun) -> WorkflowTransaction:
-        """Start a transaction on a workflow whose journal is loaded.
-
-        Unless the caller commits it, the next transaction loads and replays the journal again.
-        """
-        self.turn = -1
-        return WorkflowTransaction(state, run, self.attempts, self._effects, self._cell.runtime.env.wall_time())
-
-    def launch(self, state: WorkflowState, start: PendingStart) -> WorkflowTransaction:
-        """Call ``run`` for the first time, and return the transaction, which the caller commits.
-
-        The clock of the workflow starts now, so no timeout includes the wait in the queue.
-        """
-        self._unload()
-        state.pending, state.timer, self.run = None, 0.0, LoadedRun(Journal(state.run_id))
-        transaction = self.new_transaction(state, self.run)
-        now = transaction.now
-        entry = transaction.append(start.entry(now))
-        for _ in self._new_execution(self.run).replay(now, is_new=True):
-            pass
-        transaction.open_wanted(entry)
-        return transaction
-
-    async def load(
+    def __init__(
         self,
-        state: WorkflowState,
-        *,
-        replays: bool = True,
-        resumes: bool = False,
-        force: bool = False,
-        accept_stored: bool = False,
-    ) -> WorkflowTransaction:
-        """Load and replay the journal if necessary, and start a transaction.
+        row: RunRow,
+        journal: list[bytes],
+        served: ServedType,
+        calls: StoreCalls,
+        attempts: StepAttempts,
+        reporter: WorkflowFailureReporter,
+    ) -> None:
+        self.state: WorkflowState = WorkflowState()
+        self._row = row
+        self._first_entries = journal
+        self._served = served
+        self._calls = calls
+        self._attempts = attempts
+        self._reporter = reporter
+        self._run: LoadedRun | None = None
 
-        ``replays=False`` only loads the journal. ``resumes`` continues a paused workflow, and retries its failed steps and
-        set-aside calls. A workflow that another process has paused is continued even without ``resumes``. ``force`` lets a
-        paused workflow continue although its code differs from the journal, and ``accept_stored`` although arguments do.
-        """
-        if self.run is None or self.turn != state.turn:
-            self.run = await self._read_journal(state)
-        if resumes:
-            state.crashes = min(state.crashes, HARMLESS_CRASHES + len(GROUP_SIZES)) if state.paused_on else 0
-            if state.calls:
-                await self._served.set_aside.retry(call_prefix(state.run_id))
-            state.set_aside = False
-        resumes = resumes or self.was_paused_elsewhere(state)
-        if resumes and state.place is not None and state.lacks_place:
-            # The resume takes effect with the admission. A replay now would start calls and children without a place.
-            state.place.resumes = True
-            state.place.force |= force
-            state.place.accept_stored |= accept_stored
-            resumes = False
-        transaction = self.new_transaction(state, self.run)
-        if state.crashes > HARMLESS_CRASHES + len(GROUP_SIZES):
-            transaction.run.pause = None if state.phase is Phase.PAUSED else CRASHED
-        elif replays and transaction.run.execution is None and (resumes or state.phase is not Phase.PAUSED):
-            is_paused = state.phase is Phase.PAUSED
-            await self._replay(transaction, force=force and is_paused, accept_stored=accept_stored and is_paused)
-        if resumes:
-            transaction.end_backoffs(resumes=True)
+    @cached_property
+    def start(self) -> RunStart:
+        return decode_record(RunStart, self._row.start)
+
+    async def new_transaction(self, commit: RunCommit, now: float) -> WorkflowTransaction:
+        """Load the journal if necessary, and start a transaction. The first one of a run has the entry ``start``."""
+        row = self._row
+        if self._run is None:
+            self.state = WorkflowState() if row.state is None else decode_record(WorkflowState, row.state)
+            self._attempts.unstarted.update(self.state.unstarted)
+            self.state.unstarted = []
+            self._run = LoadedRun(Journal(row.run_id, await self._read_journal()))
+        parts = RunParts(row, self.start, self._served, self._attempts, self._reporter)
+        transaction = WorkflowTransaction(self.state, self._run, parts, commit, now)
+        if row.state is None:  # the clock of the workflow starts now, so no timeout includes the wait in the queue
+            argument = self._served.type.scheduled_argument(self.start)
+            transaction.append(JournalEntry("start", now, 0, self.start.zone, argument, due=self.start.planned, timers=-1))
+            transaction.defer(self._served.meter.count, "started")
         return transaction
 
-    def was_paused_elsewhere(self, state: WorkflowState) -> bool:
-        """Whether the workflow was paused by another process, which may have had other code."""
-        return state.paused_on not in (0, self._cell.runtime.uid)
+    def roll_back(self) -> None:
+        """Forget the changes of a transaction that was not stored."""
+        self.unload()
+        self._attempts.roll_back()
 
-    async def _read_journal(self, state: WorkflowState) -> LoadedRun:
-        """Discard the journal and the execution in memory, and read the journal from the store.
+    def unload(self) -> None:
+        if self._run is not None:
+            self._run.close()
+        self._run = None
 
-        If the state says that steps were running, but this node has none of them, it increments ``state.crashes``.
-        """
-        durable = self._cell.extras.durable
-        assert isinstance(durable, DurableActor)  # it is an entity
-        self._unload()
-        await durable.wait_stored()  # earlier commits start their attempts, so the rollback drops only the others
-        self.attempts.roll_back()
-        if state.has_attempts and not (self.attempts.active or self.attempts.ended):
-            state.crashes = state.crashes + 1
-            state.has_attempts = False
-        entries = [entry async for _, entry in self._ctx.history(JournalEntry)]
-        if len(entries) != state.entries:
-            raise CastyError(
-                f"the journal has {len(entries)} entries instead of {state.entries}: another node has changed it"
-            )
-        return LoadedRun(Journal(state.run_id, entries))
+    async def _read_journal(self) -> list[JournalEntry]:
+        row = self._row
+        encoded, self._first_entries = self._first_entries, []
+        while len(encoded) < row.entries:
+            page = await self._calls.retry(partial(self._calls.store.runs.journal, row.number, len(encoded), BATCH))
+            if not page:
+                raise DecodeError(f"its journal has {len(encoded)} entries instead of {row.entries}")
+            encoded += page
+        return [decode_record(JournalEntry, each) for each in encoded[: row.entries]]
 
-    async def _replay(self, transaction: WorkflowTransaction, *, force: bool, accept_stored: bool) -> None:
+    def launch(self, transaction: WorkflowTransaction) -> None:
+        """Call ``run`` for the first time."""
+        for _ in self._new_execution(transaction.run).replay(transaction.now, is_new=True):
+            pass
+        transaction.open_wanted(transaction.entries[0])
+
+    async def replay(self, transaction: WorkflowTransaction, *, force: bool = False, accept_stored: bool = False) -> None:
         """Replay the journal, and register the steps and receives that are still open.
 
         If the workflow was paused, or its code has changed, this adds a journal entry that makes later replays take the same
@@ -202,43 +133,7 @@ class RunLoader:
 
     def _new_execution(self, run: LoadedRun) -> Execution:
         run.close()
-        actor = self._cell.context
-        run.execution = self._served.executions.new_execution(self._id, run.journal, actor.log, lambda: actor.system)
+        executions = self._served.executions
+        runtime = executions.gateway.runtime
+        run.execution = executions.new_execution(self._row.id, run.journal, self._reporter.log, lambda: runtime.system)
         return run.execution
-
-    # --- Leaving the memory -------------------------------------------------------------------------------------------
-
-    def on_stored(self, phase: Phase, status: WorkflowStatus, crashes: int) -> None:
-        """Update the node's memory after a commit of the workflow. The arguments are the committed values.
-
-        It tells the queries of ``result()`` whether the workflow is under way. It restarts the passivation timer, or stops
-        that timer while steps run. ``crashes`` is the number of node crashes that have interrupted steps since the
-        workflow's last progress. It is passed to `StepAttempts.on_stored`.
-        """
-        if phase is not Phase.NEW and status in UNDER_WAY and not self._cell.ended:
-            self._served.results.under_way.add(self._id)
-        else:
-            self._served.results.under_way.discard(self._id)
-        self.attempts.on_stored(crashes, is_working=phase is Phase.WORKING)
-        if self._idle_timer is not None:
-            self._idle_timer.close()
-        if phase is not Phase.WORKING:
-            self._idle_timer = self._cell.runtime.call_later(IDLE_TIME, self._passivate_if_idle)
-        if phase is Phase.ENDED and not self._cell.extras.is_storing:
-            self._passivate_if_idle()
-
-    def on_actor_ended(self, ref: ActorRef[Any], failure: Exception | None) -> None:
-        """Close the execution when the entity has stopped; implements `Watcher`."""
-        self._served.results.under_way.discard(self._id)
-        self._unload()
-
-    def _passivate_if_idle(self) -> None:
-        if not (self.attempts.active or self._cell.ended):  # otherwise, the end of the last step leads here again
-            self._cell.context.passivate()
-
-    def _unload(self) -> None:
-        if self.run is not None:
-            self.run.close()
-        if self._idle_timer is not None:
-            self._idle_timer.close()
-        self.run = self._idle_timer = None

@@ -1,50 +1,52 @@
-"""The stored messages that a workflow sends: calls, starts and cancellations of children, and replies (F3, F10)."""
+"""Adds to a commit what a workflow sends: calls of entities, and commands for children and other workflows (F3, F10)."""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from functools import partial
 
 from msgspec.structs import replace
 
-from casty_trio._actors.cell import ActorCell
-from casty_trio._actors.tracing.switch import untraced
-from casty_trio._durable.entities.messages import Call, Reply, stored_reply
-from casty_trio._wire.serialization.stored.state_codec import encode
+from casty_trio._actors.mailbox.items import MessagesWaiting
+from casty_trio._durable.engine.transactions.transaction import MAX_STARTED
+from casty_trio._durable.entities.messages import Call, Refused
+from casty_trio._stores.records import StoredMessage
+from casty_trio._stores.runs.records import RunCommand, RunCommit, RunRow
 from casty_trio._workflows.awaited_calls import CallWork
 from casty_trio._workflows.journal import Journal
-from casty_trio._workflows.queue_place import new_ticket
-from casty_trio._workflows.queues.records import Ticket
-from casty_trio._workflows.records import Caller, Operation, WorkflowState
-from casty_trio._workflows.replay.execution import Request
-from casty_trio._workflows.served_type import ServedType
-from casty_trio._workflows.telemetry import trace_of_start
+from casty_trio._workflows.records import Operation, Order, Parent, RunStart, decode_record, encode_record
+from casty_trio._workflows.worker.served_type import ServedType
 
 
 class WorkflowMessenger:
-    """Sends the messages of one workflow. They are stored with the commit of the current method."""
+    """Sends the messages of one transaction.
 
-    def __init__(self, cell: ActorCell[Any], served: ServedType, workflow_id: str) -> None:
-        self._cell = cell
+    Parameters:
+        after_commit: gets the functions that wake the called entities.
+    """
+
+    def __init__(
+        self, served: ServedType, row: RunRow, start: RunStart, commit: RunCommit, after_commit: list[Callable[[], object]]
+    ) -> None:
         self._served = served
-        self._id = workflow_id
+        self._gateway = served.executions.gateway
+        self._row = row
+        self._start = start
+        self._commit = commit
+        self._after_commit = after_commit
 
-    def send(self, state: WorkflowState, operation: Operation, request: Request, call_id: str) -> None:
-        """Send the message of a new operation: call an entity, start a child, or ask for the result of a workflow."""
-        work: CallWork = request.work
-        ticket: Ticket | None = None
-        if operation.kind == "call":
-            message = Call(work.method, work.arguments, self._cell.context.self, call_id)
+    def send(self, operation: Operation, work: CallWork | RunCommand | None, call_id: str) -> None:
+        """Send the message of a new operation. Its reply comes as mail with the same ``call_id``."""
+        if isinstance(work, CallWork):
+            self._call(work, call_id)
+        elif work is None:  # `info`: an empty reply lets the next transaction read it, also after a crash
+            self._reply_to_self(call_id, b"")
+        elif work.action != "start":
+            self._commit.commands.append(replace(work, call_id=call_id, held_queues=self._held_queues()))
+        elif operation.target is not None and work.queue in self._held_queues():
+            self._reply_to_self(call_id, self._gateway.codec.encode(blocked_queue(work.kind), check=False))
         else:
-            caller = Caller(self._served.type.options.name, self._id, call_id, state.held_queues)
-            if operation.target is not None and work.queue is not None:
-                ticket = new_ticket(self._cell.runtime.env, work.queue, *operation.target, work.start)
-            child = {"parent": caller, "options": replace(work.start, ticket=ticket)}
-            values = child if operation.kind == "child" else {"watcher": caller}
-            message = Call(work.method, work.arguments | {name: encode(each) for name, each in values.items()}, id=call_id)
-        with untraced() if operation.kind == "result" else trace_of_start(self._cell, state.trace):
-            self._served.entity_ref(*operation.target or (work.type_name, work.entity_id)).tell(message)
-        if ticket is not None:
-            self._served.places.send("enqueue", ticket)
+            self._start_workflow(work, operation.target, call_id)
 
     def cancel_children(self, journal: Journal, *, force: bool = False) -> None:
         for call_id, number in journal.open_calls.items():
@@ -52,11 +54,38 @@ class WorkflowMessenger:
 
     def cancel_child(self, operation: Operation, call_id: str, *, force: bool = False) -> None:
         if operation.target is not None:
-            message = Call("cancel_child", {"call_id": encode(call_id), "force": encode(force)}, id=call_id)
-            with untraced():
-                self._served.entity_ref(*operation.target).tell(message)
+            order = encode_record(Order(force, is_from_parent=True))
+            self._commit.commands.append(RunCommand("cancel", *operation.target, order, run_id=call_id))
 
-    def reply(self, caller: Caller, outcome: Reply) -> None:
-        message = stored_reply(caller.call_id, self._served.executions.gateway.codec.encode(outcome, check=False))
-        with untraced():
-            self._served.entity_ref(caller.type_name, caller.workflow_id).tell(message)
+    def _start_workflow(self, command: RunCommand, child: tuple[str, str] | None, call_id: str) -> None:
+        parent = None if child is None else Parent(self._row.kind, self._row.id, self._held_queues())
+        start = replace(decode_record(RunStart, command.body), parent=parent, trace=self._start.trace)
+        # With the call id as its run id, a cancellation cannot hit another workflow that has the id of the child.
+        command = replace(command, body=encode_record(start), run_id=call_id, call_id=call_id)
+        self._commit.commands.append(command if child is None else replace(command, id=child[1], waits=True))
+
+    def _call(self, work: CallWork, call_id: str) -> None:
+        row = self._row
+        ref = self._served.entity_ref(work.type_name, work.entity_id)
+        message: object = Call(work.method, work.arguments, id=call_id, workflow=(row.kind, row.id, row.run_id))
+        if (tracer := self._gateway.runtime.tracer) is not None:
+            with tracer.continuing(self._start.trace):
+                message = tracer.tell(ref, message)
+        messages = self._commit.messages
+        messages.append(StoredMessage(work.type_name, work.entity_id, self._gateway.codec.encode_message(message)))
+        self._after_commit.append(partial(ref.tell, MessagesWaiting(may_start=len(messages) <= MAX_STARTED)))
+
+    def _reply_to_self(self, call_id: str, body: bytes) -> None:
+        self._commit.commands.append(RunCommand("reply", self._row.kind, self._row.id, body, call_id=call_id))
+
+    def _held_queues(self) -> tuple[str, ...]:
+        inherited = () if self._start.parent is None else self._start.parent.queues
+        return (*inherited, self._row.queue) if self._row.queue else inherited
+
+
+def blocked_queue(type_name: str) -> Refused:
+    """Refuse a wait for a workflow of ``type_name`` that could deadlock its queue."""
+    return Refused(
+        f"it would wait for a workflow in the queue of {type_name}, in which it or its parent has a place. "
+        f"Such workflows can block all places: give {type_name} or the waiting class another queue, or none"
+    )

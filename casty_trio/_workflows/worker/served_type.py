@@ -1,4 +1,4 @@
-"""`ServedType`, which a node passes to the entities of one workflow class."""
+"""`ServedType`, which a worker passes to the runs of one workflow class."""
 
 from __future__ import annotations
 
@@ -8,10 +8,6 @@ from typing import Any, NamedTuple
 from casty_trio._actors.metrics.meters import WorkflowMeter
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._workflows.execution_factory import ExecutionFactory
-from casty_trio._workflows.queue_place import QueuePlaces
-from casty_trio._workflows.result_queries import WorkflowResults
-from casty_trio._workflows.set_aside_calls import SetAsideCalls
-from casty_trio._workflows.steps.limits import NodeLimits
 from casty_trio._workflows.workflow_type import WorkflowType
 
 
@@ -25,8 +21,4 @@ class ServedType(NamedTuple):
     type: WorkflowType
     executions: ExecutionFactory
     entity_ref: Callable[[str, str], ActorRef[Any]]
-    results: WorkflowResults
-    set_aside: SetAsideCalls
-    limits: NodeLimits
     meter: WorkflowMeter
-    places: QueuePlaces

@@ -26,10 +26,7 @@ MAX_LIST_AGE: Final = 2.0
 """Seconds for which the list of set-aside calls is cached. After a slow read, it is ten times the read's duration."""
 
 READ_TIMEOUT: Final = 10.0
-"""Seconds after which a search for set-aside calls gives up without an error.
-
-Repeated errors would set aside the workflow's timer ``review``, which runs the search.
-"""
+"""Seconds after which a search for set-aside calls gives up without an error."""
 
 
 class _CallId(msgspec.Struct):

@@ -6,50 +6,66 @@ attempts during an outage would fill the journal, and slow each replay down.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from random import Random
-from typing import Final
+from typing import NamedTuple
 
 from casty_trio._base.failures import describe_error, leaf_errors
-from casty_trio._base.held_calls import hold
-from casty_trio._workflows.failure_reports import WorkflowFailureReporter
 from casty_trio._workflows.records import StepFailure, WorkflowState, short_text
 from casty_trio._workflows.replay.execution import PauseReason
 from casty_trio._workflows.steps.attempts import Attempt, Failed
+from casty_trio._workflows.steps.decorator import RetryPolicy
+from casty_trio._workflows.worker.failure_reports import WorkflowFailureReporter
 from casty_trio.errors import NonRetryableError, RetryAfter, StepFailedError
 
-STEP_REMEDY: Final = "Correct the cause, and call resume() or deploy"
 
+class StepRetries(NamedTuple):
+    """Records failed attempts in the state of one transaction. ``defer`` calls a function after its commit."""
 
-def retry_or_give_up(
-    state: WorkflowState, attempt: Attempt, failed: Failed, now: float, rng: Random, reporter: WorkflowFailureReporter
-) -> StepFailedError | None:
-    """Record a failed attempt in the state, with the time of the next attempt or the reason why the step is paused.
+    state: WorkflowState
+    now: float
+    reporter: WorkflowFailureReporter
+    defer: Callable[..., None]
 
-    Returns:
-        The error that ends the step, after its last attempt with ``on_failure="raise"``. Otherwise None: it stays open.
-    """
-    error = failed.error
-    options = attempt.work.options
-    failure = state.failures.setdefault(attempt.number, StepFailure())
-    failure.calls = failed.calls or failure.calls
-    if isinstance(error, RetryAfter):
-        failure.due = now + max(0.0, error.seconds)
+    def on_failure(self, attempt: Attempt, failed: Failed, policy: RetryPolicy, rng: Random) -> StepFailedError | None:
+        """Record the time of the next attempt, or the reason why the step is paused.
+
+        Returns:
+            The error that ends the step, after its last attempt with ``on_failure="raise"``. Otherwise None: it stays open.
+        """
+        error = failed.error
+        failure = self.state.failures.setdefault(attempt.number, StepFailure())
+        failure.calls = failed.calls or failure.calls
+        if isinstance(error, RetryAfter):
+            failure.due = self.now + max(0.0, error.seconds)
+            return None
+        failure.attempts = attempt.attempt
+        failure.since = failure.since or self.now
+        cause = self.state.last_failure = short_text(describe_error(error))
+        is_final = failed.is_mistake or any(isinstance(each, NonRetryableError) for each in leaf_errors(error))
+        if not is_final and attempt.attempt < policy.attempts:
+            failure.due = self.now + policy.backoff.delay(attempt.attempt, rng)
+            self.defer(self.reporter.report_failure, attempt, error, "is repeated")
+        elif attempt.work.options.on_failure == "raise" and not failed.is_mistake:
+            self.defer(self.reporter.report_failure, attempt, error, "was the last one")
+            return StepFailedError(attempt.title, attempt.attempt, cause, type(error).__name__)
+        else:
+            last = f"attempt {attempt.attempt} of the step {attempt.title} has failed, and was the last one: {cause}"
+            reason = str(error) if failed.is_mistake else f"{last.removesuffix('.')}. Correct the cause, and call resume()"
+            self._pause(failure, attempt.title, PauseReason(reason, error))
         return None
-    failure.attempts = attempt.attempt
-    cause = state.last_failure = short_text(describe_error(error))
-    is_final = failed.is_mistake or any(isinstance(each, NonRetryableError) for each in leaf_errors(error))
-    if not is_final and attempt.attempt < options.attempts:
-        failure.due = now + options.backoff.delay(attempt.attempt, rng)
-        hold(reporter.report_failure, attempt, error, "is repeated")
-    elif options.on_failure == "raise" and not failed.is_mistake:
-        hold(reporter.report_failure, attempt, error, "was the last one")
-        return StepFailedError(attempt.title, attempt.attempt, cause, type(error).__name__)
-    else:
-        last = f"attempt {attempt.attempt} of the step {attempt.title} has failed, and was the last one: {cause}"
-        reason = str(error) if failed.is_mistake else f"{last.removesuffix('.')}. {STEP_REMEDY}"
+
+    def on_interruption(self, number: int, name: str) -> None:
+        """Pause a step with ``attempts=1`` whose node has stopped or crashed while it ran."""
+        reason = (
+            f"the step {name} has attempts=1 and was interrupted, so its outcome is unknown: check whether it has taken "
+            "effect. resume() runs it again"
+        )
+        self._pause(self.state.failures.setdefault(number, StepFailure()), name, PauseReason(reason))
+
+    def _pause(self, failure: StepFailure, title: str, pause: PauseReason) -> None:
         # Only the first paused step stores its full reason, so that the state stays small.
-        is_first = not any(each.reason for each in state.failures.values())
-        failure.reason = short_text(reason) if is_first else f"the step {attempt.title} has failed"
+        is_first = not any(each.reason for each in self.state.failures.values())
+        failure.reason = short_text(pause.reason) if is_first else f"the step {title} has failed"
         if is_first:
-            hold(reporter.report_pause, PauseReason(reason, error))
-    return None
+            self.defer(self.reporter.report_pause, pause)

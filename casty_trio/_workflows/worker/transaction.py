@@ -7,30 +7,32 @@ start after it (F1, F3).
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
-from casty_trio._base.env import Env
-from casty_trio._base.held_calls import hold
-from casty_trio._durable.entities.application_errors import ErrorCodec
 from casty_trio._durable.entities.messages import Raised, Returned
-from casty_trio._workflows.failure_reports import WorkflowFailureReporter
+from casty_trio._stores.runs.records import RunCommit, RunRow
 from casty_trio._workflows.journal import REPLIED, Journal
-from casty_trio._workflows.outgoing_messages import WorkflowMessenger
 from casty_trio._workflows.records import (
     JournalEntry,
     Message,
     OpenOperation,
     Operation,
+    RunStart,
     StepFailure,
     WorkflowState,
     short_text,
 )
 from casty_trio._workflows.replay.execution import ENDED, RUNNING, Execution, PauseReason, Request
-from casty_trio._workflows.step_retries import retry_or_give_up
 from casty_trio._workflows.steps.attempts import Attempt, StepAttempts, StepWork
 from casty_trio._workflows.steps.usage import Usage, UsageRecorder, add_usage
+from casty_trio._workflows.worker.failure_reports import WorkflowFailureReporter
+from casty_trio._workflows.worker.outgoing_messages import WorkflowMessenger
+from casty_trio._workflows.worker.served_type import ServedType
+from casty_trio._workflows.worker.step_retries import StepRetries
 
 OPENED_PER_ENTRY: Final = 100
 """The maximum number of operations in one entry. A larger fan-out continues in entries of the kind ``more``."""
@@ -73,38 +75,50 @@ class LoadedRun:
         self.receives.clear()
 
 
-class Effects(NamedTuple):
-    """The dependencies of one workflow's transactions: its id and settings, and the objects that send messages and log.
+class RunParts(NamedTuple):
+    """The parts of a run that outlive its transactions and replays."""
 
-    Attributes:
-        env: provides the jitter between attempts. Read its ``rng`` for each draw: `check_workflow` replaces it.
-    """
-
-    workflow_id: str
-    journal_limit: int
-    errors: ErrorCodec
-    env: Env
-    messenger: WorkflowMessenger
+    row: RunRow
+    start: RunStart
+    served: ServedType
+    attempts: StepAttempts
     reporter: WorkflowFailureReporter
 
 
 class WorkflowTransaction:
-    """The changes of one method of a workflow's entity: it appends entries, and performs the operations of ``run``.
+    """The changes of a run in one commit: it appends entries, and performs the operations of ``run``.
 
     Attributes:
-        now: the time of its entries.
+        store_time: the time of the store, from which back-offs count.
+        now: the time of its entries. Unlike ``store_time``, it never goes back.
         entries: the new entries.
+        after_commit: the functions to call when the commit is stored.
+        has_more_mail: whether further mail follows, before which no new timeout may fire.
+        has_missed_mail: whether a ``receive`` has ended without a message.
     """
 
-    def __init__(self, state: WorkflowState, run: LoadedRun, attempts: StepAttempts, effects: Effects, now: float) -> None:
+    def __init__(self, state: WorkflowState, run: LoadedRun, parts: RunParts, commit: RunCommit, now: float) -> None:
         self.state: WorkflowState = state
         self.run: LoadedRun = run
+        self.row: RunRow = parts.row
+        self.commit: RunCommit = commit
+        self.store_time: float = now
         self.now: float = max(now, run.journal.entries[-1].at) if run.journal.entries else now
         self.entries: list[JournalEntry] = []
-        self.has_started_steps: bool = False
-        self.attempts: StepAttempts = attempts
-        self._effects = effects
+        self.after_commit: list[Callable[[], object]] = []
+        self.has_more_mail: bool = False
+        self.has_missed_mail: bool = False
+        self.attempts: StepAttempts = parts.attempts
+        self.reporter: WorkflowFailureReporter = parts.reporter
+        self.messenger: WorkflowMessenger = WorkflowMessenger(
+            parts.served, parts.row, parts.start, commit, self.after_commit
+        )
+        self._parts = parts
         self._has_new_receives = True
+
+    def defer(self, function: Callable[..., object], *arguments: object) -> None:
+        """Call a function after the commit."""
+        self.after_commit.append(partial(function, *arguments))
 
     @property
     def running(self) -> Execution | None:
@@ -126,6 +140,8 @@ class WorkflowTransaction:
         entry.timers = -1
         self.append(entry)
         if execution is not None:
+            if entry.kind in ("ok", "error", "timer"):  # a later pause has another cause
+                self.state.tried_by = ()
             execution.apply(entry, entry.at)
             self.open_wanted(entry)
 
@@ -145,9 +161,9 @@ class WorkflowTransaction:
         if (failure := self.state.failures.pop(number, None)) is not None:
             entry.usage = failure.usage
         self.run.startable.pop(number, None)
-        self.run.receives.pop(number, None)
+        self.has_missed_mail |= self.run.receives.pop(number, None) is not None and outcome is None
         if number in self.attempts.unstarted:
-            hold(self.attempts.unstarted.discard, number)
+            self.defer(self.attempts.unstarted.discard, number)
         self.record(entry)
 
     def open_wanted(self, entry: JournalEntry) -> None:
@@ -161,8 +177,10 @@ class WorkflowTransaction:
         assert execution is not None
         if self.running is not None:
             execution.pause_if_bug_escapes()
-        if self.running is not None and execution.wants_something and not self._must_wait():
-            opened = [] if self._is_full() else execution.open_wanted(entry.at, self._child_id)
+        if self.running is not None and execution.wants_something and not self._is_full():
+            opened = (
+                execution.open_patches(entry.at) if self._must_wait() else execution.open_wanted(entry.at, self._child_id)
+            )
         entries = [entry]
         if self.running is None and execution.phase is not ENDED:
             entry.timers = -1  # after the correction, ``run`` sees it as a new entry
@@ -175,12 +193,12 @@ class WorkflowTransaction:
             execution.waits.write(each)
         for operation in opened:
             if operation.kind in REPLIED:
-                self._effects.messenger.send(
-                    self.state, operation, execution.open[operation.number], self.run.journal.call_id(operation.number)
+                self.messenger.send(
+                    operation, execution.open[operation.number].work, self.run.journal.call_id(operation.number)
                 )
             elif operation.kind != "patch":
                 self.track(request := execution.open[operation.number])
-                if request.kind == "step" and request.work.options.has_limits:
+                if request.kind == "step" and request.work.options.has_limits and request.work.options.shield:
                     self.attempts.unstarted.add(operation.number)
 
     def track(self, request: Request) -> None:
@@ -206,15 +224,15 @@ class WorkflowTransaction:
         self.append(JournalEntry("resume", self.now, numbers=numbers, is_forced=True))
 
     def _must_wait(self) -> bool:
-        """Whether new operations have to wait, because a failed or cancelled step still runs a thread or its clean-up.
+        """Whether new operations have to wait: for a place in the queue, or for the thread or clean-up of an ended step.
 
         A compensation must not overtake that work.
         """
-        return any(number not in self.run.journal.open for number in self.attempts.lingering)
+        return not self.row.has_place or any(number not in self.run.journal.open for number in self.attempts.lingering)
 
     def _is_full(self) -> bool:
         """Pause the workflow if its journal has reached ``journal_limit``. Returns whether it has to pause."""
-        limit = self._effects.journal_limit
+        limit = self._parts.served.type.options.journal_limit
         if len(self.run.journal.entries) >= (2 * limit if self.state.cancels else limit):  # leave room to compensate
             self.run.pause = PauseReason(
                 f"its journal is full with {limit} entries: raise journal_limit= in the keywords of the class, and move "
@@ -225,7 +243,7 @@ class WorkflowTransaction:
     def _child_id(self, number: int, call_id: str) -> str:
         """Derive the id of a child workflow from the parent's id, the number of the operation, and its call id."""
         # The number keeps the children of one commit together in the indexes of the store, so it writes fewer pages.
-        return f"{self._effects.workflow_id[:MAX_PARENT_ID]}/{number}-{call_id[-16:]}"
+        return f"{self.row.id[:MAX_PARENT_ID]}/{number}-{call_id[-16:]}"
 
     def fire_timers(self, until: float) -> None:
         while (execution := self.running) is not None and execution.timer <= until and len(self.entries) < MAX_IMMEDIATE:
@@ -253,7 +271,7 @@ class WorkflowTransaction:
                 continue
             elif execution.wants_something and not self._must_wait():
                 self.open_wanted(self.append(JournalEntry("more", self.now)))
-            elif self.now in execution.loop.timers and len(self.entries) < MAX_IMMEDIATE:
+            elif self.now in execution.loop.timers and not self.has_more_mail and len(self.entries) < MAX_IMMEDIATE:
                 self._fire(self.now)
             else:
                 return
@@ -267,14 +285,20 @@ class WorkflowTransaction:
         number = request.number
         journal = self.run.journal
         if request.kind == "child":
-            self._effects.messenger.cancel_child(journal.operations[number], journal.call_id(number))
+            self.messenger.cancel_child(journal.operations[number], journal.call_id(number))
         elif request.kind == "call" or (request.kind == "step" and self._is_shielded(request)):
             return
         elif (attempt := self.attempts.active.get(number)) is not None and attempt.started:
-            hold(attempt.cancel)  # when it has ended, `_recheck_step` repeats the cancellation
+            self.defer(attempt.cancel)  # when it has ended, `_recheck_step` repeats the cancellation
         else:
             self.attempts.active.pop(number, None)
             self.end_operation(number, None)
+
+    def add_message(self, encoded: bytes, at: float) -> None:
+        """Put a message that was stored at the time ``at`` into the inbox."""
+        timer = self.state.timer if self.running is None else self.running.timer
+        self.state.inbox.append(Message(encoded, at if 0 < timer < at else 0.0))
+        self._has_new_receives = True
 
     def _receive(self, execution: Execution) -> bool:
         """Give the oldest message that fits to the oldest open receive. Returns whether there was one."""
@@ -300,21 +324,43 @@ class WorkflowTransaction:
                 self._add_usage(attempt.number, attempt.usage)
             if attempt.number not in self.run.journal.open:
                 continue
-            if attempt.is_admitted:
-                self.state.crashes = 0
+            self.commit.has_progress |= attempt.is_admitted
+            if attempt.number in self.state.single_attempts and (result is not None or not attempt.is_admitted):
+                self.state.single_attempts.remove(attempt.number)
             if isinstance(result, Returned | Raised):
                 self.end_operation(attempt.number, result, attempt.attempt)
             elif result is not None and not self._is_cancelled(attempt.number):
-                error = retry_or_give_up(
-                    self.state, attempt, result, self.now, self._effects.env.rng, self._effects.reporter
-                )
+                gateway = self._parts.served.executions.gateway
+                policy = attempt.work.options.retry_policy(is_scheduled=bool(self._parts.start.schedule))
+                error = self._retries().on_failure(attempt, result, policy, gateway.runtime.env.rng)
                 if error is not None:
-                    self.end_operation(attempt.number, self._effects.errors.encode(error), attempt.attempt)
+                    self.end_operation(attempt.number, gateway.errors.encode(error), attempt.attempt)
         freed, self.attempts.freed = self.attempts.freed, []
         for number in (*freed, *(attempt.number for attempt in taken)):
             self._recheck_step(number)
         for attempt in taken:  # only after the commit, because a rollback needs the result again
-            hold(self.attempts.ended.pop, attempt, None)
+            self.defer(self.attempts.ended.pop, attempt, None)
+
+    def _retries(self) -> StepRetries:
+        return StepRetries(self.state, self.store_time, self.reporter, self.defer)
+
+    def pause_interrupted_steps(self) -> None:
+        """Pause the steps with ``attempts=1`` whose attempt has ended without an outcome, on this node or another one."""
+        numbers, self.state.single_attempts = self.state.single_attempts, []
+        unseen = {attempt.number for attempt in self.attempts.ended if not attempt.is_taken}
+        for number in numbers:
+            if number in self.attempts.active or number in unseen:
+                self.state.single_attempts.append(number)
+            elif number in self.run.journal.open:
+                self._retries().on_interruption(number, self.run.journal.operations[number].name)
+
+    def record_starts(self) -> None:
+        """Let the attempts that wait for a record of their start continue after this commit."""
+        for attempt, is_stored in self.attempts.unrecorded.items():
+            attempt.needs_record = False
+            if attempt.work.options.attempts == 1 and attempt.number not in self.state.single_attempts:
+                self.state.single_attempts.append(attempt.number)
+            self.defer(is_stored.set)
 
     def _add_usage(self, number: int, usage: Usage) -> None:
         self.state.usage = add_usage(self.state.usage, usage)
@@ -347,8 +393,12 @@ class WorkflowTransaction:
         With ``resumes``, all failed steps become ready now, and paused ones get their full number of attempts again.
         """
         for number, failure in self.state.failures.items():
-            if resumes or 0 < failure.due <= self.now:
-                failure.due, failure.reason, failure.attempts = 0.0, "", 0 if failure.reason else failure.attempts
+            if resumes or 0 < failure.due <= self.store_time:
+                if failure.reason:
+                    failure.attempts = 0
+                    failure.since = 0.0
+                failure.due = 0.0
+                failure.reason = ""
                 self._recheck_step(number)
 
     def ready_steps(self) -> list[Request]:
@@ -367,7 +417,6 @@ class WorkflowTransaction:
 
     def start_steps(self, requests: list[Request]) -> None:
         journal = self.run.journal
-        attempts = list[Attempt]()
         none = StepFailure()
         self.attempts.usage_names.update(self.state.usage)
         for request in requests:
@@ -379,21 +428,20 @@ class WorkflowTransaction:
             call_id = journal.call_id(number)
             count = failure.attempts + 1
             since = journal.open[number] if failure is none else self.now  # steps that keep failing must not starve others
-            trace = self.state.trace
+            trace = self._parts.start.trace
             recorder = UsageRecorder(self.attempts.usage_names)
-            attempts.append(
-                Attempt(number, request.name, work, call_id, count, failure.calls, repeats, trace, since, recorder)
-            )
-            self.attempts.active[number] = attempts[-1]
+            attempt = Attempt(number, request.name, work, call_id, count, failure.calls, repeats, trace, since, recorder)
+            # An attempt may wait long for its limits. A crash meanwhile must neither pause it nor make it a suspect again.
+            attempt.needs_record = work.options.attempts == 1 or (self.row.crashes > 0 and work.options.has_limits)
+            self.attempts.plan(attempt)
         self.run.startable.clear()
-        self.has_started_steps = True
-        hold(self.attempts.start, attempts)
 
     def summarize(self) -> None:
-        """Copy the length of the journal, the oldest open operations and the next timer into the state."""
+        """Copy the oldest open operations and the next timer into the state."""
         state = self.state
         journal = self.run.journal
-        state.entries, state.open_count, state.calls = len(journal.entries), len(journal.open), journal.calls
+        state.open_count = len(journal.open)
+        state.calls = journal.calls
         oldest = [(journal.operations[number], at) for number, at in islice(journal.open.items(), MAX_SUMMARY)]
         state.open = [OpenOperation(each.number, each.kind, _name_of(each), at, self._limit_of(each)) for each, at in oldest]
         if self.entries:
@@ -402,6 +450,8 @@ class WorkflowTransaction:
             state.timer = execution.timer if execution.timer < math.inf else 0.0
             for number in [number for number in state.failures if number not in execution.open]:  # a deploy has removed it
                 del state.failures[number]
+        elif self.run.execution is not None:  # it has ended, and waits only for its children
+            state.timer = 0.0
 
     def _limit_of(self, operation: Operation) -> str:
         attempt = self.attempts.active.get(operation.number)

@@ -1,0 +1,211 @@
+"""Passes to a transaction what has happened since the last one: results of steps, mail, and timers, in that order.
+
+A timer that was due before some mail was stored goes before that mail. So an outage changes the winner of no race (F4).
+"""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from typing import Final
+
+from casty_trio._durable.engine.store_calls import StoreCalls
+from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._durable.entities.messages import Refused, Reply, Returned
+from casty_trio._stores.runs.records import Mail
+from casty_trio._workflows.commands import error_of, unknown_workflow
+from casty_trio._workflows.journal import call_prefix
+from casty_trio._workflows.records import (
+    JournalEntry,
+    Message,
+    Operation,
+    Order,
+    Phase,
+    cancelled,
+    decode_outcome,
+    decode_record,
+    encode_record,
+    info_of,
+)
+from casty_trio._workflows.replay.execution import End, PauseReason
+from casty_trio._workflows.worker.loading import RunLoader
+from casty_trio._workflows.worker.outgoing_messages import blocked_queue
+from casty_trio._workflows.worker.phase_transitions import CRASHED, set_aside_reason
+from casty_trio._workflows.worker.set_aside_calls import SetAsideCalls
+from casty_trio._workflows.worker.transaction import WorkflowTransaction
+from casty_trio.errors import WorkflowExistsError
+
+MAX_LONE_CRASHES: Final = 2
+"""The number of crashes without another suspect at which a workflow is paused."""
+
+FIRST_CALL_CHECK: Final = 5.0
+MAX_CALL_CHECK: Final = 600.0
+"""A workflow checks whether its calls are set aside after delays that double from `FIRST_CALL_CHECK` to so many seconds."""
+
+
+class RunInputs:
+    """Applies the inputs of one run to its transactions. It replays the journal only if ``run`` has to see them."""
+
+    def __init__(self, loader: RunLoader, gateway: EntityGateway, calls: StoreCalls, set_aside: SetAsideCalls) -> None:
+        self._loader = loader
+        self._gateway = gateway
+        self._calls = calls
+        self._set_aside = set_aside
+        self._check_calls_at = 0.0
+
+    async def apply(self, transaction: WorkflowTransaction, mail: list[Mail]) -> End | None:
+        """Let ``run`` respond to its inputs. Returns the outcome if the workflow ends without ``run``."""
+        row = transaction.row
+        if row.state is None and any(each.action == "cancel" for each in mail):
+            return self._end_now(transaction, mail, End("cancelled", decode_outcome(row.kind, None)))
+        if is_cancelled_by_force(mail):
+            return self._end_now(transaction, mail, forced_end(row.kind))
+        await self._load(transaction, mail)
+        transaction.has_more_mail = True
+        transaction.take_results()
+        transaction.respond()
+        for each in mail:
+            transaction.fire_timers(math.nextafter(each.at, 0.0))
+            await self._deliver(transaction, each)
+            transaction.respond()
+        transaction.has_more_mail = False
+        transaction.end_backoffs()
+        transaction.fire_timers(transaction.now)
+        transaction.respond()
+        await self._check_calls(transaction)
+        return None
+
+    def next_due(self, transaction: WorkflowTransaction) -> float:
+        """Return the next time at which the run has to wake without mail; infinity for none."""
+        state = transaction.state
+        if state.phase is Phase.PAUSED:
+            return math.inf
+        checks = self._check_calls_at if state.calls and not state.set_aside else 0.0
+        return min(filter(None, [state.timer, checks, *(each.due for each in state.failures.values())]), default=math.inf)
+
+    async def _load(self, transaction: WorkflowTransaction, mail: list[Mail]) -> None:
+        row = transaction.row
+        state = transaction.state
+        if row.lone_crashes >= MAX_LONE_CRASHES:
+            transaction.run.pause = CRASHED
+        elif row.state is None:
+            self._loader.launch(transaction)
+        elif row.tried_by and self._gateway.runtime.uid not in row.tried_by:  # this process may have other code
+            await self._try_again(transaction, Order())
+        elif transaction.run.execution is None and state.phase is not Phase.PAUSED and _concerns_run(transaction, mail):
+            await self._loader.replay(transaction)
+
+    async def _try_again(self, transaction: WorkflowTransaction, order: Order) -> None:
+        """Replay a paused ``run``, and retry its set-aside calls. This gives no step new attempts."""
+        state = transaction.state
+        if state.calls:
+            await self._set_aside.retry(call_prefix(transaction.row.run_id))
+        state.set_aside = False
+        self._check_calls_at = transaction.store_time + FIRST_CALL_CHECK
+        execution = transaction.run.execution
+        if execution is None or execution.pause is not None:
+            is_paused = state.phase is Phase.PAUSED or execution is not None
+            await self._loader.replay(
+                transaction, force=order.force and is_paused, accept_stored=order.accept_stored and is_paused
+            )
+
+    def _end_now(self, transaction: WorkflowTransaction, mail: list[Mail], end: End) -> End:
+        transaction.run.close()
+        transaction.take_results()
+        transaction.messenger.cancel_children(transaction.run.journal, force=True)
+        transaction.state.inbox += [Message(each.body) for each in mail if each.action == "send"]
+        transaction.state.cancels = 1
+        return end
+
+    # --- Mail ---------------------------------------------------------------------------------------------------------
+
+    async def _deliver(self, transaction: WorkflowTransaction, mail: Mail) -> None:
+        state = transaction.state
+        if mail.action == "send":
+            transaction.add_message(mail.body, mail.at)
+        elif mail.action == "reply":
+            await self._reply(transaction, mail)
+        elif mail.action == "resume":
+            state.tried_by = ()
+            await self._try_again(transaction, _order_of(mail))
+            transaction.end_backoffs(resumes=True)
+        elif not (state.cancels and _order_of(mail).is_from_parent):
+            is_first = not state.cancels
+            state.cancels = 1
+            if state.phase is Phase.PAUSED or state.set_aside:
+                await self._try_again(transaction, Order())
+            if is_first:
+                transaction.record(JournalEntry("cancel", transaction.now))
+
+    async def _reply(self, transaction: WorkflowTransaction, mail: Mail) -> None:
+        """Pass the reply of an entity or another workflow to ``run``. A refused call pauses the workflow."""
+        if (number := transaction.run.journal.open_calls.get(mail.call_id)) is None:
+            return  # it was cancelled meanwhile
+        transaction.state.set_aside = False  # the next check looks again
+        operation = transaction.run.journal.operations[number]
+        outcome = await self._outcome_of(operation, mail)
+        if isinstance(outcome, Refused):
+            transaction.run.pause = PauseReason(f"its call of {operation.name} was refused: {outcome.reason}")
+            transaction.record(JournalEntry("refused", transaction.now, number, operation.name))
+        else:
+            transaction.end_operation(number, outcome)
+
+    async def _outcome_of(self, operation: Operation, mail: Mail) -> Reply:
+        errors = self._gateway.errors
+        name = "/".join(operation.target) if operation.target else operation.name.rpartition(".")[0]
+        kind, _, workflow_id = name.partition("/")
+        if mail.verdict is None:
+            return self._gateway.codec.decode(mail.body) if mail.body else await self._read_info(kind, workflow_id)
+        if (error := error_of("send" if operation.kind == "call" else "watch", name, mail.verdict)) is not None:
+            return errors.encode(error)
+        if operation.kind == "call":
+            return Returned(encode_record(mail.verdict == "done"))
+        if mail.verdict == "exists":
+            return errors.encode(WorkflowExistsError(f"the workflow {name} exists: leave id= out, or choose another one"))
+        return blocked_queue(kind) if mail.verdict == "blocked" else decode_outcome(kind, mail.body)
+
+    async def _read_info(self, kind: str, workflow_id: str) -> Reply:
+        [found] = await self._calls.retry(partial(self._calls.store.runs.read, [(kind, workflow_id)]))
+        if found.row is None:
+            return self._gateway.errors.encode(unknown_workflow(f"{kind}/{workflow_id}"))
+        return Returned(encode_record(info_of(found.row, found.now)))
+
+    async def _check_calls(self, transaction: WorkflowTransaction) -> None:
+        """Pause if the message of a call is set aside. Warn if a call gets no reply for another reason."""
+        state = transaction.state
+        journal = transaction.run.journal
+        now = transaction.store_time
+        if not journal.calls:
+            self._check_calls_at = 0.0
+        elif now >= self._check_calls_at and not state.set_aside:
+            oldest = next(at for number, at in journal.open.items() if journal.operations[number].kind == "call")
+            self._check_calls_at = now + min(max(FIRST_CALL_CHECK, now - oldest), MAX_CALL_CHECK)
+            if now < oldest + FIRST_CALL_CHECK:
+                return
+            state.set_aside = await self._set_aside.contains(call_prefix(journal.run_id))
+            if state.set_aside:
+                state.tried_by += (self._gateway.runtime.uid,)
+                transaction.defer(transaction.reporter.report_pause, PauseReason(set_aside_reason(state)))
+            else:
+                transaction.reporter.report_long_calls(state, now)
+
+
+def _concerns_run(transaction: WorkflowTransaction, mail: list[Mail]) -> bool:
+    """Whether a waiting ``run`` has something to do. A message that it does not await only goes into its inbox."""
+    state = transaction.state
+    may_receive = state.open_count > len(state.open) or any(each.kind == "receive" for each in state.open)
+    times = [state.timer, *(each.due for each in state.failures.values())]
+    is_due = any(0 < each <= transaction.now for each in times)
+    return state.phase is Phase.WORKING or is_due or any(each.action != "send" or may_receive for each in mail)
+
+
+def _order_of(mail: Mail) -> Order:
+    return decode_record(Order, mail.body) if mail.body else Order()
+
+
+def is_cancelled_by_force(mail: list[Mail]) -> bool:
+    return any(each.action == "cancel" and _order_of(each).force for each in mail)
+
+
+def forced_end(type_name: str) -> End:
+    return End("cancelled", cancelled(f"{type_name} was cancelled by force"))
