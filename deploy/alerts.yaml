@@ -90,24 +90,56 @@ groups:
             Workflows of {{ $labels.type }} are paused. `casty-trio workflows {{ $labels.type }} --status paused` says why.
           description: They have lost nothing. Deploy a correction, or remove the cause and use `casty-trio resume TYPE/ID`.
 
-      - alert: CastyQueueStandsStill # each node reports the queues of the whole cluster
-        expr: |
-          max by (job, namespace, queue) (
-            casty_queue_queued_workflows > 0 and casty_queue_paused_workflows >= casty_queue_limit
-          )
-        for: 1m
-        labels: { severity: critical, cause: paused_workflows }
+      - alert: CastyFailingWorkflows
+        expr: max by (job, namespace, type) (casty_failing_workflows) > 0
+        labels: { severity: warning }
         annotations:
-          summary: "The queue {{ $labels.queue }} is blocked, because too many of its workflows are paused. Waiting: {{ $value }}."
+          summary: >-
+            Steps of {{ $labels.type }} have been failing for ten minutes.
+            `casty-trio workflows {{ $labels.type }} --problem failing` lists the workflows.
+          description: They are retried until their attempts are used up. `casty-trio inspect TYPE/ID` shows the last failure.
+
+      - alert: CastyHungWorkflows
+        expr: max by (job, namespace, type) (casty_hung_workflows) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            Threads of {{ $labels.type }} have outlived their time limit.
+            `casty-trio workflows {{ $labels.type }} --problem hung` lists the workflows.
+          description: A workflow waits for its thread. Restart the node that `casty-trio inspect TYPE/ID` names.
+
+      - alert: CastyUnservedWorkflows
+        expr: max by (job, namespace, type) (casty_unserved_workflows) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Workflows of {{ $labels.type }} wait, because no node serves this type."
+          description: Start a node that serves the class, or end them with `casty-trio cancel TYPE/ID`.
+
+      - alert: CastyOldSnapshot
+        expr: max by (job, namespace) (casty_store_old_snapshot) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A session of PostgreSQL holds an old snapshot, so workflows start more and more slowly.
+          description: "`casty-trio top` names the session. End its transaction, or move it to a replica."
+
+      - alert: CastyQueueStandsStill # each node reports the queues of the whole cluster
+        expr: max by (job, namespace, queue) (casty_queue_blocked_keys) > 0
+        for: 10m
+        labels: { severity: warning, cause: blocked_keys }
+        annotations:
+          summary: "The queue {{ $labels.queue }} is blocked for some keys. `casty-trio queues` names them."
           description: >-
-            A queue admits no workflow while `limit` workflows are paused. `casty-trio workflows TYPE --status paused` says why they
-            are. Remove the cause and use `casty-trio resume TYPE --all`, or cancel them.
+            With `limit_per_key=1`, workflows wait behind one that is paused, is failing, or has no node. Remove the cause,
+            or cancel that one.
 
       - alert: CastyQueueStandsStill
         expr: |
           max by (job, namespace, queue) (
             casty_queue_standstill_seconds > 900
-              unless (casty_queue_paused == 1 or casty_queue_paused_workflows >= casty_queue_limit)
+              unless (casty_queue_paused == 1 or casty_queue_blocked_keys > 0)
           )
         labels: { severity: warning, cause: no_free_place }
         annotations:

@@ -192,7 +192,7 @@ def _add_cert(commands: Subcommands) -> None:
 async def _call(options: argparse.Namespace, env: Env) -> int:
     type_name, entity_id = split_entity(options.entity)
     async with create_client(options, env, messages=calls.MESSAGES) as client:
-        return await calls.call_method(client, type_name, entity_id, options)
+        return await calls.call_method(client, type_name, entity_id, options, env)
 
 
 def _discover(options: argparse.Namespace, env: Env) -> int:

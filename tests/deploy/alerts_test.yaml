@@ -94,15 +94,31 @@ tests:
         exp_samples: [{ labels: '{alertname="CastyPausedWorkflows", type="Checkout"}', value: 1 }]
       - { eval_time: 61m, expr: ALERTS, exp_samples: [] }
 
+  - name: failing, hung and unserved workflows and an old snapshot fire while they last
+    interval: 1m
+    input_series:
+      - { series: 'casty_failing_workflows{job="a", instance="1", type="Mail"}', values: 2x10 0x2 }
+      - { series: 'casty_failing_workflows{job="a", instance="2", type="Mail"}', values: 2x10 0x2 }
+      - { series: 'casty_hung_workflows{job="a", instance="1", type="Scan"}', values: 1x10 0x2 }
+      - { series: 'casty_unserved_workflows{job="a", instance="1", type="Fax"}', values: 1x10 stale }
+      - { series: 'casty_store_old_snapshot{job="a", instance="1"}', values: 1x10 0x2 }
+    promql_expr_test:
+      - eval_time: 10m
+        expr: count by (alertname, type) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - { labels: '{alertname="CastyFailingWorkflows", type="Mail"}', value: 1 }
+          - { labels: '{alertname="CastyHungWorkflows", type="Scan"}', value: 1 }
+          - { labels: '{alertname="CastyUnservedWorkflows", type="Fax"}', value: 1 }
+          - { labels: '{alertname="CastyOldSnapshot"}', value: 1 }
+      - { eval_time: 12m, expr: ALERTS, exp_samples: [] }
+
   - name: a queue that stands still fires once for the cluster, with its cause
     interval: 1m
     input_series:
       - { series: 'casty_queue_queued_workflows{job="a", instance="1", queue="blocked"}', values: 9x70 }
-      - { series: 'casty_queue_paused_workflows{job="a", instance="1", queue="blocked"}', values: 2x70 }
-      - { series: 'casty_queue_limit{job="a", instance="1", queue="blocked"}', values: 2x70 }
+      - { series: 'casty_queue_blocked_keys{job="a", instance="1", queue="blocked"}', values: 2x70 }
       - { series: 'casty_queue_queued_workflows{job="a", instance="2", queue="blocked"}', values: 9x70 }
-      - { series: 'casty_queue_paused_workflows{job="a", instance="2", queue="blocked"}', values: 2x70 }
-      - { series: 'casty_queue_limit{job="a", instance="2", queue="blocked"}', values: 2x70 }
+      - { series: 'casty_queue_blocked_keys{job="a", instance="2", queue="blocked"}', values: 2x70 }
       - { series: 'casty_queue_standstill_seconds{job="a", instance="1", queue="blocked"}', values: 0+60x70 }
       - { series: 'casty_queue_standstill_seconds{job="a", instance="1", queue="full"}', values: 0+60x70 }
       - { series: 'casty_queue_standstill_seconds{job="a", instance="2", queue="full"}', values: 0+60x70 }
@@ -116,11 +132,11 @@ tests:
     promql_expr_test:
       - eval_time: 10m
         expr: count by (queue, cause) (ALERTS{alertstate="firing"})
-        exp_samples: [{ labels: '{queue="blocked", cause="paused_workflows"}', value: 1 }]
+        exp_samples: [{ labels: '{queue="blocked", cause="blocked_keys"}', value: 1 }]
       - eval_time: 65m
         expr: count by (queue, cause) (ALERTS{alertstate="firing"})
         exp_samples:
-          - { labels: '{queue="blocked", cause="paused_workflows"}', value: 1 }
+          - { labels: '{queue="blocked", cause="blocked_keys"}', value: 1 }
           - { labels: '{queue="full", cause="no_free_place"}', value: 1 }
           - { labels: '{queue="paused", cause="paused_queue"}', value: 1 }
 

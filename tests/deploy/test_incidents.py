@@ -107,10 +107,10 @@ def test_flooded_entity(cluster: WatchedCluster, file: str) -> None:
     cluster.assert_named("flooded mailer/flooded")
 
 
-def test_queue_that_a_paused_workflow_blocks(cluster: WatchedCluster) -> None:
+def test_key_that_a_paused_workflow_blocks(cluster: WatchedCluster) -> None:
     refunds = [cluster.client.workflow(Refund, name) for name in ("paused", "queued")]
     for refund in refunds:
-        cluster.portal.call(refund.start)
+        cluster.portal.call(partial(refund.start, key="ann"))
     try:
         assert "queue Refund is blocked" in cluster.wait_for_alert("CastyQueueStandsStill")["annotations"]["summary"]
         cluster.assert_named("queue Refund")

@@ -1,12 +1,18 @@
-"""The command ``call``, which calls a method of an entity without the classes of the program."""
+"""The command ``call``, which calls a method of an entity or a workflow without the classes of the program."""
 
 from __future__ import annotations
 
 import argparse
 import sys
 from functools import partial
-from typing import Any
+from hashlib import sha256
+from typing import Any, Final
 
+from msgspec.structs import replace
+
+from casty_trio._actors.asks.idempotency_keys import KEY_LIFETIME, fingerprint
+from casty_trio._base.env import Env
+from casty_trio._base.failures import UnstorableIdError
 from casty_trio._base.refs.keyed_message import KeyedMessage
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._base.validation import check_text
@@ -15,9 +21,20 @@ from casty_trio._client.client import ClusterClient
 from casty_trio._durable.entities.messages import Call, Raised, Refused, Returned
 from casty_trio._durable.entities.proxy import user_key
 from casty_trio._durable.entities.serving.json_calls import ArgumentsFromJson, EncodedArguments, ReplyToJson
-from casty_trio.errors import CastyError, InvalidCallError, RequestRefusedError, SettingsError
+from casty_trio._node.monitoring.json_starts import EncodedStart
+from casty_trio._node.monitoring.metrics.reports import is_internal_type
+from casty_trio._node.monitoring.requests import EncodeStart, unpack
+from casty_trio._stores.runs.records import RunCommand
+from casty_trio._stores.state_store import check_key
+from casty_trio._wire.serialization.json_values import to_json
+from casty_trio._workflows.commands import error_of, unknown_workflow
+from casty_trio._workflows.handles.requests import Apply, Describe
+from casty_trio._workflows.records import Order, encode_record
+from casty_trio.errors import CastyError, InvalidCallError, KeyReusedError, RequestRefusedError, SettingsError
 
 MESSAGES = (Call, ArgumentsFromJson, EncodedArguments, ReplyToJson)
+
+WORKFLOW_FLAGS: Final[dict[str, tuple[str, ...]]] = {"info": (), "cancel": ("force",), "resume": ("force", "accept_stored")}
 
 
 def add_call_arguments(parser: argparse.ArgumentParser) -> None:
@@ -29,14 +46,14 @@ def add_call_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--idempotency-key", metavar="KEY", help=key)
 
 
-async def call_method(client: ClusterClient, type_name: str, entity_id: str, options: argparse.Namespace) -> int:
+async def call_method(client: ClusterClient, type_name: str, entity_id: str, options: argparse.Namespace, env: Env) -> int:
     """Call a method, and print its result or its `ApplicationError` as JSON. Returns the exit code."""
-    types = dict(client.topology.shard_homes)
-    if type_name not in types:
-        own = ", ".join(name for name in types if not name.startswith("casty_trio."))
-        raise SettingsError(f"no node serves the type {type_name!r}: the cluster has {own or 'no types'}")
     if options.idempotency_key is not None:
         check_text("--idempotency-key", options.idempotency_key)
+    if type_name not in dict(client.topology.shard_homes):
+        result = await _call_workflow(client, type_name, entity_id, options, env)
+        sys.stdout.write(printable_json(to_json(result)) + "\n")
+        return 0
     ask = partial(client.ask, client.entity_ref(type_name, entity_id), timeout=options.timeout)
     try:
         encoded: EncodedArguments = _unless_refused(await ask(lambda _: ArgumentsFromJson(options.method, options.fields)))
@@ -57,6 +74,50 @@ async def call_method(client: ClusterClient, type_name: str, entity_id: str, opt
         raise
     sys.stdout.write(printable_json(str(text)) + "\n")
     return int(isinstance(reply, Raised))
+
+
+async def _call_workflow(
+    client: ClusterClient, kind: str, workflow_id: str, options: argparse.Namespace, env: Env
+) -> object:
+    """Do what the method of a `WorkflowHandle` does, and return its result."""
+    runs = client._runs  # pyright: ignore[reportPrivateUsage] - a handle needs the class
+    reply = await client._inspect(EncodeStart(kind, options.fields))  # pyright: ignore[reportPrivateUsage] - the same
+    start = unpack(reply, EncodedStart)
+    if kind not in start.types:
+        own = ", ".join(name for name in (*dict(client.topology.shard_homes), *start.types) if not is_internal_type(name))
+        raise SettingsError(f"no node serves the type {kind!r}: the cluster has {own or 'no types'}")
+    check_key(kind, "the id", workflow_id, UnstorableIdError)
+    name = f"{kind}/{workflow_id}"
+    if options.method == "start":
+        if start.command is None:
+            raise InvalidCallError(start.refusal)
+        command = replace(start.command, id=workflow_id, run_id=env.token(16).hex())
+    else:
+        order = encode_record(Order(**_flags(kind, options)))
+        if options.method == "info":
+            if (info := (await runs.request(Describe(kind, workflow_id), options.timeout)).info) is None:
+                raise unknown_workflow(name)
+            return info
+        command = RunCommand(options.method, kind, workflow_id, order, fingerprint=fingerprint(order))
+    key = options.idempotency_key or env.token(16).hex()
+    token = sha256("\0".join((kind, workflow_id, command.action, key)).encode()).hexdigest()
+    verdict = (await runs.request(Apply(replace(command, token=token, keep=KEY_LIFETIME)), options.timeout)).verdict
+    if verdict == "mismatch":
+        raise KeyReusedError(f"the key {key!r} was used with other arguments: choose a new one")
+    if (error := error_of(command.action, name, verdict)) is not None:
+        raise error
+    return verdict == "done" if command.action == "start" else None
+
+
+def _flags(kind: str, options: argparse.Namespace) -> dict[str, bool]:
+    if options.method not in WORKFLOW_FLAGS:
+        raise InvalidCallError(f"{kind} is a workflow: call start, info, cancel or resume; only a program can send to it")
+    known = WORKFLOW_FLAGS[options.method]
+    given = ArgumentsFromJson(options.method, options.fields).given()
+    if not all(name in known and isinstance(value, bool) for name, value in given.items()):
+        expected = f"true or false for {' and '.join(known)}" if known else "no arguments"
+        raise InvalidCallError(f"{kind}.{options.method} takes {expected}")
+    return given
 
 
 def _unless_refused(reply: object) -> Any:

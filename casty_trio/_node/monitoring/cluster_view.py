@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import anyio
@@ -13,7 +14,6 @@ from msgspec.structs import replace
 from casty_trio._base.failures import describe_error, escaped, shortened
 from casty_trio._base.interfaces.member import Member, MemberStatus
 from casty_trio._base.refs.address import ActorAddress, format_address
-from casty_trio._durable.entities.messages import Call, Returned
 from casty_trio._node.monitoring import requests
 from casty_trio._node.monitoring.inspector_results import (
     Activity,
@@ -33,13 +33,17 @@ from casty_trio._node.monitoring.inspector_results import (
     Tree,
     Workflows,
 )
+from casty_trio._node.monitoring.json_starts import EncodedStart
 from casty_trio._node.monitoring.metric_history import Sample, join_samples
 from casty_trio._node.monitoring.metrics.reports import NodeReport
 from casty_trio._node.monitoring.node_view import EntityPart, MemberPart, NodeView
 from casty_trio._node.monitoring.requests import Request
 from casty_trio._node.monitoring.store_view import StoreView
 from casty_trio._node.runtime.runtime import ClusterRuntime
-from casty_trio._wire.serialization.stored.state_codec import encode
+from casty_trio._stores.runs.records import Action, RunCommand
+from casty_trio._stores.state_store import is_storable
+from casty_trio._workflows.handles.requests import Apply, Describe
+from casty_trio._workflows.records import Order, encode_record
 from casty_trio.errors import AskError, AskTimeoutError, RequestRefusedError, StoreUnavailableError
 
 T = TypeVar("T")
@@ -52,7 +56,7 @@ UNREACHABLE_TIMEOUT: Final = 0.1
 """Seconds that an unreachable member has for its part of a reply. This node may still reach it."""
 
 WORKFLOW_TIMEOUT: Final = 4.0
-"""Seconds for which an action waits for its workflow."""
+"""Seconds for which an action on a workflow waits for the store."""
 
 RESUMED_TOGETHER: Final = 20
 """The number of workflows that one request resumes concurrently. Each of them replays its journal."""
@@ -79,7 +83,7 @@ class ClusterView:
         self._runtime = cluster.node.runtime
         self._cluster = cluster.cluster
         self._life_cycle = cluster.life_cycle
-        self._gateway = cluster.entities.gateway
+        self._runs = cluster.runs
         self._own = own
         self._store = store
 
@@ -112,6 +116,8 @@ class ClusterView:
                 return await self._store_in_detail(request)
             case requests.GetWorkflows():
                 return await self._workflows(request)
+            case requests.EncodeStart():
+                return await self._encode_start(request)
             case requests.GetQueues():
                 return QueueList() if self._store is None else await self._store.queues()
             case requests.GetSchedules():
@@ -136,11 +142,11 @@ class ClusterView:
                 await self._store.resolve(request.number, retry=request.retry)
                 return f"{'retries' if request.retry else 'discards'} the stored message {request.number}"
             case requests.Resume():
-                await self._call_workflow(request, "resume")
+                await self._order(request, "resume", Order(request.force, request.accept_stored))
                 how = " by force" * request.force + " with its stored results" * request.accept_stored
                 return f"resumes {escaped(request.type)}/{escaped(request.id)}{how}"
             case requests.Cancel():
-                await self._call_workflow(request, "cancel")
+                await self._order(request, "cancel", Order(request.force))
                 return f"cancels {escaped(request.type)}/{escaped(request.id)}{' by force' * request.force}"
             case requests.Drain():
                 await self._drain(request)
@@ -348,17 +354,32 @@ class ClusterView:
                 tasks.start_soon(resume, workflow_id)
         return Resumed(len(ids) - len(unconfirmed), unconfirmed, page.after)
 
-    async def _call_workflow(self, request: requests.Resume | requests.Cancel, method: str) -> None:
+    async def _order(self, request: requests.Resume | requests.Cancel, action: Action, order: Order) -> None:
         if self._store is None:
             raise RequestRefusedError(f"{self._runtime.node_id} has no store, so it has no workflows")
-        await self._store.check_open_workflow(request.type, request.id)  # another entity may have such a method, too
-        ref = self._gateway.entity_ref(request.type, request.id)
-        arguments = {"force": encode(request.force)}
-        if isinstance(request, requests.Resume):
-            arguments["accept_stored"] = encode(request.accept_stored)
-        reply = await self._gateway.ask(ref, lambda reply_to: Call(method, arguments, reply_to), WORKFLOW_TIMEOUT, False)
-        if not isinstance(reply, Returned):
-            raise RequestRefusedError(f"there is no workflow {escaped(request.type)}/{escaped(request.id)} any more")
+        verdict = "unknown"
+        if is_storable(request.type) and is_storable(request.id):
+            token = self._runtime.env.token(16).hex()
+            command = RunCommand(
+                action, request.type, request.id, encode_record(order), token=token, keep=int(WORKFLOW_TIMEOUT)
+            )
+            verdict = (await self._runs.request(Apply(command), WORKFLOW_TIMEOUT)).verdict
+        name = escaped(f"{request.type}/{request.id}")
+        if verdict == "unknown":
+            raise RequestRefusedError(f"there is no workflow {name}")
+        if verdict == "ended":
+            raise RequestRefusedError(f"the workflow {name} has ended already")
+        with suppress(AskError):  # this waits briefly for the worker, so that the operator's next page shows the effect
+            await self._runs.request(Describe(request.type, request.id), WORKFLOW_TIMEOUT)
+
+    async def _encode_start(self, request: requests.EncodeStart) -> EncodedStart:
+        parts = await self._gather(request, EncodedStart)
+        types = tuple(sorted({name for part in parts.of.values() for name in part.types}))
+        if parts.silent and request.type not in types:
+            raise AskTimeoutError(
+                f"{', '.join(parts.silent)} did not reply, and no other node serves {escaped(request.type)}"
+            )
+        return replace(max(parts.of.values(), key=lambda part: (part.command is not None, part.refusal)), types=types)
 
 
 async def _both(first: Callable[[], Awaitable[T]], second: Callable[[], Awaitable[U]]) -> tuple[T, U]:

@@ -13,6 +13,7 @@ from casty_trio._durable.engine.durable_actor import DurableActor
 from casty_trio._node.monitoring import requests
 from casty_trio._node.monitoring.actor_activity import Activities, first_messages, message_text, stack_of
 from casty_trio._node.monitoring.inspector_results import Activity, DeadLetterDetail, NetworkDetail, Value
+from casty_trio._node.monitoring.json_starts import encode_start
 from casty_trio._node.monitoring.metric_history import STEP, Sample, Samples
 from casty_trio._node.monitoring.metrics.reports import NodeReport, is_internal_type
 from casty_trio._node.monitoring.stored_values import MAX_STATE_LENGTH, bounded_value
@@ -112,6 +113,8 @@ class NodeView:
                 return [DeadLetterDetail(each.at, self._runtime.node_id, *each.about, each.count) for each in letters[::-1]]
             case requests.GetWorkflows():
                 return list(self._cluster.workflows.served)
+            case requests.EncodeStart():
+                return encode_start(self._cluster.workflows, request)
             case requests.Drain():
                 # The process does not end, because a supervisor would start it again, and it would take shards again.
                 self._cluster.life_cycle.start_leaving()

@@ -97,6 +97,13 @@ class GetWorkflows(_Request, frozen=True):
     problem: StepProblem | None = None
 
 
+class EncodeStart(_Request, frozen=True):
+    """Asks for an `EncodedStart`. It needs no permission, because each client may start workflows."""
+
+    type: str
+    json: str
+
+
 class GetQueues(_Request, frozen=True):
     pass
 
@@ -181,6 +188,7 @@ Query: TypeAlias = (
     | GetFailedMessages
     | GetStore
     | GetWorkflows
+    | EncodeStart
     | GetQueues
     | GetSchedules
 )

@@ -106,7 +106,8 @@ class InspectionService:
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise RequestRefusedError(f"{self._runtime.node_id} does not know this request: {error}") from error
         if connection.peer is None:
-            self._check_permission(connection, is_action=isinstance(request, requests.Action))
+            if not isinstance(request, requests.EncodeStart):
+                self._check_permission(connection, is_action=isinstance(request, requests.Action))
             if message.is_part:
                 raise RequestRefusedError("only nodes may ask for a part of a reply")
         if self._open[message.is_part] >= MAX_OPEN:

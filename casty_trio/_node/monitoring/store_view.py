@@ -19,7 +19,7 @@ from casty_trio._actors.service_nursery import ServiceNursery
 from casty_trio._base.connection_strings import safe_repr
 from casty_trio._base.event_loop import current_time
 from casty_trio._base.failure_guards import catch_failures
-from casty_trio._base.failures import describe_error, escaped, shortened
+from casty_trio._base.failures import describe_error, shortened
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.shared_data import storage
 from casty_trio._node.monitoring.inspector_results import (
@@ -35,7 +35,7 @@ from casty_trio._node.monitoring.inspector_results import (
 from casty_trio._node.monitoring.requests import GetFailedMessages, GetSchedules, GetWorkflows
 from casty_trio._node.monitoring.stored_jobs import JobCounts, StoredJobs
 from casty_trio._node.monitoring.stored_values import MAX_STATE_LENGTH, bounded_value, message_detail
-from casty_trio._node.monitoring.stored_workflows import UNFINISHED, StoredWorkflows
+from casty_trio._node.monitoring.stored_workflows import StoredWorkflows
 from casty_trio._stores import system_records
 from casty_trio._stores.state_store import StateStore, is_storable
 from casty_trio.errors import RequestRefusedError, StoreUnavailableError
@@ -142,18 +142,6 @@ class StoreView:
             return await self._within(READ_TIMEOUT, partial(self._jobs.schedules, request))
         except StoreUnavailableError as error:
             return ScheduleList(store_error=str(error))
-
-    async def check_open_workflow(self, kind: str, workflow_id: str) -> None:
-        """Raise `RequestRefusedError` unless the workflow exists and has not ended.
-
-        A failed read raises `StoreUnavailableError`.
-        """
-        row = (await self._within(CHANGE_TIMEOUT, partial(self._workflows.look_up, kind, workflow_id))).row
-        name = escaped(f"{kind}/{workflow_id}")
-        if row is None:
-            raise RequestRefusedError(f"there is no workflow {name}")
-        if row.status not in UNFINISHED:
-            raise RequestRefusedError(f"the workflow {name} has ended already: its status is {row.status}")
 
     async def contents(self) -> StoreDetail:
         """Return the class and the location of the store, and the numbers of its states and messages by type.
