@@ -97,7 +97,6 @@ class WorkflowService:
             self._nursery.start_soon(self.worker.run, "worker")
         meter = WorkflowMeter(options.queue_name)
         meter.steps.update({step: StepMeter() for step in workflow_type.step_names})
-        gateway.runtime.meters.type_for(options.name, "sharded").workflows = meter
         served = self.served[options.name] = ServedType(workflow_type, executions, self._entity_ref, meter)
         if options.role is None or options.role in self._cluster.self_node.roles:
             self.worker.add_type(served)

@@ -3,8 +3,8 @@
 The task ends with the commit that ends or releases the run. A run stays while its steps run. It also stays through a short
 wait, because the next node would have to replay it.
 
-A crash interrupts all runs of a node, so only shrinking groups find its cause (group testing, F11). From its second crash on,
-a run needs a *turn*, which only a quarter of the suspects of the last crash have at a time.
+A crash interrupts all runs of a node, so only shrinking groups find its cause (group testing, F11). From its second crash
+on, a run needs a *turn*, which only a quarter of the suspects of the last crash have at a time.
 """
 
 from __future__ import annotations

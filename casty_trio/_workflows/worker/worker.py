@@ -279,16 +279,11 @@ class Worker:
                 self.runs[number].add_mail(mail)
         if batch:
             self._commits.succeeded(batch)
-        has_work_for_others = result.has_woken
+        self._send_hints([pending.commit for pending in batch], result)
         for pending, verdict in zip(batch, result.verdicts, strict=True):
-            commit = pending.commit
             self._finish(pending, verdict)
-            if (run := self.runs.get(commit.number)) is not None:
-                frees_place = bool(run.row.queue) and (commit.outcome is not None or not commit.keeps_place)
-                is_due = commit.releases and commit.due is not None and commit.due <= result.now
-                has_work_for_others |= frees_place or is_due or bool(commit.commands or commit.moves_to)
-                if verdict == "lost" or (verdict == "accepted" and _leaves(commit)):
-                    del self.runs[commit.number]  # not in its task, because this exchange may have taken it again
+            if verdict == "lost" or (verdict == "accepted" and _leaves(pending.commit)):
+                self.runs.pop(pending.commit.number, None)  # not in its task: this exchange may have taken it again
         in_doubt = {pending.commit.number for pending in self._commits} if result.lost else ()
         for number in result.lost:
             if number in self.runs and number not in in_doubt:
@@ -296,9 +291,17 @@ class Worker:
         for row in result.taken:
             if row.number not in self.runs:  # otherwise, its release is in doubt, and the next poll returns it again
                 self._start_run(row, result.journals.get(row.number, []))
+
+    def _send_hints(self, commits: list[RunCommit], result: ExchangeResult) -> None:
+        def makes_work(commit: RunCommit) -> bool:
+            run = self.runs.get(commit.number)
+            frees_place = not commit.keeps_place or (commit.outcome is not None and run is not None and run.row.queue)
+            is_due = commit.releases and commit.due is not None and commit.due <= result.now
+            return bool(frees_place or is_due or commit.commands)
+
         for owner in result.owners:
             self._hints.wake(owner)
-        if has_work_for_others:
+        if result.has_woken or any(map(makes_work, commits)):
             self._hints.announce()
 
     def _finish(self, pending: _PendingCommit, result: CommitVerdict | RefusalError) -> None:
