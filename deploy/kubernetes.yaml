@@ -81,7 +81,7 @@ spec:
         runAsGroup: 10001
         seccompProfile: { type: RuntimeDefault }
       enableServiceLinks: false # its variables could be taken for options
-      terminationGracePeriodSeconds: 120 # shards move to other nodes first
+      terminationGracePeriodSeconds: 120 # shards move first, and running steps get 100 s
       topologySpreadConstraints: # the loss of one machine must not stop the majority
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname

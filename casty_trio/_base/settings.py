@@ -502,6 +502,7 @@ class Settings:
             ),
             detector=DetectorSettings(heartbeat=0.2, pause=0.6, probe_timeout=0.1),
             entities=EntitySettings(stop_timeout=2.0),
+            workflows=WorkflowSettings(stop_timeout=3.0),
             singletons=SingletonSettings(retry=0.25, stop_timeout=2.0),
             sharding=ShardingSettings(
                 retry=0.1, hand_off_timeout=5.0, drain_timeout=1.0, leave_timeout=3.0, rebalance_interval=0.2

@@ -319,7 +319,7 @@ class ActorSystem(System):
     def on_shutdown(self, phase: Phase, hook: Callable[[], object], *, timeout: float | None = None) -> ShutdownHook:
         """Run a function when the system stops, also after an exception or a cancellation.
 
-        The phases are ``before-leave`` (everything still runs), ``drain`` (shards and singletons move to other nodes),
+        The phases are ``before-leave`` (everything still runs), ``drain`` (steps finish; shards and singletons move),
         ``leave`` (a node leaves its cluster), ``actors`` (they stop) and ``connections`` (they close). The hooks of a phase
         run concurrently, before the system's own work in that phase, and are shielded from cancellation. A failure is
         logged. Hooks may add hooks to later phases.
@@ -778,6 +778,9 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
         First, singletons, shards and clients move away. Then the node accepts no clients. The end of the block does the
         same. While a member is unreachable and not declared down, the others cannot confirm. Use ``anyio.move_on_after`` to
         limit the wait; the node still leaves.
+
+        Running steps of workflows get `WorkflowSettings.stop_timeout` to finish. The node stays a member for as long as the
+        thread of a step runs, so that no other node repeats that step meanwhile. The end of the block ends this last wait.
 
         Raises:
             SystemClosedError: the system is not running.

@@ -12,8 +12,8 @@ from casty_trio._cli.output import printable, write_json, write_lines
 from casty_trio._node.runtime.polling import wait_until
 from casty_trio.errors import WaitTimeoutError
 
-DRAIN_TIMEOUT: Final = 60.0
-"""The default of ``--wait``, in seconds."""
+DRAIN_TIMEOUT: Final = 120.0
+"""The default of ``--wait``, in seconds. It is longer than a node waits for its steps."""
 
 
 def add_removal_arguments(drain: argparse.ArgumentParser, down: argparse.ArgumentParser) -> None:

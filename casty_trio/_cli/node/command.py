@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 from casty_trio._base.env import LOOPBACK, Env
 from casty_trio._base.settings import Settings
-from casty_trio._base.validation import refuse
+from casty_trio._base.validation import check_seconds, refuse
 from casty_trio._cli.cluster_options import (
     add_cluster_options,
     read_credentials,
@@ -84,6 +84,8 @@ def _add_process_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--log-format", choices=LOG_FORMATS, default="text", help="of the log (default: %(default)s)")
     frozen = "exit if the event loop is blocked for so long, and print where; 'inf' for never (default: %(default)s)"
     parser.add_argument("--frozen-after", type=_freeze_limit, default=FROZEN_AFTER, metavar="SECONDS", help=frozen)
+    stop_timeout = f"wait so long for running steps when the node stops (default: {Settings().workflows.stop_timeout:g})"
+    parser.add_argument("--stop-timeout", type=float, metavar="SECONDS", help=stop_timeout)
     ready_file = "file for readiness probes: exists after the program has started, while the node runs in its cluster"
     parser.add_argument("--ready-file", type=Path, metavar="FILE", help=ready_file)
 
@@ -187,6 +189,9 @@ def _create_system(options: argparse.Namespace, env: Env, credentials: dict[str,
 
 def _settings(options: argparse.Namespace) -> Settings:
     settings = Settings.from_toml(options.config) if options.config is not None else Settings()
+    if options.stop_timeout is not None:
+        check_seconds("--stop-timeout", options.stop_timeout)
+        settings = replace(settings, workflows=replace(settings.workflows, stop_timeout=options.stop_timeout))
     given = {"client_inspect": options.client_inspect, "client_operate": options.client_operate}
     permissions: dict[str, Any] = {field: _permission(names) for field, names in given.items() if names}
     return replace(settings, access=replace(settings.access, **permissions))

@@ -42,6 +42,13 @@ class ShardHandOver:
         for region in self._running():
             region.stop_hosting(work_for=left - reserve, cancel_after=left - reserve / 2)
 
+    async def keep_types_available(self) -> None:
+        """After `stop_hosting`, host each type again as soon as it has no other host. Runs until it is cancelled."""
+        while True:
+            await anyio.sleep(ABANDONED_INTERVAL)
+            for region in self._running():
+                region.host_as_last_resort()
+
     async def hand_over(self, until: float) -> None:
         """Move this node's shards to other members, and stop the entities that remain. Called when the node leaves.
 

@@ -70,6 +70,10 @@ class MoveSchedule:
         self._work_until = min(self._work_until, now + work_for)
         self._cancel_at = min(self._cancel_at, now + cancel_after)
 
+    def stay(self) -> None:
+        """Remove the deadlines that `leave` has set."""
+        self._short_from = self._work_until = self._cancel_at = math.inf
+
     def start_preparation(self, now: float, shard: int) -> None:
         """Count an attempt to move a shard, and set how long it waits for the work of the entities."""
         self._attempts.happened(now, shard)

@@ -461,6 +461,13 @@ class Region:
         self._moves.leave(now, work_for, cancel_after)
         self._perform(self.router.assignments.set_hosts(now, hosts=False))
 
+    def host_as_last_resort(self) -> None:
+        """Undo `stop_hosting` if no other member can host the type."""
+        if self._leaving and self.router.assignments.has_no_hosts and not self.entities.stopping:
+            self._leaving = False
+            self._moves.stay()
+            self._perform(self.router.assignments.set_hosts(self.node.now(), hosts=self._may_host))
+
     @property
     def must_hand_off(self) -> bool:
         """Whether this node still has, or may get, shards or messages that another member can take."""

@@ -10,6 +10,7 @@
 
 from __future__ import annotations
 
+import math
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Final, Literal, TypeAlias
@@ -18,7 +19,7 @@ import anyio
 from anyio.lowlevel import checkpoint
 
 from casty_trio._actors.service_nursery import ServiceNursery
-from casty_trio._base.event_loop import current_time
+from casty_trio._base.event_loop import current_time, open_nursery
 from casty_trio._base.interfaces.member import Member, MemberStatus
 from casty_trio._base.refs.address import check_name
 from casty_trio._base.validation import check_count, check_seconds
@@ -31,6 +32,7 @@ from casty_trio._cluster.singletons.service import SingletonService
 from casty_trio._durable.shared_data.service import DataService
 from casty_trio._node.runtime.clients import ClientSubscriptions
 from casty_trio._node.runtime.polling import wait_until
+from casty_trio._workflows.service import WorkflowService
 from casty_trio.errors import (
     NodeDownedError,
     SystemClosedError,
@@ -70,6 +72,7 @@ class MemberLifeCycle:
         data: DataService,
         barriers: BarrierService,
         clients: ClientSubscriptions,
+        workflows: WorkflowService,
         *,
         discovery: SeedDiscovery | None,
         rejoins: bool,
@@ -83,6 +86,8 @@ class MemberLifeCycle:
         self._data = data
         self._barriers = barriers
         self._clients = clients
+        self._workflows = workflows
+        self._has_stopped_workflows = False
         self._discovery = discovery
         self._rejoins = rejoins
         self._nursery = ServiceNursery(cluster.runtime.name)
@@ -208,7 +213,7 @@ class MemberLifeCycle:
             self._cluster.leave(wait=False)
 
     async def _hand_over(self) -> None:
-        """Move singletons, shards, shared values and then clients to other nodes.
+        """Move workflows, singletons, shards, shared values and then clients to other nodes.
 
         `leave` and two phases of the shutdown call it. After it has finished once, further calls do nothing.
         """
@@ -217,6 +222,7 @@ class MemberLifeCycle:
                 return
             if self._cluster.members:
                 self._node.cluster_log.info("leaving the cluster: shards, singletons and clients move to other nodes first")
+            await self._stop_workflows()
             until = current_time() + self._runtime.all_settings.sharding.leave_timeout
             self._sharding.leaving.stop_hosting(until)
             await self._singletons.hand_over()
@@ -230,6 +236,22 @@ class MemberLifeCycle:
             released = set(self._barriers.releases)  # parties that may never continue if this node ends before they do
             await wait_until(lambda: released.isdisjoint(self._barriers.releases), RELAY_TIMEOUT)
             self._handed_over = True
+
+    async def _stop_workflows(self) -> None:
+        """Let the running steps finish, while they can still use the whole cluster (F13)."""
+        worker = self._workflows.worker
+        if worker is None or self._has_stopped_workflows:  # after a second Ctrl-C, the next phase must not wait again
+            return
+        self._has_stopped_workflows = True
+        worker.start_stopping()
+        # The shards move meanwhile, because the process may be killed before the steps have ended.
+        self._sharding.leaving.stop_hosting(current_time() + self._runtime.all_settings.sharding.leave_timeout)
+        async with open_nursery() as nursery:
+            nursery.start_soon(self._sharding.leaving.keep_types_available)
+            await worker.wait_stopped()
+            # Only the end of the process stops a thread. Without this membership, another node would repeat its step.
+            await wait_until(lambda: not worker.runs or self._runtime.shutdown.has_started, math.inf)
+            nursery.cancel_scope.cancel()
 
     def down(self, node: Member | str) -> None:
         """Declare a member down; see `ClusteredActorSystem.down`."""

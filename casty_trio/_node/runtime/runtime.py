@@ -112,7 +112,7 @@ class ClusterRuntime:
             cluster, self.receptionist, self.topics, self.sharding.topology
         )
         rejoins = on_downed == "rejoin" or (on_downed == "auto" and store is not None)
-        handing_over = self.sharding, self._singletons, self.data, self.topics.barriers, self.clients
+        handing_over = self.sharding, self._singletons, self.data, self.topics.barriers, self.clients, self.workflows
         self.life_cycle: MemberLifeCycle = MemberLifeCycle(
             cluster, *handing_over, discovery=self._discovery, rejoins=rejoins
         )
