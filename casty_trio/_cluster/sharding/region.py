@@ -463,7 +463,7 @@ class Region:
 
     def host_as_last_resort(self) -> None:
         """Undo `stop_hosting` if no other member can host the type."""
-        if self._leaving and self.router.assignments.has_no_hosts and not self.entities.stopping:
+        if self._leaving and self.router.assignments.has_no_hosts and not self.cell.stopping:
             self._leaving = False
             self._moves.stay()
             self._perform(self.router.assignments.set_hosts(self.node.now(), hosts=self._may_host))

@@ -10,8 +10,6 @@ import pytest
 from trio.testing import MockClock
 
 from casty_trio import ClusterClient, ClusteredActorSystem, Entity, MemoryStore, Queue, Workflow
-from casty_trio._workflows.queues import queue_entity
-from casty_trio._workflows.queues.records import QUEUE_TYPE
 from casty_trio.errors import UnknownActorError
 from casty_trio.testing import CrashingSystem, Simulation, TestSystem, check_workflow, simulate
 from tests.event_loops import long_on_asyncio
@@ -28,7 +26,7 @@ class Nothing:
     pass
 
 
-class Nap(Workflow[float, float], queue=Queue(limit=1), num_shards=1):
+class Nap(Workflow[float, float], queue=Queue(limit=1)):
     async def run(self, seconds: float) -> float:
         await self.ctx.sleep(seconds)
         return self.ctx.now().timestamp()
@@ -39,10 +37,9 @@ class Nap(Workflow[float, float], queue=Queue(limit=1), num_shards=1):
 
 @long_on_asyncio
 async def test_delays_that_end_during_a_downtime_keep_their_order(
-    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    autojump_clock: MockClock
 ) -> None:
-    """J2. A new start does not overtake them either, although one commit cannot end them all."""
-    monkeypatch.setattr(queue_entity, "BATCH", 1)
+    """J2. A new start does not overtake them either."""
     store, records = MemoryStore(), Records()
     async with open_workshop(store, IN_ORDER, records) as shop:
         for name in reversed(NAMES):
@@ -145,7 +142,7 @@ async def test_postponed_workflow_runs_only_at_its_new_time(node: TestSystem) ->
     assert shop.started == []
     await anyio.sleep(2)
     assert await shop.finish_all() == ["a"]
-    assert await node.store.items(QUEUE_TYPE, "Task", [b""], 10) == [[]]
+    assert await shop.counts() == (0, 0, 0)
 
 
 @long_on_asyncio
@@ -178,8 +175,7 @@ async def test_cancelling_twice_frees_one_place_and_only_for_a_running_workflow(
 
 
 @long_on_asyncio
-async def test_removing_the_limits_starts_the_whole_backlog(node: TestSystem, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queue_entity, "BATCH", 2)
+async def test_removing_the_limits_starts_the_whole_backlog(node: TestSystem) -> None:
     shop = Workshop(node, Queue(limit=1, limit_per_key=1))
     await shop.start(*NAMES, key="key")
     await node.queues.set_limits(shop.cls, limit=None, limit_per_key=None)
@@ -199,10 +195,9 @@ async def test_pause_outlasts_a_deploy_whose_lower_limit_applies_to_the_backlog(
 
 
 @long_on_asyncio
-async def test_queue_names_the_workflow_of_a_removed_class_that_blocks_it(
-    autojump_clock: MockClock, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+async def test_workflow_of_a_removed_class_does_not_block_a_shared_queue(
+    autojump_clock: MockClock
 ) -> None:
-    monkeypatch.setattr(queue_entity, "LONG_ADMISSION", 5.0)
     store, records, shared = MemoryStore(), Records(), Queue(limit=1, name="shared")
     async with open_workshop(store, shared, records) as shop:
         shop.node.serve(removed := task_class(shared, "Removed"), records)
@@ -211,8 +206,7 @@ async def test_queue_names_the_workflow_of_a_removed_class_that_blocks_it(
         await shop.start("b")
     async with open_workshop(store, shared, records) as shop:
         await shop.finish("a")
-        await anyio.sleep(25)
-    assert "the workflow Removed/old has not taken its place" in caplog.text
+    assert records.started == ["a", "b"]
 
 
 # --- Clients and the tools for tests ----------------------------------------------------------------------------------
@@ -224,9 +218,8 @@ def test_client_uses_a_queue_whose_class_only_one_node_serves() -> None:
         one, two = (ClusteredActorSystem("shop", name, env=sim.env(name), store=store, insecure=True) for name in "ab")
         async with one, two, ClusterClient([one.self_node.address], "shop", env=sim.env("web")) as client:
             one.serve(task_class(None), Records())
-            await one.workflow(task_class(None), "first").start("first")  # so the queues live on this node
+            await one.workflow(task_class(None), "first").start("first")
             two.serve(Nap)
-            await anyio.sleep(3)  # the other node learns of the class
             for name, delay in ("late", 1), ("early", None):
                 await client.workflow(Nap, name).start(2.0, delay=delay)
             late, early = [await client.workflow(Nap, name).result() for name in ("late", "early")]
@@ -241,16 +234,13 @@ async def test_queue_that_no_node_serves_asks_for_a_workflow_class(entity_system
         await entity_system.queues.info(Nap)
 
 
-async def test_advance_skips_a_year_in_a_queue_with_few_commits(entity_system: TestSystem) -> None:
+async def test_advance_skips_a_year_in_a_queue(entity_system: TestSystem) -> None:
     year = timedelta(days=365).total_seconds()
     entity_system.serve(Nap)
     await entity_system.workflow(Nap, "long").start(year)
     await entity_system.workflow(Nap, "short").start(0.0)
     await entity_system.advance(year + 1)
     assert await entity_system.workflow(Nap, "short").status() == "completed"
-    queue = await entity_system.store.read(QUEUE_TYPE, "Nap")
-    assert queue is not None
-    assert queue.revision < 50
 
 
 @pytest.mark.long

@@ -11,7 +11,6 @@ import pytest
 from trio.testing import MockClock
 
 from casty_trio import Entity, MemoryStore, Queue, Workflow
-from casty_trio._workflows.queues.queue_entity import BATCH
 from casty_trio.errors import InvalidCallError, SettingsError, UnknownQueueError, UsageError
 from casty_trio.testing import TestSystem
 from tests.event_loops import long_on_asyncio
@@ -176,17 +175,10 @@ class Parent(Workflow[list[str], None]):
 NAMES = [f"task-{number}" for number in range(12)]
 
 
-async def keep_in_memory(shop: Workshop, name: str) -> None:
-    """Let a workflow handle its start before those whose entities have to be loaded first."""
-    with pytest.raises(Exception, match="there is no workflow"):
-        await shop.task(name).resume()
-
-
 async def test_starts_that_one_method_tells_keep_their_order(node: TestSystem) -> None:
     """J2"""
     shop = Workshop(node, Queue(limit_per_key=1))
     node.serve(Starter, shop.cls)
-    await keep_in_memory(shop, NAMES[-1])
     await node.entity(Starter, "starter").start_all(NAMES)
     assert await shop.finish_all() == NAMES
 
@@ -195,7 +187,6 @@ async def test_children_keep_their_order(node: TestSystem) -> None:
     """J2"""
     shop = Workshop(node, Queue(limit_per_key=1))
     node.serve(Parent, shop.cls)
-    await keep_in_memory(shop, NAMES[-1])
     await node.workflow(Parent, "parent").start(NAMES)
     assert await shop.finish_all() == NAMES
     await node.workflow(Parent, "parent").result()
@@ -269,7 +260,7 @@ async def test_lower_limit_applies_to_the_next_workflows(node: TestSystem) -> No
 
 @pytest.mark.extended
 async def test_higher_limit_for_keys_admits_the_workflows_of_all_keys(node: TestSystem) -> None:
-    shop, count = Workshop(node, Queue(limit_per_key=1)), BATCH + 5
+    shop, count = Workshop(node, Queue(limit_per_key=1)), 105
     for key in map(str, range(count)):
         await shop.start(f"{key}-1", f"{key}-2", key=key)
     await node.queues.set_limits(shop.cls, limit_per_key=None)

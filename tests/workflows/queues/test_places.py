@@ -9,7 +9,7 @@ import pytest
 from trio.testing import MockClock
 
 from casty_trio import AwaitedWorkflowCancelledError, Backoff, MemoryStore, Queue, Workflow, step
-from casty_trio._workflows.queues.records import QUEUE_TYPE
+from casty_trio._stores.runs.records import RunCommand
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
 from tests.event_loops import long_on_asyncio
@@ -44,12 +44,12 @@ async def test_cancelled_workflow_never_leaves_its_queue(node: TestSystem, delay
 
 
 @pytest.mark.parametrize("deleted", ["a", "b"])
-async def test_place_of_a_deleted_workflow_is_found(autojump_clock: MockClock, deleted: str) -> None:
+async def test_deleted_workflow_gives_its_place_back(autojump_clock: MockClock, deleted: str) -> None:
     """J3"""
     store = MemoryStore()
     async with open_workshop(store, Queue(limit=1), Records()) as shop:
         await shop.start("a", "b", "c")
-        await store.delete("Task", deleted)
+        await store.runs.apply([RunCommand("delete", "Task", deleted)])
         await anyio.sleep(30)
         await shop.finish("b" if deleted == "a" else "a")
         assert (shop.started[-1], await shop.counts()) == ("c", (0, 1, 0))
@@ -79,12 +79,12 @@ async def test_paused_workflow_keeps_only_the_place_of_its_key(node: TestSystem,
 
 
 @pauses
-async def test_outage_does_not_use_up_the_backlog(node: TestSystem, cause: str) -> None:
+async def test_paused_workflows_do_not_stop_their_queue(node: TestSystem, cause: str) -> None:
     """J4"""
     shop, names = Workshop(node, Queue(limit=2)), list("abcdef")
     getattr(shop.records, cause).update(names)
     await shop.start(*names)
-    assert await shop.counts() in [(4, 0, 2), (3, 0, 3)]
+    assert await shop.counts() == (0, 0, 6)
     getattr(shop.records, cause).clear()
     for name in names:
         await shop.task(name).resume()
@@ -128,14 +128,13 @@ async def test_cancelling_a_paused_workflow_frees_its_key(node: TestSystem, caus
     assert await shop.statuses("a", "b") == ["cancelled", "running"]
 
 
-@pauses
 async def test_deploy_resumes_paused_workflows_within_the_limit(
-    autojump_clock: MockClock, actor_failures: ActorFailures, cause: str
+    autojump_clock: MockClock, actor_failures: ActorFailures
 ) -> None:
     """J1"""
     actor_failures.allow(WorkflowPausedError)
     store, records = MemoryStore(), Records()
-    getattr(records, cause).update("abc")
+    records.buggy.update("abc")
     async with open_workshop(store, Queue(limit=3), records) as shop:
         await shop.start(*"abc")
     async with open_workshop(store, Queue(limit=1), Records()) as shop:

@@ -36,7 +36,7 @@ class Records:
     buggy: set[str] = field(default_factory=set)
 
 
-class Task(Workflow[str, str], num_shards=2):
+class Task(Workflow[str, str]):
     def __init__(self, records: Records) -> None:
         self.records = records
 
@@ -102,7 +102,7 @@ class Workshop:
 
 
 async def settle() -> None:
-    """Let virtual time pass, but less than any poll or review would need."""
+    """Let virtual time pass, but less than a poll would need."""
     await anyio.sleep(0.05)
 
 
