@@ -33,6 +33,7 @@ from casty_trio._durable.shared_data.service import DataService
 from casty_trio._node.runtime.clients import ClientSubscriptions
 from casty_trio._node.runtime.polling import wait_until
 from casty_trio._workflows.service import WorkflowService
+from casty_trio._workflows.worker.worker import Worker
 from casty_trio.errors import (
     NodeDownedError,
     SystemClosedError,
@@ -249,9 +250,18 @@ class MemberLifeCycle:
         async with open_nursery() as nursery:
             nursery.start_soon(self._sharding.leaving.keep_types_available)
             await worker.wait_stopped()
-            # Only the end of the process stops a thread. Without this membership, another node would repeat its step.
-            await wait_until(lambda: not worker.runs or self._runtime.shutdown.has_started, math.inf)
+            await self._outlive_threads(worker)
             nursery.cancel_scope.cancel()
+
+    async def _outlive_threads(self, worker: Worker) -> None:
+        """Stay a member while threads of steps run, or until the shutdown. Otherwise, another node would run them, too."""
+        shutdown = self._runtime.shutdown
+        if worker.busy_workflows and not shutdown.has_started:
+            text = "this node stays a member until it is stopped, or until the threads of %.200s have ended"
+            self._node.cluster_log.warning(text, ", ".join(worker.busy_workflows))
+            await wait_until(lambda: not worker.busy_workflows or shutdown.has_started, math.inf)
+            if not worker.busy_workflows:
+                await worker.wait_stopped()  # stores their results
 
     def down(self, node: Member | str) -> None:
         """Declare a member down; see `ClusteredActorSystem.down`."""

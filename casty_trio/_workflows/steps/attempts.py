@@ -234,6 +234,11 @@ class StepAttempts:
         return any(isinstance(each.result, Failed) for each in self.lingering.values())
 
     @property
+    def expects_result(self) -> bool:
+        """Whether an attempt has yet to report its result."""
+        return len(self.active) > len(self.lingering)
+
+    @property
     def may_be_running(self) -> bool:
         """Whether a function of a step may run before the next commit, so that a crash counts against the workflow."""
         return any(not each.needs_record for each in self.active.values())
@@ -376,6 +381,9 @@ class StepAttempts:
 
         ``result`` is None for a cancelled attempt. Retries and compensations wait until the attempt has really ended.
         """
+        attempt.is_cancelled = True
+        if attempt.admission is not None and attempt.number not in self.lingering:
+            attempt.admission.make_room()
         if attempt.number not in self.lingering and not attempt.is_taken:
             attempt.result, self.lingering[attempt.number], self.ended[attempt] = result, attempt, None
             attempt.usage = attempt.recorder.take()
@@ -459,7 +467,6 @@ class StepAttempts:
             return TimeoutError(f"it took more than {timeout:g} s: if it needs more time, raise timeout= of its @step")
 
         def time_out() -> None:  # the function has not ended after its cancellation
-            attempt.is_cancelled = True
             self._report(attempt, Failed(timeout_error(), False, nested.record_failure(None)))
 
         deadline = current_time() + timeout if attempt.work.is_async else math.inf

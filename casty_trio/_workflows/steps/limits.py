@@ -36,6 +36,9 @@ from casty_trio._workflows.steps.rate_waiters import NodeRates
 MAX_THREADS: Final = 40
 """The maximum number of sync steps that run on one node at the same time, each in a thread."""
 
+MAX_HUNG_THREADS: Final = 200
+"""The maximum number of threads that outlive their attempts without a slot. Further ones keep their slots."""
+
 STALL_TIME: Final = 30.0
 """A deadlock is suspected if steps wait for a concurrency limit, and no running attempt ends for this many seconds."""
 
@@ -229,6 +232,7 @@ class Admission(ExitStack):
         self._since = since
         self._on_wait = on_wait
         self._has_place_on_node = False
+        self._free_thread: Callable[[], None] | None = None
         self._awaited_slot: tuple[str, anyio.Event] | None = None
 
     @property
@@ -259,7 +263,21 @@ class Admission(ExitStack):
 
     async def take_thread(self) -> None:
         """Reserve one of the node's `MAX_THREADS` threads for a sync step, and wait if all are busy."""
-        self.callback(await self._take_slot(THREAD, MAX_THREADS, "thread", "a thread"))
+        self._free_thread = await self._take_slot(THREAD, MAX_THREADS, "thread", "a thread")
+        self.callback(self._leave_thread)
+
+    def _leave_thread(self) -> None:
+        if self._free_thread is not None:
+            self._free_thread()
+        self._free_thread = None
+
+    def make_room(self) -> None:
+        """Free the slots that all steps share, because this attempt may never end. It keeps its ``limit_per_node``."""
+        hung = self._limits.slots_of("hung", MAX_HUNG_THREADS)
+        if hung.take_if_free():
+            self.callback(hung.release)
+            self._leave_thread()
+            self.leave_place_on_node()
 
     async def _take_slot(self, name: str, limit: int, label: str, description: str) -> Callable[[], None]:
         """Wait for a slot, and return the function that frees it."""

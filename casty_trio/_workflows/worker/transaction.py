@@ -454,6 +454,8 @@ class WorkflowTransaction:
             state.timer = 0.0
 
     def _limit_of(self, operation: Operation) -> str:
+        if operation.number in self.attempts.lingering:
+            return f"the end of an earlier attempt of {operation.name}"
         attempt = self.attempts.active.get(operation.number)
         return "" if attempt is None else attempt.waits_for
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -44,6 +44,9 @@ MAX_TAKEN: Final = 100
 
 MAX_IDLE_RUNS: Final = 1_000
 """The number of runs in memory, beyond the running steps, from which waiting runs are released immediately."""
+
+QUIET_STOP: Final = 5.0
+"""Seconds after which a stopping node logs that it waits for steps."""
 
 RELEASE_TIMEOUT: Final = 5.0
 """Seconds for which a stopping node waits for its last commits. Its removal frees the remaining runs."""
@@ -141,12 +144,23 @@ class Worker:
     async def wait_stopped(self) -> None:
         """Wait for the running steps. After ``stop_timeout``, cancel them. A run whose thread lives is not released."""
         self.start_stopping()
-        with anyio.move_on_after(self._runtime.all_settings.workflows.stop_timeout):
-            await self._wait_until(lambda: not any(run.attempts.active for run in self.runs.values()))
+        timeout = self._runtime.all_settings.workflows.stop_timeout
+        with anyio.move_on_after(timeout), closing(self._runtime.call_later(QUIET_STOP, partial(self._log_wait, timeout))):
+            await self._wait_until(lambda: not any(run.attempts.expects_result for run in self.runs.values()))
         for run in self.runs.values():
             run.interrupt()
         with anyio.move_on_after(RELEASE_TIMEOUT):
             await self._wait_until(lambda: not self.runs and self.is_settled)
+
+    @property
+    def busy_workflows(self) -> list[str]:
+        """The types and ids of the workflows whose steps or threads have not ended."""
+        return [f"{run.row.kind}/{run.row.id}" for run in self.runs.values() if run.attempts.active]
+
+    def _log_wait(self, timeout: float) -> None:
+        # A warning, because a program without a log handler would seem to hang.
+        text = "stopping: waiting up to %g s (WorkflowSettings.stop_timeout) for the steps of %.200s"
+        self._runtime.log.warning(text, timeout, ", ".join(self.busy_workflows))
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
         while not condition():

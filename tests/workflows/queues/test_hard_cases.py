@@ -36,9 +36,7 @@ class Nap(Workflow[float, float], queue=Queue(limit=1)):
 
 
 @long_on_asyncio
-async def test_delays_that_end_during_a_downtime_keep_their_order(
-    autojump_clock: MockClock
-) -> None:
+async def test_delays_that_end_during_a_downtime_keep_their_order(autojump_clock: MockClock) -> None:
     """J2. A new start does not overtake them either."""
     store, records = MemoryStore(), Records()
     async with open_workshop(store, IN_ORDER, records) as shop:
@@ -195,9 +193,7 @@ async def test_pause_outlasts_a_deploy_whose_lower_limit_applies_to_the_backlog(
 
 
 @long_on_asyncio
-async def test_workflow_of_a_removed_class_does_not_block_a_shared_queue(
-    autojump_clock: MockClock
-) -> None:
+async def test_workflow_of_a_removed_class_does_not_block_a_shared_queue(autojump_clock: MockClock) -> None:
     store, records, shared = MemoryStore(), Records(), Queue(limit=1, name="shared")
     async with open_workshop(store, shared, records) as shop:
         shop.node.serve(removed := task_class(shared, "Removed"), records)
