@@ -34,6 +34,7 @@ from casty_trio._stores.records import (
     StoredMessage,
     StoredState,
 )
+from casty_trio._stores.runs.contract import RunStore
 from casty_trio._stores.state_index import (
     IndexValues,
     StatePage,
@@ -109,6 +110,9 @@ class StateStore(MemberStore):
     `anyio.current_time`.
     """
 
+    runs: RunStore
+    """The workflows and their queues, in the same database."""
+
     @abstractmethod
     async def open(self) -> str:
         """Connect, create missing tables, and return the id of the database: a random string that was stored with them.
@@ -166,6 +170,11 @@ class StateStore(MemberStore):
 
     def explain_delay(self) -> str:
         """Return the reason why the current call takes long, for the log; by default empty, which means unknown."""
+        return ""
+
+    async def old_snapshot(self) -> str:
+        """Describe a session that has held its snapshot for minutes, which slows queues down; empty if there is none."""
+        await checkpoint()
         return ""
 
     @abstractmethod

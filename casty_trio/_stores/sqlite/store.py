@@ -21,7 +21,7 @@ from anyio import current_time
 from anyio.lowlevel import checkpoint, current_token
 
 from casty_trio._base.connection_strings import may_contain_password, safe_repr
-from casty_trio._base.env import RealEnv, withheld_from_forks
+from casty_trio._base.env import RealEnv, default_env, withheld_from_forks
 from casty_trio._base.errors import StoreLayoutError
 from casty_trio._base.refs.entity import hash_of
 from casty_trio._base.validation import refuse
@@ -40,6 +40,7 @@ from casty_trio._stores.records import (
     StoredReply,
     StoredState,
 )
+from casty_trio._stores.runs.tables import run_tables
 from casty_trio._stores.sql_store import (
     COUNT_FAILURE,
     FIRST_DUE,
@@ -62,6 +63,7 @@ from casty_trio._stores.sql_store import (
     posted_row,
 )
 from casty_trio._stores.sqlite.guard import FileGuard
+from casty_trio._stores.sqlite.runs import SqliteRuns
 from casty_trio._stores.state_index import IndexValues, UnindexedState, entries, field_list
 from casty_trio.errors import SettingsError
 
@@ -181,6 +183,7 @@ TABLES: Final = (
     """CREATE TABLE IF NOT EXISTS casty_running (
         kind TEXT, id TEXT, hash INTEGER NOT NULL, PRIMARY KEY (kind, id)
     ) WITHOUT ROWID""",
+    *run_tables("INTEGER PRIMARY KEY AUTOINCREMENT", "BLOB"),
 )
 
 MIGRATIONS: Final[Sequence[Sequence[str]]] = (TABLES,)
@@ -395,6 +398,7 @@ class SqliteStore(SqliteTables):
         self._connection: DatabaseConnection[Database] = DatabaseConnection(
             self._path, partial(Database, self._path, RealEnv().wall_time), CALL_TIMEOUT
         )
+        self.runs = SqliteRuns(self)
 
     def __repr__(self) -> str:
         return f"SqliteStore({self._path!r})"
@@ -453,6 +457,9 @@ class SqliteStore(SqliteTables):
 reach_memory_store: ContextVar[Callable[[], Awaitable[None]]] = ContextVar("reach", default=checkpoint)
 """Called before each access to a `MemoryStore`. On a simulated host that has crashed or lost the store, it raises."""
 
+first_wall_time: ContextVar[Callable[[], float]] = ContextVar("wall_time", default=lambda: default_env.get()().wall_time())
+"""Returns the time at which the clock of a `MemoryStore` starts. A simulation sets it, because it has no default `Env`."""
+
 
 class MemoryStore(SqliteTables):
     """Keeps all state in this process. It is lost when the process ends.
@@ -468,6 +475,8 @@ class MemoryStore(SqliteTables):
     def __init__(self) -> None:
         self._clock = self._new_clock()
         self._database = Database(MEMORY, self._clock.now)
+        self._database.connection.create_function("wall_time", 0, self._clock.wall_time)
+        self.runs = SqliteRuns(self)
         self._identity = self._database.create_tables()
         weakref.finalize(self, self._database.close)
 
@@ -509,9 +518,13 @@ class MemoryClock:
     """The clock of a `MemoryStore`. It continues from one event loop to the next, while each loop has its own start.
 
     It does not refer to the store, because the database is closed when nothing refers to the store any more.
+
+    Attributes:
+        epoch: the `wall_time` at which `now` is 0. If it is None, the first use sets it.
     """
 
     def __init__(self) -> None:
+        self.epoch: float | None = None
         self._offsets = weakref.WeakKeyDictionary[object, float]()
         self._latest = self._skipped = 0.0
 
@@ -520,6 +533,13 @@ class MemoryClock:
         time = current_time()
         self._latest = time + self._offsets.setdefault(current_token().native_token, self._latest - time)
         return self._latest + self._skipped
+
+    def wall_time(self) -> float:
+        """Return the seconds since 1970. This is the clock of runs."""
+        now = self.now()
+        if self.epoch is None:
+            self.epoch = first_wall_time.get()() - now
+        return self.epoch + now
 
     def skip(self, seconds: float) -> None:
         """Move the clock forward."""
@@ -551,9 +571,10 @@ class Database:
             with suppress(OSError), open(path, "xb", opener=partial(os.open, mode=0o600)):
                 pass  # an error means that the file exists, or SQLite reports the reason
         self.connection: sqlite3.Connection = sqlite3.connect(
-            path, timeout=BUSY_TIMEOUT, isolation_level=None, check_same_thread=False
+            path, timeout=BUSY_TIMEOUT, isolation_level=None, check_same_thread=False, cached_statements=256
         )
         self.connection.create_function("now", 0, now)
+        self.connection.create_function("wall_time", 0, now)  # the clock of runs, which differs in a MemoryStore
         try:
             if read_only:  # with mode=ro, SQLite would leave the files of its log behind
                 self.connection.execute("PRAGMA query_only = ON")

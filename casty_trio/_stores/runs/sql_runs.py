@@ -1,0 +1,383 @@
+"""`SqlRuns`: the parts of a `RunStore` that SQLite and PostgreSQL have in common. These are all reads, and the settings."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Mapping, Sequence
+from typing import Any, ClassVar, Final, get_args
+
+import msgspec
+from msgspec.structs import astuple
+
+from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
+from casty_trio._stores.runs.contract import RunStore
+from casty_trio._stores.runs.records import (
+    ExchangeResult,
+    Mail,
+    QueueChange,
+    QueueLimits,
+    QueueRow,
+    RunCommit,
+    RunLookup,
+    RunQuery,
+    RunRow,
+    Take,
+    WorkerRow,
+)
+from casty_trio._stores.runs.tables import HAS_TIMER, IN_LANE, IN_LINE, IS_QUEUED, IS_TROUBLED, LANE, LIMITS
+from casty_trio._stores.sql_store import SqlStore, literal
+
+MAX_PAGE_BYTES: Final = 4 * 1024 * 1024
+"""The size at which a page of runs, entries or commands ends."""
+
+MAX_SENT_ENTRIES: Final = 100
+"""The length of the longest journal that an exchange returns with its run."""
+
+MAX_EXPIRED_ENTRIES: Final = 100_000
+"""The number of journal entries at which `RunStore.remove_expired` ends, because a statement has a time limit."""
+
+MAX_BLOCKED_KEYS: Final = 10
+
+STATUSES: Final[tuple[WorkflowStatus, ...]] = get_args(WorkflowStatus)
+
+FIELDS: Final = tuple(name for name in RunRow.__struct_fields__ if name != "mail")
+
+
+def _columns(**expressions: str) -> str:
+    """List the `FIELDS` of the run ``r``, with expressions in place of some columns."""
+    return ", ".join({"has_place": "r.place > 0", **expressions}.get(name, f"r.{name}") for name in FIELDS)
+
+
+MAIL_COLUMNS: Final = "m.position, m.at, m.action, m.body, m.call_id, m.verdict"
+
+ONLY_ONCE: Final = "CASE WHEN m.position IS NULL OR m.position = r.mail_seen + 1 THEN r.{} END"
+
+RUN_WITH_MAIL: Final = (
+    f"{_columns(**{name: ONLY_ONCE.format(name) for name in ('start', 'state', 'outcome')})}, {MAIL_COLUMNS}"
+)
+"""The columns of a run and of one of its mails. Only the row with the first mail has the large values."""
+
+KINDS: Final = """
+WITH RECURSIVE kinds(name) AS (
+    SELECT (SELECT kind FROM casty_run ORDER BY kind LIMIT 1)
+    UNION ALL SELECT (SELECT kind FROM casty_run WHERE kind > name ORDER BY kind LIMIT 1) FROM kinds WHERE name IS NOT NULL
+) SELECT name FROM kinds WHERE name IS NOT NULL
+"""
+
+# With an equality for the type, the planner might walk the primary key, past all runs of other types.
+OF_GROUP: Final = "status = s.column1 AND kind BETWEEN k.name AND k.name"
+
+EXPIRED: Final = f"""
+SELECT number FROM (
+    SELECT number, sum(entries) OVER (ORDER BY number) - entries AS earlier FROM (
+        SELECT number, entries FROM casty_run WHERE expires <= {{now}} ORDER BY expires LIMIT ? {{lock}}
+    ) AS expired
+) AS counted WHERE earlier < {MAX_EXPIRED_ENTRIES}
+"""
+
+OF_QUEUE: Final = "FROM casty_run WHERE queue = q.name AND queue <> ''"
+
+IS_AWAY: Final = (
+    "place = 0 AND stage NOT IN ('returning', 'blocked') AND NOT (stage = 'sleeping' AND coalesce(due <= {now}, false))"
+)
+"""Whether a run has given up its place, and does not wait for a new one yet."""
+
+# No take has moved these runs into their lines yet.
+OVERDUE: Final = f"FROM casty_run WHERE {HAS_TIMER} AND due <= {{now}} AND queue = q.name AND coalesce(place, 0) = 0"
+
+QUEUES: Final = f"""
+SELECT name, {LIMITS}, coalesce(total_override, per_key_override) IS NOT NULL, is_paused,
+    (SELECT count(*) {OF_QUEUE} AND {IS_QUEUED}) + (SELECT count(*) {OVERDUE}),
+    (SELECT count(*) {OF_QUEUE} AND place >= q.first_place),
+    (SELECT count(*) {OF_QUEUE} AND {IS_AWAY} AND status = 'paused'),
+    (SELECT count(*) {OF_QUEUE} AND {IS_AWAY} AND status <> 'paused'),
+    last_admitted, admitted, (SELECT arrival {OF_QUEUE} AND {IS_QUEUED} ORDER BY arrival LIMIT 1), (SELECT min(due) {OVERDUE})
+FROM casty_queue q
+"""
+
+BLOCKING_KEYS: Final = f"""
+SELECT key FROM casty_run r WHERE queue = ? AND {{condition}} AND (
+    SELECT 1 FROM casty_run WHERE {IN_LANE} AND queue = r.queue AND key = r.key AND {LANE} > 'n' AND number <> r.number LIMIT 1
+) IS NOT NULL LIMIT {MAX_BLOCKED_KEYS}
+"""
+
+ADD_QUEUE: Final = (
+    "INSERT INTO casty_queue (name, total, per_key) VALUES (%(name)s, %(total)s, %(per_key)s) ON CONFLICT (name)"
+)
+
+REVIEW_ALL_KEYS: Final = f"""
+UPDATE casty_run SET stage = CASE stage WHEN 'behind' THEN 'first' WHEN 'blocked' THEN 'returning' ELSE stage END
+WHERE number IN (
+    SELECT number FROM (
+        SELECT number, stage, row_number() OVER (PARTITION BY key, {LANE} ORDER BY arrival, number) AS position
+        FROM casty_run WHERE {IN_LANE} AND queue = %(name)s
+    ) AS lanes WHERE position = 1 AND stage IN ('behind', 'blocked')
+)
+"""
+
+
+class StoredExchange(msgspec.Struct):
+    """The result of the transaction of an exchange. Large values are read after it, when nothing is locked.
+
+    Attributes:
+        taken: the numbers of the taken runs.
+        with_mail: the numbers of the worker's runs that have mail.
+        served: the queues, and the types without a queue, in the order of their last admissions by this worker.
+    """
+
+    result: ExchangeResult
+    taken: list[int] = []
+    with_mail: list[int] = []
+    served: list[str] = []
+
+
+class SqlRuns(RunStore):
+    """The queries for runs that differ only in the fragments of SQL that a subclass defines."""
+
+    _NOW: ClassVar[str]
+    _IN_NUMBERS: ClassVar[str]
+    """Follows a column, and compares it with the numbers of a JSON array."""
+    _RUNS_BY_KEY: ClassVar[str]
+    """Turns a JSON array of types and ids into the rows ``w(n, kind, id)``, each with its run ``r`` or with NULLs."""
+    _JOIN_MAIL: ClassVar[str]
+    """Adds the mail ``m`` to the run ``r``."""
+    _JOIN_EACH: ClassVar[str]
+    """Adds the rows ``found(number)`` of a query that refers to the previous tables."""
+    _LOCK_QUEUE: ClassVar[str]
+
+    def __init__(self, store: SqlStore) -> None:
+        self._store = store
+        self._served: dict[int, list[str]] = {}
+
+    async def _execute(self, statement: str, *arguments: object) -> list[tuple[Any, ...]]:
+        return await self._store._execute(literal(statement), *arguments)
+
+    async def _execute_script(self, script: str, **arguments: object) -> list[tuple[Any, ...]]:
+        return await self._store._execute_script(literal(script), **arguments)
+
+    @abstractmethod
+    async def _exchange(
+        self, uid: int, commits: Sequence[RunCommit], take: Take | None, held: Sequence[int] | None, served: list[str]
+    ) -> StoredExchange:
+        """Run the transaction of `exchange`."""
+
+    async def exchange(
+        self, uid: int, commits: Sequence[RunCommit], take: Take | None, held: Sequence[int] | None = None
+    ) -> ExchangeResult:
+        stored = await self._exchange(uid, commits, take, held, self._served.get(uid, []))
+        self._served[uid] = stored.served
+        result = stored.result
+        if stored.taken:
+            query = f"SELECT {RUN_WITH_MAIL} FROM casty_run r {self._JOIN_MAIL} WHERE r.number {self._IN_NUMBERS}"
+            runs = _runs_with_mail(await self._execute(f"{query} ORDER BY m.position", to_json(stored.taken)))
+            result.taken = [runs[number] for number in stored.taken if number in runs and runs[number].owner == uid]
+        if short := [row.number for row in result.taken if 0 < row.entries <= MAX_SENT_ENTRIES]:
+            for number, _, entries in await self._journal_rows(f"run {self._IN_NUMBERS}", to_json(short)):
+                result.journals.setdefault(number, []).extend(entries)
+        if others := sorted({*stored.with_mail} - {*stored.taken}):
+            query = f"SELECT run, {MAIL_COLUMNS} FROM casty_mail m WHERE run {self._IN_NUMBERS} ORDER BY run, position"
+            for number, *mail in await self._execute(query, to_json(others)):
+                result.mail.setdefault(number, []).append(Mail(*mail))
+        return result
+
+    async def register(self, worker: WorkerRow, queues: Mapping[str, QueueLimits]) -> None:
+        declare = f"{ADD_QUEUE} DO UPDATE SET total = excluded.total, per_key = excluded.per_key"
+        await self._execute(
+            "INSERT INTO casty_worker VALUES (?, ?, ?) "
+            "ON CONFLICT (uid) DO UPDATE SET kinds = excluded.kinds, is_stopping = excluded.is_stopping",
+            worker.uid,
+            to_json(worker.kinds),
+            worker.is_stopping,
+        )
+        for name, limits in queues.items():
+            await self._execute_script(f"{self._LOCK_QUEUE}; {declare}; {REVIEW_ALL_KEYS}", **_queue_values(name, limits))
+
+    async def workers(self) -> list[WorkerRow]:
+        rows = await self._execute(
+            "SELECT uid, kinds, is_stopping FROM casty_worker JOIN casty_member USING (uid) ORDER BY 1"
+        )
+        return [WorkerRow(uid, tuple(msgspec.json.decode(kinds)), bool(is_stopping)) for uid, kinds, is_stopping in rows]
+
+    async def read(self, keys: Sequence[tuple[str, str]]) -> list[RunLookup]:
+        command = "SELECT 1 FROM casty_outbox o WHERE o.kind = w.kind AND o.id = w.id AND channel + 0 = 0 LIMIT 1"
+        query = f"SELECT w.n, ({command}), {self._NOW}, {RUN_WITH_MAIL} FROM {self._RUNS_BY_KEY} {self._JOIN_MAIL}"
+        distinct = list(dict.fromkeys(keys))
+        rows = await self._execute(f"{query} ORDER BY m.position", to_json(distinct))
+        runs = _runs_with_mail([row[3:] for row in rows if row[3] is not None])
+        found = {distinct[n]: RunLookup(runs.get(number), bool(waits), now) for n, waits, now, number, *_ in rows}
+        return [found[key] for key in keys]
+
+    async def journal(self, number: int, after: int, limit: int) -> list[bytes]:
+        rows = await self._journal_rows("run = ? AND position > ? ORDER BY position LIMIT ?", number, after, limit)
+        return [entry for _, last, entries in rows for entry in entries[after - last :]][:limit]
+
+    async def _journal_rows(self, condition: str, *arguments: object) -> list[tuple[int, int, list[bytes]]]:
+        sizes = f"SELECT run, position, length(entries) AS size FROM casty_journal WHERE {condition}"
+        entries = "SELECT entries FROM casty_journal j WHERE j.run = page.run AND j.position = page.position"
+        rows = await self._execute(_page(f"run, position, ({entries})", sizes, "run, position"), *arguments)
+        return [(number, last, msgspec.msgpack.decode(encoded)) for number, last, encoded in rows]
+
+    async def find(self, query: RunQuery) -> list[RunRow]:
+        search, arguments = self._search(query)
+        order = "number DESC" if query.after is None else "id"
+        size = "length(start) + coalesce(length(state), 0)"
+        sizes = f"SELECT number, id, {size} AS size FROM casty_run WHERE number {self._IN_NUMBERS}"
+        while numbers := [number for (number,) in await self._execute(search, *arguments)]:
+            page = [number for (number,) in await self._execute(_page("number", sizes, order), to_json(numbers))]
+            select = f"SELECT {_columns(outcome='NULL')} FROM casty_run r WHERE number {self._IN_NUMBERS} ORDER BY {order}"
+            runs = map(_run_row, await self._execute(select, to_json(page)))
+            # If all runs have changed since the search, an empty page would look like the last one.
+            if found := [run for run in runs if run.status in (query.statuses or STATUSES)]:
+                return found
+        return []
+
+    def _search(self, query: RunQuery) -> tuple[str, list[object]]:
+        """Return a statement for the numbers of the runs that match, and its arguments."""
+        filters: dict[str, object] = {
+            "queue = ?": query.queue or None,
+            "key = ?": query.key or None,
+            "id >= ?": query.prefix or None,
+            "id < ?": query.prefix + "\U0010ffff" * 250 if query.prefix else None,  # no id is longer
+            "started >= ?": query.since,
+            "started < ?": query.until,
+            f"{IS_TROUBLED} AND failing_since <= {self._NOW} - ?": query.failing_for,
+            f"{IS_TROUBLED} AND is_hung = ?": query.is_hung or None,
+            "id > ?": query.after,
+            "number < ?": query.before if query.before and query.after is None else None,
+        }
+        given = {condition: value for condition, value in filters.items() if value is not None}
+        matches = f"SELECT number FROM casty_run WHERE {' AND '.join(given) or 'true'}"
+        arguments = [*given.values()]
+        statuses = _values(query.statuses or STATUSES)
+        has_status = f"status || '' IN ({statuses})"
+        if query.after is not None:
+            return f"{matches} AND kind = ? AND {has_status} ORDER BY id LIMIT ?", [*arguments, query.kind, query.limit]
+        if query.is_hung or query.failing_for is not None or not (query.kind or query.statuses or query.prefix):
+            newest = f"{matches} AND ? IN ('', kind) AND {has_status} ORDER BY number DESC LIMIT ?"
+            return newest, [*arguments, query.kind, query.limit]
+        groups = f"({'SELECT CAST(? AS text) AS name' if query.kind else KINDS}) AS k"
+        if query.prefix:
+            each = f"{matches} AND kind = k.name AND {has_status} ORDER BY number + 0 DESC LIMIT ?"
+        else:
+            groups += f" CROSS JOIN ({statuses}) AS s"
+            each = f"{matches} AND {OF_GROUP} ORDER BY kind DESC, number DESC LIMIT ?"
+        merged = f"SELECT found.number FROM {groups} {self._JOIN_EACH.format(each)} ORDER BY 1 DESC LIMIT ?"
+        return merged, [*filter(None, [query.kind]), *arguments, query.limit, query.limit]
+
+    async def count(self, limit: int) -> dict[str, dict[WorkflowStatus, int]]:
+        count = f"SELECT count(*) FROM (SELECT 1 FROM casty_run WHERE {OF_GROUP} ORDER BY kind, number LIMIT ?) AS found"
+        query = f"SELECT k.name, s.column1, ({count}) FROM ({KINDS}) AS k CROSS JOIN ({_values(STATUSES)}) AS s"
+        counts: dict[str, dict[WorkflowStatus, int]] = {}
+        for kind, status, found in await self._execute(query, limit):
+            if found:
+                counts.setdefault(kind, {})[status] = found
+        return counts
+
+    async def queues(self, name: str | None = None) -> list[QueueRow]:
+        query = QUEUES.format(now=self._NOW)
+        rows = await (
+            self._execute(f"{query} ORDER BY name") if name is None else self._execute(f"{query} WHERE name = ?", name)
+        )
+        return [await self._queue_row(row) for row in rows]
+
+    async def _queue_row(self, row: tuple[Any, ...]) -> QueueRow:
+        name, total, per_key, is_overridden, is_paused, queued, running, paused, retrying, last, admitted, *times = row
+        return QueueRow(
+            name=name,
+            limits=QueueLimits(total, per_key),
+            is_overridden=bool(is_overridden),
+            is_paused=bool(is_paused),
+            queued=queued,
+            running=running,
+            paused=paused,
+            retrying=retrying,
+            oldest=min((time for time in times if time is not None), default=None),
+            last_admitted=last,
+            admitted=admitted,
+            blocked_keys=await self._blocked_keys(name) if per_key == 1 and queued else (),
+        )
+
+    async def _blocked_keys(self, queue: str) -> tuple[str, ...]:
+        is_away = f"queue <> '' AND {IS_AWAY.format(now=self._NOW)}"
+        rows = await self._execute(BLOCKING_KEYS.format(condition=is_away), queue)
+        served = {kind for worker in await self.workers() for kind in worker.kinds}
+        for (kind,) in await self._execute(f"SELECT name FROM ({KINDS}) AS k"):
+            if kind not in served:
+                waits = f"{IN_LINE} AND stage IN ('woken', 'ready', 'returning', 'first') AND kind = ?"
+                rows += await self._execute(BLOCKING_KEYS.format(condition=waits), queue, kind)
+        return tuple(sorted({key for (key,) in rows})[:MAX_BLOCKED_KEYS])
+
+    async def change_queue(self, change: QueueChange) -> bool:
+        columns = {"limit": "total_override", "limit_per_key": "per_key_override"}
+        values: dict[str, object] = dict.fromkeys(columns.values()) if change.resets else {}
+        values |= {columns[field]: limit or 0 for field, limit in change.overrides.items()}
+        if change.is_paused is not None:
+            values["is_paused"] = change.is_paused
+        script = [self._LOCK_QUEUE]
+        if change.default is not None:
+            script.append(f"{ADD_QUEUE} DO NOTHING")
+        script += [f"UPDATE casty_queue SET {column} = %({column})s WHERE name = %(name)s" for column in values]
+        if "per_key_override" in values:
+            script.append(REVIEW_ALL_KEYS)
+        script.append("SELECT 1 FROM casty_queue WHERE name = %(name)s")
+        values |= _queue_values(change.name, change.default or QueueLimits())
+        return bool(await self._execute_script(";".join(script), **values))
+
+    async def outbox(self, limit: int) -> list[tuple[int, bytes]]:
+        sizes = "SELECT position, length(message) AS size FROM casty_outbox WHERE channel = 0 ORDER BY position LIMIT ?"
+        columns = "position, (SELECT message FROM casty_outbox o WHERE o.position = page.position)"
+        return await self._execute(_page(columns, sizes, "position"), limit)
+
+    async def current_time(self) -> float:
+        [(now,)] = await self._execute(f"SELECT {self._NOW}")
+        return float(now)
+
+
+def to_json(value: object) -> str:
+    return msgspec.json.encode(value).decode()
+
+
+def uid_list(uids: Sequence[int]) -> str:
+    """Return the column ``tried_by``. Each uid has spaces around it, so that SQL can search for it."""
+    return "".join(f" {uid} " for uid in uids)
+
+
+def storable_text(text: str) -> str:
+    """Replace the characters of an error message that a database refuses."""
+    return text.encode(errors="replace").decode().replace("\0", "?")
+
+
+def _page(columns: str, sizes: str, order: str) -> str:
+    """Return a query for the first rows of the query ``sizes``, until their column ``size`` adds up to `MAX_PAGE_BYTES`."""
+    summed = f"SELECT *, sum(size) OVER (ORDER BY {order}) - size AS earlier FROM ({sizes}) AS sizes"
+    return f"SELECT {columns} FROM ({summed}) AS page WHERE earlier < {MAX_PAGE_BYTES} ORDER BY {order}"
+
+
+def _values(statuses: Sequence[WorkflowStatus]) -> str:
+    """Return a table of statuses in SQL. Only known ones get into the statement."""
+    return "VALUES " + (", ".join(f"('{status}')" for status in STATUSES if status in statuses) or "('')")
+
+
+def _queue_values(name: str, limits: QueueLimits) -> dict[str, object]:
+    total, per_key = astuple(limits)
+    return {"name": name, "total": total or 0, "per_key": per_key or 0}
+
+
+def _run_row(columns: Sequence[Any]) -> RunRow:
+    values = dict(zip(FIELDS, columns, strict=False))
+    values["has_place"] = bool(values["has_place"])
+    values["is_hung"] = bool(values["is_hung"])
+    values["tried_by"] = tuple(map(int, values["tried_by"].split()))
+    return RunRow(**values)
+
+
+def _runs_with_mail(rows: Sequence[tuple[Any, ...]]) -> dict[int, RunRow]:
+    """Convert rows of `RUN_WITH_MAIL`, in the order of the mail, to runs by their numbers."""
+    runs: dict[int, RunRow] = {}
+    for row in rows:
+        number = row[0]
+        if number not in runs:
+            runs[number] = _run_row(row)
+        if row[len(FIELDS)] is not None:
+            runs[number].mail.append(Mail(*row[len(FIELDS) :]))
+    return runs

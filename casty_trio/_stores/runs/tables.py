@@ -1,0 +1,133 @@
+"""The tables of runs, which are the same in SQLite and PostgreSQL.
+
+The ``stage`` of a run says what it waits for:
+
+| Stage | The run | Next |
+| --- | --- | --- |
+| ``delayed`` | is new, and its delay is not over | ``new``, ``first`` |
+| ``new`` | is new, and has no key | ``held`` |
+| ``first`` | is new, and may be the next one of its key | ``held``, ``behind`` |
+| ``behind`` | is new, and waits for other runs of its key | ``first`` |
+| ``held`` | has an owner | ``ended``, or one of the following |
+| ``sleeping`` | waits for its due time, if it has one | ``woken``, ``ready``, ``returning`` |
+| ``woken`` | has new mail | ``held`` |
+| ``ready`` | is due, and has a place or no queue | ``held``, ``woken`` |
+| ``returning`` | is due, and needs a place again | ``held``, ``woken``, ``blocked`` |
+| ``blocked`` | is due, and its key has no room | ``returning``, ``woken`` |
+
+The runs that a worker could take stand in *lines*: one for each stage, queue, type and needed slot. A take merges the
+fronts of the lines for which it has room, so it never reads a backlog. A line is sorted by ``rank``, which is the negative
+priority where that counts, and by ``turn``. The turn is a time, except for ``first``: keys draw theirs from the sequence of
+the runs' numbers.
+
+The waiting runs of a key and a type also form a *lane*, in the order of their ``arrival``. A take checks each run of a key, and
+moves it out of its line if it cannot start. So a start needs no lock of its queue: ``first`` is always safe. After each
+change that may let a run of a key start, a *review* puts the heads of its lanes back into their lines.
+
+``place`` is the number of the admission with which the run has got its place, or 1 without a queue. It is 0 if the run has
+given its place up, and NULL before its first take and after its end. Places are counted in an index, so none can leak.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+MAX_MOVES: Final = 1_000
+"""The maximum number of runs that one take moves into their lines, and of those that it passes over."""
+
+SOON: Final = 0.01
+"""Seconds after which a worker returns for the work that its take has left, because of `MAX_MOVES` or a lock."""
+
+# The conditions of partial indexes. A query selects its index by spelling one of them, whatever the statistics are.
+IN_LINE: Final = "stage IN ('woken', 'ready', 'returning', 'new', 'first')"
+IN_LANE: Final = "key <> '' AND stage IN ('delayed', 'first', 'behind', 'blocked')"
+IS_QUEUED: Final = "queue <> '' AND stage IN ('new', 'first', 'behind', 'returning', 'blocked')"
+HAS_TIMER: Final = "stage IN ('delayed', 'sleeping') AND due IS NOT NULL"
+HAS_MAIL: Final = "owner <> 0 AND mail_count > mail_seen"
+WAS_TRIED: Final = "tried_by <> '' AND stage = 'sleeping'"
+IS_TROUBLED: Final = "(failing_since IS NOT NULL OR is_hung)"
+
+LINE: Final = "stage, queue, kind, needs"
+LINE_ORDER: Final = f"{LINE}, rank, turn, number"
+
+LANE: Final = "(CASE stage WHEN 'delayed' THEN 'd' WHEN 'blocked' THEN 'b' ELSE 'n' END || kind)"
+"""The name of a lane within its key. Delayed and blocked runs have their own lanes, so that they hide no others."""
+
+LIMITS: Final = "nullif(coalesce(total_override, total), 0), nullif(coalesce(per_key_override, per_key), 0)"
+"""The limits in effect of a row of ``casty_queue``, whose columns have 0 for no limit."""
+
+ENDED: Final = "stage = 'ended', owner = 0, place = NULL, due = NULL, failing_since = NULL, is_hung = false, tried_by = ''"
+
+OWNERS: Final = """
+WITH RECURSIVE owners(uid) AS (
+    SELECT (SELECT owner FROM casty_run WHERE stage = 'held' ORDER BY owner LIMIT 1)
+    UNION ALL SELECT (SELECT owner FROM casty_run WHERE stage = 'held' AND owner > uid ORDER BY owner LIMIT 1)
+    FROM owners WHERE uid IS NOT NULL
+) SELECT uid FROM owners WHERE uid IS NOT NULL
+"""
+
+LOST_WORKERS: Final = f"""
+SELECT uid FROM ({OWNERS}) AS found UNION SELECT uid FROM casty_worker EXCEPT SELECT uid FROM casty_member
+"""
+
+FREED_STAGE: Final = """CASE WHEN place > 0 THEN 'ready'
+    WHEN mail_count > mail_seen OR status = 'paused' THEN 'woken' ELSE 'returning' END"""
+"""The stage of a run whose node was lost."""
+
+INDEXES: Final = {
+    "status": "(status, kind, number)",
+    "line": f"({LINE_ORDER}) WHERE {IN_LINE}",
+    "lane": f"(queue, key, {LANE}, arrival, number) WHERE {IN_LANE}",
+    "queued": f"(queue, arrival) WHERE {IS_QUEUED}",
+    "timer": f"(due, number) WHERE {HAS_TIMER}",
+    "place": "(queue, place) WHERE queue <> '' AND place IS NOT NULL",
+    "key": "(queue, key, place) WHERE key <> '' AND place IS NOT NULL",
+    "owner": "(owner) WHERE stage = 'held'",
+    "mail": f"(owner) WHERE {HAS_MAIL}",
+    "tried": f"(number) WHERE {WAS_TRIED}",
+    "troubled": f"(number) WHERE {IS_TROUBLED}",
+    "expires": "(expires) WHERE expires IS NOT NULL",
+}
+
+
+def run_tables(serial_key: str, blob: str) -> list[str]:
+    """Return the statements that create the tables, given a database's types for a generated key and for bytes."""
+    number = "bigint NOT NULL DEFAULT 0"
+    count = "integer NOT NULL DEFAULT 0"
+    string = "text NOT NULL DEFAULT ''"
+    flag = "boolean NOT NULL DEFAULT false"
+    return [
+        f"""CREATE TABLE IF NOT EXISTS casty_run (
+    number {serial_key}, owner {number}, last_commit {number},
+    priority {number}, rank {number}, turn float8 NOT NULL, arrival float8 NOT NULL,
+    started float8 NOT NULL, changed float8 NOT NULL, retention float8 NOT NULL,
+    entries {count}, mail_count {count}, mail_seen {count},
+    unread {count}, unread_bytes {count},
+    crashes {count}, crowd {count}, lone_crashes {count},
+    is_busy {flag}, is_hung {flag},
+    stage text NOT NULL, kind text NOT NULL, id text NOT NULL, run_id text NOT NULL, status text NOT NULL DEFAULT 'queued',
+    queue {string}, key {string}, needs {string},
+    place bigint, due float8, expires float8, failing_since float8,
+    tried_by {string}, reason {string}, start {blob} NOT NULL, state {blob}, outcome {blob},
+    UNIQUE (kind, id)
+)""",
+        *(f"CREATE INDEX IF NOT EXISTS casty_run_{name} ON casty_run {columns}" for name, columns in INDEXES.items()),
+        f"""CREATE TABLE IF NOT EXISTS casty_journal ( -- a row has the entries of one commit, up to the entry `position`
+    run bigint, position integer, entries {blob} NOT NULL, PRIMARY KEY (run, position)
+)""",
+        f"""CREATE TABLE IF NOT EXISTS casty_mail (
+    run bigint, position integer, at float8 NOT NULL, action text NOT NULL, call_id text NOT NULL, verdict text,
+    body {blob} NOT NULL, PRIMARY KEY (run, position)
+)""",
+        """CREATE TABLE IF NOT EXISTS casty_waiter (
+    run bigint, waiter bigint, call_id text, PRIMARY KEY (run, waiter, call_id)
+)""",
+        f"""CREATE TABLE IF NOT EXISTS casty_queue (
+    name text PRIMARY KEY, total {number}, per_key {number},
+    total_override bigint, per_key_override bigint, is_paused {flag},
+    admitted {number}, last_admitted float8,
+    first_place bigint NOT NULL DEFAULT 1, -- no run has a lower place, so counts skip the index entries of ended runs
+    keyless_turn {number} -- the runs without a key take turns like one key
+)""",
+        f"CREATE TABLE IF NOT EXISTS casty_worker (uid bigint PRIMARY KEY, kinds text NOT NULL, is_stopping {flag})",
+    ]

@@ -1,0 +1,279 @@
+"""Chooses the runs that a worker takes from SQLite. `_stores.runs.tables` explains stages, lines and lanes."""
+
+from __future__ import annotations
+
+import math
+import sqlite3
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from casty_trio._stores.runs.records import MAX_WOKEN, Take
+from casty_trio._stores.runs.sql_runs import to_json, uid_list
+from casty_trio._stores.runs.tables import (
+    HAS_TIMER,
+    IN_LANE,
+    IN_LINE,
+    LANE,
+    LIMITS,
+    LINE,
+    LINE_ORDER,
+    MAX_MOVES,
+    SOON,
+    WAS_TRIED,
+)
+
+TIERS: Final = {"woken": 1, "ready": 2, "returning": 3, "new": 4, "first": 4}
+"""The order in which a worker takes the stages."""
+
+WAITING: Final = f"{LINE_ORDER}, key, arrival"
+
+LINES: Final = f"SELECT {WAITING} FROM casty_run INDEXED BY casty_run_line WHERE {IN_LINE}"
+
+NEXT_HEAD: Final = f"""
+SELECT {LANE}, {WAITING} FROM casty_run WHERE {IN_LANE} AND queue = ? AND key = ? AND {LANE} > ?
+ORDER BY {LANE}, arrival, number LIMIT 1
+"""
+
+UNTRIED: Final = f"""
+SELECT number FROM casty_run INDEXED BY casty_run_tried
+WHERE {WAS_TRIED} AND NOT instr(tried_by, ?) AND kind IN (SELECT value FROM json_each(?)) ORDER BY number LIMIT ?
+"""
+
+HOLD: Final = """
+UPDATE casty_run SET stage = 'held', owner = :uid, is_busy = true, place = coalesce(:place, place),
+    status = CASE WHEN status = 'queued' AND coalesce(:place, place) > 0 THEN 'running' ELSE status END
+WHERE number = :number
+"""
+
+
+class Waiting(NamedTuple):
+    """A run in a line or a lane."""
+
+    stage: str
+    queue: str
+    kind: str
+    needs: str
+    rank: int
+    turn: float
+    number: int
+    key: str
+    arrival: float
+
+    @property
+    def is_new(self) -> bool:
+        return self.stage in ("new", "first")
+
+    @property
+    def needs_place(self) -> bool:
+        return self.is_new or self.stage == "returning"
+
+    @property
+    def source(self) -> str:
+        """The name under which its queue, or its type without a queue, takes turns with the others."""
+        return f"q{self.queue}" if self.queue else f"t{self.kind}"
+
+
+def next_turn(database: sqlite3.Connection) -> int:
+    [(turn,)] = database.execute("UPDATE sqlite_sequence SET seq = seq + 1 WHERE name = 'casty_run' RETURNING seq")
+    return int(turn)
+
+
+class QueueKey:
+    """The runs of one key of a queue."""
+
+    def __init__(self, database: sqlite3.Connection, queue: str, key: str) -> None:
+        self._database = database
+        self._key = queue, key
+        [(_, limit)] = database.execute(f"SELECT {LIMITS} FROM casty_queue WHERE name = ?", (queue,))
+        self._limit: int | None = limit
+
+    def admits(self, run: Waiting, take: Take, now: float) -> bool:
+        """Whether the key has room for a run, and no other run has to start before it."""
+        if not self._has_room(is_new=run.is_new):
+            return False
+        return not run.is_new or not any(
+            (head.arrival, head.number) < (run.arrival, run.number)
+            for head in self._heads()
+            if head.stage != "blocked" and (head.stage != "delayed" or head.arrival <= now)
+            if self._limit == 1 or head.kind in take.kinds
+        )
+
+    def review(self, *, ends_turn: bool = False) -> list[Waiting]:
+        """Put the heads that may start into their lines, and return them. With ``ends_turn``, the key goes behind all others."""
+        moved: list[Waiting] = []
+        for head in self._heads():
+            if head.stage == "blocked" and self._has_room(is_new=False):
+                moved.append(head._replace(stage="returning"))
+            elif (head.stage == "behind" and self._has_room(is_new=True)) or (head.stage == "first" and ends_turn):
+                moved.append(head._replace(stage="first", turn=next_turn(self._database)))
+        changes = [(run.stage, run.turn, run.number) for run in moved]
+        self._database.executemany("UPDATE casty_run SET stage = ?, turn = ? WHERE number = ?", changes)
+        return moved
+
+    def _has_room(self, *, is_new: bool) -> bool:
+        if self._limit is None:
+            return True
+        query = "SELECT count(*) < ? FROM casty_run WHERE key <> '' AND queue = ? AND key = ? AND place >= ?"
+        [(has_room,)] = self._database.execute(query, (self._limit, *self._key, 0 if is_new and self._limit == 1 else 1))
+        return bool(has_room)
+
+    def _heads(self) -> Iterator[Waiting]:
+        lane = ""
+        while row := self._database.execute(NEXT_HEAD, (*self._key, lane)).fetchone():
+            lane = row[0]
+            yield Waiting(*row[1:])
+
+
+@dataclass
+class _Queue:
+    room: float
+    admitted: int
+    keyless_turn: int
+
+
+class RunTaker:
+    """One take of a worker.
+
+    Attributes:
+        taken: the numbers of the taken runs, in order.
+        served: see `StoredExchange`.
+    """
+
+    def __init__(self, database: sqlite3.Connection, now: float, uid: int, take: Take, served: list[str]) -> None:
+        self.taken: list[int] = []
+        self.served: list[str] = served
+        self._database = database
+        self._now = now
+        self._uid = uid
+        self._take = take
+        self._room = take.limit
+        self._room_for_woken = MAX_WOKEN
+        self._kinds = dict(take.kinds)
+        self._slots = dict(take.slots)
+        self._queues: dict[str, _Queue] = {}
+        self._passed_over = 0
+
+    def has_work(self) -> bool:
+        """Whether `take` would change anything. This only reads."""
+        return self._first_timer() <= self._now or any(map(self._has_room, self._fronts())) or bool(self._untried())
+
+    def next_due(self) -> float | None:
+        due = self._first_timer()
+        if due <= self._now or self._passed_over == MAX_MOVES:
+            return self._now + SOON
+        return due if due < math.inf else None
+
+    def take(self) -> None:
+        self._end_timers()
+        fronts = {run[:4]: run for run in self._fronts()}
+        while self._passed_over < MAX_MOVES and (candidates := list(filter(self._has_room, fronts.values()))):
+            run = self._choose(candidates)
+            for line in dict.fromkeys(each[:4] for each in (run, *self._try(run))):
+                fronts.pop(line, None)
+                if front := self._first(f"({LINE}) = (?, ?, ?, ?)", *line):
+                    fronts[line] = front
+        for number in self._untried():
+            self._hold(number, None)
+
+    def _first_timer(self) -> float:
+        row = self._database.execute(f"SELECT due FROM casty_run WHERE {HAS_TIMER} ORDER BY due LIMIT 1").fetchone()
+        return float(row[0]) if row else math.inf
+
+    def _end_timers(self) -> None:
+        query = f"SELECT number, place, queue <> '' AND key <> '', due FROM casty_run WHERE {HAS_TIMER} AND due <= ?"
+        rows = self._database.execute(f"{query} ORDER BY due, number LIMIT {MAX_MOVES}", (self._now,)).fetchall()
+        for number, place, has_key, due in rows:
+            stage = ("first" if has_key else "new") if place is None else ("ready" if place else "returning")
+            turn = next_turn(self._database) if stage == "first" else due
+            self._database.execute("UPDATE casty_run SET stage = ?, turn = ? WHERE number = ?", (stage, turn, number))
+
+    def _first(self, condition: str, *arguments: object) -> Waiting | None:
+        row = self._database.execute(f"{LINES} AND {condition} ORDER BY {LINE_ORDER} LIMIT 1", arguments).fetchone()
+        return Waiting(*row) if row else None
+
+    def _fronts(self) -> Iterator[Waiting]:
+        run = self._first("true")
+        while run is not None:
+            yield run
+            # A comparison of rows would read the rest of the line.
+            run = (
+                self._first("stage = ? AND queue = ? AND kind = ? AND needs > ?", *run[:4])
+                or self._first("stage = ? AND queue = ? AND kind > ?", *run[:3])
+                or self._first("stage = ? AND queue > ?", *run[:2])
+                or next(filter(None, (self._first("stage = ?", each) for each in sorted(TIERS) if each > run.stage)), None)
+            )
+
+    def _untried(self) -> list[int]:
+        if not self._take.paused or self._room <= 0:
+            return []
+        arguments = uid_list([self._uid]), to_json(list(self._kinds)), self._room
+        return [number for (number,) in self._database.execute(UNTRIED, arguments)]
+
+    def _queue(self, name: str) -> _Queue:
+        if name not in self._queues:
+            query = f"SELECT {LIMITS}, is_paused, admitted, keyless_turn FROM casty_queue WHERE name = ?"
+            [(limit, _, is_paused, admitted, turn)] = self._database.execute(query, (name,))
+            count = "SELECT count(*) FROM casty_run WHERE queue <> '' AND queue = ? AND place > 0"
+            room = math.inf if limit is None else limit - self._database.execute(count, (name,)).fetchone()[0]
+            self._queues[name] = _Queue(0 if is_paused else room, admitted, turn)
+        return self._queues[name]
+
+    def _has_room(self, run: Waiting) -> bool:
+        if run.kind not in self._kinds:
+            return False
+        if run.stage == "woken":
+            return self._room_for_woken > 0
+        if min(self._room, self._kinds[run.kind] if run.is_new else self._slots.get(run.needs, 1)) <= 0:
+            return False
+        return not (run.queue and run.needs_place) or self._queue(run.queue).room > 0
+
+    def _choose(self, candidates: list[Waiting]) -> Waiting:
+        def order(run: Waiting) -> tuple[float, ...]:
+            served = self.served.index(run.source) if run.needs_place and run.source in self.served else -1
+            turn = run.turn
+            if run.stage == "new":
+                turn = max(run.number, self._queue(run.queue).keyless_turn if run.queue else 0)
+            return TIERS[run.stage], served, run.rank, turn, run.number
+
+        best = min(candidates, key=order)
+        # If it is the turn of the runs without a key, their arrivals decide between their types.
+        rivals = (run for run in candidates if (run.stage, run.source) == (best.stage, best.source))
+        return min(rivals, key=lambda run: (run.rank, run.turn, run.number))
+
+    def _try(self, run: Waiting) -> list[Waiting]:
+        """Take a run, or move it out of its line. Returns the runs that have got a new turn."""
+        key = QueueKey(self._database, run.queue, run.key) if run.needs_place and run.queue and run.key else None
+        if key is not None and not key.admits(run, self._take, self._now):
+            stage = "behind" if run.is_new else "blocked"
+            self._database.execute("UPDATE casty_run SET stage = ? WHERE number = ?", (stage, run.number))
+            self._passed_over += 1
+            return []
+        self._hold(run.number, self._admit(run) if run.needs_place else None)
+        if run.stage == "woken":
+            self._room_for_woken -= 1
+            return []
+        self._room -= 1
+        if run.is_new:
+            self._kinds[run.kind] -= 1
+        elif run.needs in self._slots:
+            self._slots[run.needs] -= 1
+        return [] if key is None else key.review(ends_turn=run.is_new)
+
+    def _admit(self, run: Waiting) -> int:
+        """Count the admission of a run, and return its place."""
+        self.served = [*(each for each in self.served if each != run.source), run.source]
+        if not run.queue:
+            return 1
+        queue = self._queue(run.queue)
+        queue.room -= 1
+        queue.admitted += 1
+        if run.stage == "new":
+            queue.keyless_turn = next_turn(self._database)
+        update = "UPDATE casty_queue SET admitted = ?, last_admitted = ?, keyless_turn = ? WHERE name = ?"
+        self._database.execute(update, (queue.admitted, self._now, queue.keyless_turn, run.queue))
+        return queue.admitted
+
+    def _hold(self, number: int, place: int | None) -> None:
+        self._database.execute(HOLD, {"uid": self._uid, "place": place, "number": number})
+        self.taken.append(number)
