@@ -30,7 +30,7 @@ from anyio.abc import ByteStream, Listener
 
 from casty_trio._base.env import Env, default_env
 from casty_trio._base.validation import check_seconds
-from casty_trio._stores.sqlite.store import reach_memory_store
+from casty_trio._stores.sqlite.store import first_wall_time, reach_memory_store
 from casty_trio.errors import CastyError, UsageError
 from casty_trio.testing._failures import DeadlockError, LivelockError, NestedSimulationError, SimulationTimeoutError
 from casty_trio.testing._network import Network, NetworkStatistics, Undo
@@ -548,6 +548,7 @@ class _Run(trio.abc.Instrument, Generic[T]):
     async def main(self) -> T:
         trio.lowlevel.spawn_system_task(self._watch)
         default_env.set(_refuse_default_env)
+        first_wall_time.set(Clock(WALL_TIME_AT_START).read)
         try:
             with self._scope:
                 return await self._scenario(self.sim)

@@ -10,8 +10,8 @@ A worker takes runs of its types, in this order:
 3. Due runs that have given up their place, by their due times, as far as their queues have room.
 4. New runs whose delay is over, in the order of J2, as far as their queues have room.
 
-Queues, and the types without a queue, take turns, so no backlog holds up another one. A run that gives up its place keeps its
-key if ``limit_per_key`` is 1. A worker passes over runs of other types, except within such a key.
+Queues, and the types without a queue, take turns, so no backlog holds up another one. A run that gives up its place keeps
+its key if ``limit_per_key`` is 1. A worker passes over runs of other types, except within such a key.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class RunStore(ABC):
             commits: the changes.
             take: None takes nothing.
             held: the numbers of all runs that the worker has in memory. Its other runs are returned as taken, because the
-                reply to their take was lost. Such a call also frees the runs of removed members. Workers make one each second.
+                reply to their take was lost. Such a call also frees the runs of removed members. Make one each second.
         """
 
     @abstractmethod

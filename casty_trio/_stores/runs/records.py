@@ -188,6 +188,7 @@ class RunCommit(msgspec.Struct, kw_only=True):
         due: the time from which a released run is taken again; None if only mail wakes it. A time that has passed stays
             due, even if the clock jumps back.
         needs: the name of the slot for which a released run waits; see `Take.slots`.
+        needs_until: the time at which the store clears ``needs``, so that a timeout of the run can fire.
         keeps_place: False gives up the place in the queue, with or without a release. True never gains one.
         moves_to: a queue and a key. A run without a state is released, and waits there like a new one.
         is_busy: whether the loss of the node would count as a crash of this run. A take sets it, too.
@@ -215,6 +216,7 @@ class RunCommit(msgspec.Struct, kw_only=True):
     releases: bool = False
     due: float | None = None
     needs: str = ""
+    needs_until: float | None = None
     keeps_place: bool = True
     moves_to: tuple[str, str] | None = None
     is_busy: bool = False

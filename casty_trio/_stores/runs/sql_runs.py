@@ -91,13 +91,15 @@ SELECT name, {LIMITS}, coalesce(total_override, per_key_override) IS NOT NULL, i
     (SELECT count(*) {OF_QUEUE} AND place >= q.first_place),
     (SELECT count(*) {OF_QUEUE} AND {IS_AWAY} AND status = 'paused'),
     (SELECT count(*) {OF_QUEUE} AND {IS_AWAY} AND status <> 'paused'),
-    last_admitted, admitted, (SELECT arrival {OF_QUEUE} AND {IS_QUEUED} ORDER BY arrival LIMIT 1), (SELECT min(due) {OVERDUE})
+    last_admitted, admitted,
+    (SELECT arrival {OF_QUEUE} AND {IS_QUEUED} ORDER BY arrival LIMIT 1), (SELECT min(due) {OVERDUE})
 FROM casty_queue q
 """
 
 BLOCKING_KEYS: Final = f"""
 SELECT key FROM casty_run r WHERE queue = ? AND {{condition}} AND (
-    SELECT 1 FROM casty_run WHERE {IN_LANE} AND queue = r.queue AND key = r.key AND {LANE} > 'n' AND number <> r.number LIMIT 1
+    SELECT 1 FROM casty_run WHERE {IN_LANE} AND queue = r.queue AND key = r.key AND {LANE} > 'n'
+        AND number <> r.number LIMIT 1
 ) IS NOT NULL LIMIT {MAX_BLOCKED_KEYS}
 """
 

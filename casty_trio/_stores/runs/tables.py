@@ -20,7 +20,7 @@ fronts of the lines for which it has room, so it never reads a backlog. A line i
 priority where that counts, and by ``turn``. The turn is a time, except for ``first``: keys draw theirs from the sequence of
 the runs' numbers.
 
-The waiting runs of a key and a type also form a *lane*, in the order of their ``arrival``. A take checks each run of a key, and
+The waiting runs of a key and a type also form a *lane*, in the order of their ``arrival``. A take checks each of them, and
 moves it out of its line if it cannot start. So a start needs no lock of its queue: ``first`` is always safe. After each
 change that may let a run of a key start, a *review* puts the heads of its lanes back into their lines.
 
@@ -80,6 +80,7 @@ INDEXES: Final = {
     "lane": f"(queue, key, {LANE}, arrival, number) WHERE {IN_LANE}",
     "queued": f"(queue, arrival) WHERE {IS_QUEUED}",
     "timer": f"(due, number) WHERE {HAS_TIMER}",
+    "needs": "(needs_until) WHERE needs_until IS NOT NULL",
     "place": "(queue, place) WHERE queue <> '' AND place IS NOT NULL",
     "key": "(queue, key, place) WHERE key <> '' AND place IS NOT NULL",
     "owner": "(owner) WHERE stage = 'held'",
@@ -107,7 +108,7 @@ def run_tables(serial_key: str, blob: str) -> list[str]:
     is_busy {flag}, is_hung {flag},
     stage text NOT NULL, kind text NOT NULL, id text NOT NULL, run_id text NOT NULL, status text NOT NULL DEFAULT 'queued',
     queue {string}, key {string}, needs {string},
-    place bigint, due float8, expires float8, failing_since float8,
+    place bigint, due float8, expires float8, failing_since float8, needs_until float8,
     tried_by {string}, reason {string}, start {blob} NOT NULL, state {blob}, outcome {blob},
     UNIQUE (kind, id)
 )""",

@@ -10,6 +10,7 @@ import msgspec
 
 from casty_trio._stores.age import AGE_COUNTER
 from casty_trio._stores.records import StateClaim
+from casty_trio._stores.runs.outbox import UNDELIVERABLE
 from casty_trio._stores.runs.records import (
     MAX_UNREAD,
     MAX_UNREAD_BYTES,
@@ -27,8 +28,13 @@ from casty_trio._stores.sql_store import channel_of
 from casty_trio._stores.sqlite.run_queues import QueueKey, next_turn
 
 ADD_RUN: Final = """
-INSERT INTO casty_run (kind, id, run_id, queue, key, priority, rank, start, retention, started, changed, stage, due, arrival, turn)
+INSERT INTO casty_run
+    (kind, id, run_id, queue, key, priority, rank, start, retention, started, changed, stage, due, arrival, turn)
 VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
+"""
+
+SET_ASIDE: Final = """
+INSERT INTO casty_message (kind, id, message, error, channel, name, due, set_aside) VALUES (?, ?, ?, ?, 0, '', now(), 1)
 """
 
 IS_FULL: Final = f"""
@@ -91,8 +97,17 @@ class RunChanges:
         self._now = now
 
     def apply(self, command: RunCommand) -> CommandResult:
-        if command.position and not self._execute("DELETE FROM casty_outbox WHERE position = ?", command.position).rowcount:
+        if not command.position:
+            return self._apply_once(command)
+        message = self._value("DELETE FROM casty_outbox WHERE position = ? RETURNING message", command.position)
+        if message is None:
             return CommandResult("skipped")
+        result = self._apply_once(command)
+        if result.verdict in UNDELIVERABLE and command.action != "reply":
+            self._execute(SET_ASIDE, command.kind, command.id, message, UNDELIVERABLE[result.verdict])
+        return result
+
+    def _apply_once(self, command: RunCommand) -> CommandResult:
         run = self._by_id(command)
         owner = run.owner if run else 0
         if command.token and (known := self._value("SELECT reply FROM casty_reply WHERE ask = ?", command.token)):
@@ -224,6 +239,7 @@ class RunChanges:
             "entries": run.entries + len(commit.entries),
             "due": commit.due,
             "needs": commit.needs,
+            "needs_until": commit.needs_until if commit.releases else None,
             "is_busy": commit.is_busy,
             "failing_since": commit.failing_since,
             "is_hung": commit.is_hung,

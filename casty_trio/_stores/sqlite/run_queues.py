@@ -35,13 +35,16 @@ SELECT {LANE}, {WAITING} FROM casty_run WHERE {IN_LANE} AND queue = ? AND key = 
 ORDER BY {LANE}, arrival, number LIMIT 1
 """
 
+FIRST_DUE: Final = f"SELECT due FROM casty_run WHERE {HAS_TIMER} ORDER BY due LIMIT 1"
+FIRST_NEEDS_UNTIL: Final = "SELECT min(needs_until) FROM casty_run WHERE needs_until IS NOT NULL"
+
 UNTRIED: Final = f"""
 SELECT number FROM casty_run INDEXED BY casty_run_tried
 WHERE {WAS_TRIED} AND NOT instr(tried_by, ?) AND kind IN (SELECT value FROM json_each(?)) ORDER BY number LIMIT ?
 """
 
 HOLD: Final = """
-UPDATE casty_run SET stage = 'held', owner = :uid, is_busy = true, place = coalesce(:place, place),
+UPDATE casty_run SET stage = 'held', owner = :uid, is_busy = true, place = coalesce(:place, place), needs_until = NULL,
     status = CASE WHEN status = 'queued' AND coalesce(:place, place) > 0 THEN 'running' ELSE status END
 WHERE number = :number
 """
@@ -100,7 +103,7 @@ class QueueKey:
         )
 
     def review(self, *, ends_turn: bool = False) -> list[Waiting]:
-        """Put the heads that may start into their lines, and return them. With ``ends_turn``, the key goes behind all others."""
+        """Put the heads that may start into their lines, and return them. With ``ends_turn``, the key goes last."""
         moved: list[Waiting] = []
         for head in self._heads():
             if head.stage == "blocked" and self._has_room(is_new=False):
@@ -177,10 +180,11 @@ class RunTaker:
             self._hold(number, None)
 
     def _first_timer(self) -> float:
-        row = self._database.execute(f"SELECT due FROM casty_run WHERE {HAS_TIMER} ORDER BY due LIMIT 1").fetchone()
-        return float(row[0]) if row else math.inf
+        [times] = self._database.execute(f"SELECT ({FIRST_DUE}), ({FIRST_NEEDS_UNTIL})")
+        return min((float(time) for time in times if time is not None), default=math.inf)
 
     def _end_timers(self) -> None:
+        self._database.execute("UPDATE casty_run SET needs = '', needs_until = NULL WHERE needs_until <= ?", (self._now,))
         query = f"SELECT number, place, queue <> '' AND key <> '', due FROM casty_run WHERE {HAS_TIMER} AND due <= ?"
         rows = self._database.execute(f"{query} ORDER BY due, number LIMIT {MAX_MOVES}", (self._now,)).fetchall()
         for number, place, has_key, due in rows:
