@@ -17,6 +17,7 @@ Programs use it through `ClusteredActorSystem`.
 | `EntityService` | entities with methods |
 | `NodeRuns`, `RunHints` | the calls of workflow handles, and the hints that wake other nodes |
 | `WorkflowService` | the worker that runs workflows |
+| `OutboxDelivery` | the commands for workflows from entities and transactions, if there is a store |
 | `ScheduleService` | schedules |
 | `MemberLifeCycle` | leaving the cluster, and joining it again |
 """
@@ -60,6 +61,7 @@ from casty_trio._wire.transport.messages import RoomQuery
 from casty_trio._workflows.handles.handle import RunHandle
 from casty_trio._workflows.handles.hints import RunHints
 from casty_trio._workflows.handles.node_runs import NodeRuns
+from casty_trio._workflows.outbox_delivery import OutboxDelivery
 from casty_trio._workflows.schedules.service import ScheduleService
 from casty_trio._workflows.service import WorkflowService
 from casty_trio.errors import (
@@ -107,7 +109,10 @@ class ClusterRuntime:
         self.workflows: WorkflowService = WorkflowService(
             cluster, self.entities, calls, self.sharding.resolve_stored, self.hints, handle
         )
-        self.schedules: ScheduleService = ScheduleService(cluster, self.entities, calls, self.sharding.resolve_stored)
+        self.outbox: OutboxDelivery | None = (
+            None if calls is None else OutboxDelivery(calls, self.entities.gateway, self.hints.after_commands)
+        )
+        self.schedules: ScheduleService = ScheduleService(cluster, self.entities, calls)
         self.clients: ClientSubscriptions = ClientSubscriptions(
             cluster, self.receptionist, self.topics, self.sharding.topology
         )
@@ -137,6 +142,7 @@ class ClusterRuntime:
             self.data.open(),
             self.sharding.open(),
             self._singletons.open(),
+            nullcontext() if self.outbox is None else self.outbox.open(),
             self.schedules.open(),
             self.workflows.limits.rates.open(),
             self.workflows.open(),
