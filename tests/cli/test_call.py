@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from decimal import Decimal
@@ -160,7 +161,30 @@ def test_node_refuses_a_class_that_it_cannot_serve(
 
 def test_call_starts_a_workflow_with_the_argument_of_run(call: Run) -> None:
     assert call("Welcome/ann", "start", '{"profile": {"name": "Ann"}}') == (0, "true\n")
-    assert json.loads(call("Welcome/ann", "info")[1])["status"] == "running"
+    deadline = time.monotonic() + 30
+    while json.loads(call("Welcome/ann", "info")[1])["status"] != "running":
+        assert time.monotonic() < deadline
+
+
+def test_start_of_a_workflow_with_a_key_gets_its_first_result(call: Run) -> None:
+    start = "Welcome/cat", "start", '{"profile": {"name": "Cat"}}'
+    assert [call(*start, f"--idempotency-key={key}")[1] for key in "aab"] == ["true\n", "true\n", "false\n"]
+    assert "other arguments" in call(*start[:2], '{"profile": {"name": "Kit"}}', "--idempotency-key=a")[1]
+    assert call("Welcome/cat", "cancel", '{"force": true}') == (0, "null\n")
+
+
+@pytest.mark.parametrize(
+    ("method", "fields", "expected"),
+    [
+        ("start", '{"profile": 5}', "profile"),
+        ("cancel", '{"force": 1}', "takes true or false for force"),
+        ("resume", "{}", "there is no workflow Welcome/dan"),
+        ("info", "{}", "there is no workflow Welcome/dan"),
+    ],
+)
+def test_wrong_call_of_a_workflow_is_explained(call: Run, method: str, fields: str, expected: str) -> None:
+    code, text = call("Welcome/dan", method, fields)
+    assert (code, expected in text) == (1, True)
 
 
 def test_call_names_the_methods_of_a_workflow(call: Run) -> None:

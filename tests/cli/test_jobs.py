@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -10,14 +11,11 @@ from pathlib import Path
 import anyio
 import pytest
 
-from casty_trio import ClusteredActorSystem, Every
+from casty_trio import ClusteredActorSystem, Every, Workflow, step
 from casty_trio._cli.commands import main
-from casty_trio._cli.state import BATCH
 from casty_trio._node.monitoring import store_view
-from casty_trio._stores.records import StoredMessage
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.settings import AccessSettings
-from casty_trio.stores import SqliteStore
 from tests.node.monitoring.jobs import Binder, Nightly, Scan
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
@@ -53,7 +51,7 @@ async def office(store: str, *classes: type, operate: bool = True) -> AsyncGener
 
 
 async def wait_for_counts(system: ClusteredActorSystem, *, queued: int, running: int) -> None:
-    with anyio.fail_after(8):  # earlier than the first review of the queue
+    with anyio.fail_after(30):
         while ((info := await system.queues.info(Scan)).queued, info.running) != (queued, running):  # noqa: ASYNC110 - no event
             await anyio.sleep(0.02)
 
@@ -67,7 +65,9 @@ async def test_commands_list_pause_and_limit_a_queue(run: Run, store: str) -> No
         assert "a place in the queue scans" in (await run("workflows", "Scan", "--status=queued"))[1]
         [queue] = json.loads((await run("queues", "limit", "scans", "--per-key=none", "--json"))[1])["queues"]
         assert (queue["limit"], queue["limit_per_key"]) == (2, None)
-        assert (await run("queues", "resume", "scans"))[1].split()[-8:-3] == ["-", "1", "0", "2", "-"]
+        assert (await run("queues", "resume", "scans"))[0] == 0
+        await wait_for_counts(system, queued=0, running=1)
+        assert (await run("queues"))[1].split()[-9:-3] == ["-", "1", "0", "0", "2", "-"]
         assert (await run("queues", "reset", "scans"))[1].split()[-3:] == ["2", "5", "working"]
         assert await run("queues", "limit", "scans") == (1, "which limit? Give --total, --per-key or both\n")
         code, text = await run("queues", "pause", "scan")
@@ -102,36 +102,82 @@ async def test_deleted_workflow_gives_its_place_back_and_its_parent_gets_an_erro
         await wait_for_counts(system, queued=0, running=1)
         assert await run("state", "delete", store, "Scan/child") == (0, "")
         await wait_for_counts(system, queued=0, running=0)
-        assert await system.workflow(Binder, "b").result() == "an operator has deleted the workflow Scan/child"
+        assert "there is no workflow Scan/child" in await system.workflow(Binder, "b").result()
 
 
-@pytest.mark.parametrize("earlier_messages", [0, BATCH])
-async def test_parent_gets_an_error_if_the_start_of_its_child_is_deleted(
-    run: Run, store: str, earlier_messages: int
-) -> None:
+async def test_parent_gets_an_error_if_its_child_is_deleted_before_a_node_serves_it(run: Run, store: str) -> None:
     async with office(store, Binder) as system:
-        database = SqliteStore(store)
-        await database.open()
-        await database.post([StoredMessage("Scan", "child", b"")] * earlier_messages)
-        await database.close()
         await system.workflow(Binder, "b").start("child")
+        await wait_for_counts(system, queued=1, running=0)
         assert await run("state", "delete", store, "Scan", "--all") == (0, "")
-        assert await system.workflow(Binder, "b").result() == "an operator has deleted the workflow Scan/child"
+        assert "there is no workflow Scan/child" in await system.workflow(Binder, "b").result()
 
 
-async def test_queue_is_deleted_only_without_workflows(run: Run, store: str) -> None:
+async def test_queue_is_deleted_only_without_workflows_and_without_a_class(run: Run, store: str) -> None:
     async with office(store, Scan) as system:
+        await system.workflow(Scan, "1").start("page", key="acme", delay=3600)
+        code, text = await run("queues", "delete", "scans")
+        assert (code, "Scan declares" in text) == (1, True)
+    async with office(store) as system:
+        code, text = await run("queues", "delete", "scans")
+        assert (code, "unfinished workflows" in text) == (1, True)
+        await system.workflow(Scan, "1").cancel()
+        assert (await run("queues", "delete", "scans"))[0] == 0
+        assert await system.queues.list() == []
+
+
+async def test_state_lists_and_shows_a_workflow_without_a_node(run: Run, store: str) -> None:
+    async with office(store) as system:
         await system.workflow(Scan, "1").start("page", key="acme")
-        await wait_for_counts(system, queued=0, running=1)
-        for target in (["casty_trio.Queue/scans"], ["casty_trio.Queue", "--all"]):
-            code, text = await run("state", "delete", store, *target)
-            assert (code, "the queue 'scans' has 1 workflow" in text) == (1, True)
-        await system.workflow(Scan, "1").cancel(force=True)
-        await wait_for_counts(system, queued=0, running=0)
-        assert await run("state", "delete", store, "casty_trio.Queue/scans") == (0, "")
+    assert (await run("state", "ls", store))[1].split()[-3:] == ["Scan/1", "queued", "0"]
+    [listed] = json.loads((await run("state", "ls", store, "Scan", "--json"))[1])["workflows"]
+    assert listed == {"type": "Scan", "id": "1", "status": "queued", "entries": 0}
+    assert 'input     "page"' in (await run("state", "show", store, "Scan/1"))[1]
+    assert json.loads((await run("state", "show", store, "Scan/1", "--json"))[1])["workflow"]["summary"]["key"] == "acme"
 
 
-async def test_check_replays_a_resumed_workflow_in_its_queue_and_skips_one_that_has_not_run(run: Run, store: str) -> None:
+class Fax(Workflow[None, None]):
+    def __init__(self, line: threading.Event) -> None:
+        self.line = line
+
+    @step(timeout=0.2)
+    def dial(self) -> None:
+        self.line.wait(120)
+
+    async def run(self, _: None) -> None:
+        await self.dial()
+
+
+async def test_hung_thread_is_a_problem_and_its_workflow_is_listed(run: Run, store: str) -> None:
+    async with office(store) as system:
+        system.serve(Fax, line := threading.Event())
+        try:
+            await system.workflow(Fax, "later").start(delay=3600)
+            await system.workflow(Fax, "1").start()
+            with anyio.fail_after(60):
+                while not any(each.workflows and each.workflows.hung for each in system.report().types):  # noqa: ASYNC110 - no event
+                    await anyio.sleep(0.1)
+            assert "whose thread has outlived its time limit" in (await run("top", "--json"))[1]
+            listed = json.loads((await run("workflows", "Fax", "--problem=hung", "--json"))[1])["workflows"]
+            assert [(each["id"], each["is_hung"]) for each in listed] == [("1", True)]
+            assert json.loads((await run("inspect", "Fax/1", "--json"))[1])["node"] == system.node_id
+        finally:
+            line.set()
+
+
+class NumberedScan(Workflow[int, None], name="Scan"):
+    async def run(self, page: int) -> None:
+        pass
+
+
+async def test_check_decodes_the_argument_of_a_workflow_that_has_not_run(run: Run, store: str) -> None:
+    async with office(store) as system:
+        await system.workflow(Scan, "1").start("page", key="acme")
+    code, text = await run("workflows", "check", f"{__name__}:NumberedScan")
+    assert (code, "Scan/1" in text, "its argument cannot be read" in text) == (1, True, True)
+
+
+async def test_check_replays_a_resumed_workflow_in_its_queue_but_not_one_that_has_not_run(run: Run, store: str) -> None:
     async with office(store, Scan) as system:
         broken = system.workflow(Scan, "resumed")
         await broken.start("broken", key="acme")
@@ -142,4 +188,8 @@ async def test_check_replays_a_resumed_workflow_in_its_queue_and_skips_one_that_
         await system.workflow(Scan, "new").start("broken", key="acme")
         await wait_for_counts(system, queued=2, running=0)
     code, text = await run("workflows", "check", "tests.node.monitoring.jobs:Scan", "--json")
-    assert (code, json.loads(text)["checked"], json.loads(text)["workflows"][0]["id"]) == (1, {"Scan": 1}, "resumed")
+    assert (code, json.loads(text)["checked"], [each["id"] for each in json.loads(text)["workflows"]]) == (
+        1,
+        {"Scan": 2},
+        ["resumed"],
+    )

@@ -1261,7 +1261,7 @@ MUTANTS = [
         "M2-workflow",
         "a workflow forgets the trace of its start",
         "node/monitoring/test_workflows.py::test_steps_and_calls_belong_to_the_trace_of_the_start_also_on_the_next_node",
-        ("WorkflowEntity._start", "tracer.current()", "None"),
+        ("RunHandle._start", "runtime.tracer.current()", "None"),
     ),
     _mutant(
         "M2-inherited",

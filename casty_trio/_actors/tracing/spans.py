@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Coroutine, Generator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from types import CoroutineType
 from typing import Any, Final, NamedTuple, Protocol, cast
 
@@ -115,6 +115,17 @@ class OpenSpan(NamedTuple):
                 with suppress(Exception):  # its `__str__` may raise, and must not replace the failure
                     self.span.record_exception(error, timestamp=now)
         self.span.end(now)
+
+    @contextmanager
+    def around(self) -> Generator[None]:
+        """Make it the current span in a block, and end it afterwards."""
+        try:
+            with current_context(self.context):
+                yield
+        except BaseException as error:
+            self.end(error)
+            raise
+        self.end()
 
     def run(self, handler: Callable[..., Any], *arguments: object) -> Any:
         """Call a handler with this span as the current one. The span ends with it, or with the coroutine that it returns."""
@@ -212,14 +223,8 @@ class Tracer:
         if not _is_traced(parent):
             yield
             return
-        opened = self._start_or_link(name, SpanKind.INTERNAL, parent, attributes, cause, may_link=True)
-        try:
-            with current_context(opened.context):
-                yield
-        except BaseException as error:
-            opened.end(error)
-            raise
-        opened.end()
+        with self._start_or_link(name, SpanKind.INTERNAL, parent, attributes, cause, may_link=True).around():
+            yield
 
     # --- Senders ------------------------------------------------------------------------------------------------------
 
@@ -237,6 +242,15 @@ class Tracer:
         """
         is_needed = type(msg_factory) is not TracedAsk and callable(msg_factory) and getattr(ref, "_tracer", None)
         return TracedAsk(self, ref, msg_factory) if is_needed else None
+
+    def command(self, type_name: str, workflow_id: str, method: str) -> AbstractContextManager[None]:
+        """Trace a block as the ``send`` span of a command for a workflow. Like a call, it may start a trace."""
+        parent = trace.get_current_span()
+        if parent is _SILENT or (_is_traced(parent) and not _is_sampled(parent)):
+            return nullcontext()
+        name, attributes = self._describe_method(Destination(type=type_name, entity_id=workflow_id, path=""), method)
+        span = self._start(f"send {name}", SpanKind.PRODUCER, parent, _with_operation(attributes, "send"))
+        return OpenSpan(span, trace.set_span_in_context(span), self._wall_time).around()
 
     def start_send(self, ref: Any, message: object, *, may_start_trace: bool) -> tuple[object, OpenSpan | None]:
         """Start a ``send`` span. Returns the message, with the trace context if it is traced, and the span or None.
@@ -397,7 +411,9 @@ class Tracer:
     def _describe(self, destination: Destination, message: Any) -> tuple[str, Attributes]:
         """Return the name for a message's spans, such as ``Cart.add``, and their attributes. Ids are only in the latter."""
         method: str = message.method if _is_call(message) else type(cast("object", message)).__name__
-        method = escaped(method, 100)
+        return self._describe_method(destination, escaped(method, 100))
+
+    def _describe_method(self, destination: Destination, method: str) -> tuple[str, Attributes]:
         name = f"{destination.type}.{method}" if destination.type else method
         attributes = {
             "messaging.system": "casty_trio",

@@ -219,6 +219,9 @@ def _of_store(cluster: ClusterDetail) -> Iterator[Problem]:
     elif (lag := min((store.outbox_lag for store in stores.values()), default=0.0)) >= OUTBOX_LATE_AFTER:
         text = f"has had rows in its outbox for {duration_text(lag)}, so new work starts late"
         yield Problem("outbox", next(iter(stores.values())).name, "", text, is_severe=False)
+    if slowed := next((store for store in stores.values() if store.old_snapshot), None):
+        text = "has a session with an old snapshot, so workflows start more and more slowly. End its transaction"
+        yield Problem("snapshot", slowed.name, "", text, error=slowed.old_snapshot, is_severe=False)
 
 
 def _of_members(cluster: ClusterDetail) -> Iterator[Problem]:

@@ -28,6 +28,7 @@ class JobCounts(msgspec.Struct, frozen=True):
     """The part of a `NodeReport` that comes from the store. The dicts count workflows by their type."""
 
     queues: tuple[QueueReport, ...] = ()
+    old_snapshot: str = ""
     paused: dict[str, int] = {}
     failing: dict[str, int] = {}
     hung: dict[str, int] = {}
@@ -46,12 +47,16 @@ class StoredJobs:
         runs = self._store.runs
         counts = await runs.count(MAX_ROWS)
         unfinished = {kind: total for kind in counts if (total := sum(counts[kind].get(each, 0) for each in UNFINISHED))}
-        queues = (await self.queues()).queues if is_worker or unfinished else ()
+        if not (is_worker or unfinished):
+            return JobCounts()
+        queues = (await self.queues()).queues
+        old_snapshot = shortened(await self._store.old_snapshot())
         if not unfinished:
-            return JobCounts(queues)
+            return JobCounts(queues, old_snapshot)
         served = {kind for worker in await runs.workers() for kind in worker.kinds}
         return JobCounts(
             queues,
+            old_snapshot,
             paused={kind: counts[kind].get("paused", 0) for kind in unfinished},
             failing=await self._count_by_type(
                 RunQuery(statuses=("queued", "running"), failing_for=FAILING_AFTER), unfinished

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
 from hashlib import sha256
 from typing import Any, Final, TypeVar, Unpack, cast
 
@@ -82,17 +83,22 @@ class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
         return self._id
 
     async def start(self, argument: object = None, /, **options: Unpack[StartKeywords]) -> bool:
-        return await self._apply(self._start(argument, options), [argument])
+        with self._span("start"):
+            return await self._apply(self._start(argument, options), [argument])
 
     async def send(self, message: object, /) -> None:
-        if not await self._apply(self._send(message), [message]):
+        with self._span("send"):
+            is_stored = await self._apply(self._send(message), [message])
+        if not is_stored:
             raise WorkflowEndedError(f"the workflow {self._name} has ended, so it receives no more messages")
 
     async def cancel(self, *, force: bool = False) -> None:
-        await self._apply(self._order("cancel", force=force), [force])
+        with self._span("cancel"):
+            await self._apply(self._order("cancel", force=force), [force])
 
     async def resume(self, *, force: bool = False, accept_stored: bool = False) -> None:
-        await self._apply(self._order("resume", force=force, accept_stored=accept_stored), [force, accept_stored])
+        with self._span("resume"):
+            await self._apply(self._order("resume", force=force, accept_stored=accept_stored), [force, accept_stored])
 
     async def info(self) -> WorkflowInfo:
         if (calls := _calls_of_run()) is not None:
@@ -145,6 +151,12 @@ class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
     @property
     def _name(self) -> str:
         return f"{self._kind}/{self._id}"
+
+    def _span(self, action: Action) -> AbstractContextManager[None]:
+        tracer = self.gateway.runtime.tracer
+        if tracer is None or _calls_of_run() is not None:  # each replay would repeat the span
+            return nullcontext()
+        return tracer.command(self._kind, self._id, action)
 
     def _start(self, argument: object, keywords: Mapping[str, Any]) -> RunCommand:
         for name in keywords.keys() - StartKeywords.__annotations__:

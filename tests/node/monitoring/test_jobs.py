@@ -5,18 +5,18 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
+from unittest.mock import AsyncMock
 
 import anyio
 import pytest
 from prometheus_client import CollectorRegistry
 
-from casty_trio import Every, MemoryStore
+from casty_trio import Backoff, Every, MemoryStore, Queue, Workflow, step
 from casty_trio._cli.cluster.entity_details import entity_lines
 from casty_trio._cli.cluster.top import Overview, overview_lines
 from casty_trio._node.monitoring.metrics.reports import QueueReport
 from casty_trio._node.monitoring.problem_detection import STANDSTILL_AFTER, Problem, find_problems
 from casty_trio._stores.state_index import StatePage, StateQuery
-from casty_trio._workflows.queues.records import QUEUE_TYPE
 from casty_trio.errors import RequestRefusedError, SettingsError
 from casty_trio.testing import TestSystem
 from tests.node.monitoring.jobs import Nightly, Scan
@@ -42,6 +42,17 @@ class TroubledStore(MemoryStore):
         if self.fails:
             raise ConnectionError("no database")
         return await super().find(query)
+
+
+class Letter(Workflow[str, None], queue=Queue(limit=2, limit_per_key=1)):
+    @step(backoff=Backoff(200, 200))
+    async def post(self) -> None:
+        raise ConnectionError("no post office")
+
+    async def run(self, text: str) -> None:
+        if text == "broken":
+            raise KeyError(text)
+        await self.post()
 
 
 @asynccontextmanager
@@ -75,14 +86,12 @@ async def scans(system: TestSystem) -> QueueReport:
 # --- Queues ---------------------------------------------------------------------------------------------------------------
 
 
-async def test_queue_is_listed_before_its_first_use_and_looking_starts_no_entity() -> None:
-    """M3."""
+async def test_queue_is_listed_before_its_first_use() -> None:
     async with office() as system:
         assert await scans(system) == QueueReport(name="scans", limit=2, limit_per_key=5)
-        assert system.report().type(QUEUE_TYPE).running == 0
 
 
-async def test_metrics_of_a_queue_come_from_the_store_and_need_no_entity() -> None:
+async def test_metrics_of_a_queue_come_from_the_store_and_need_no_class() -> None:
     async with office(*"abcde", store=(store := MemoryStore())):
         pass
     async with TestSystem(store=store) as system:
@@ -118,14 +127,59 @@ async def test_full_queue_is_a_warning_only_after_a_long_standstill() -> None:
         assert problem.text.endswith("admitted none for 15 min. Look at its 2 running workflows, or raise its limits")
 
 
-async def test_queue_that_paused_workflows_block_is_a_severe_problem_with_the_remedy() -> None:
-    async with office("broken", "broken") as system, browser(system) as http:
-        await system.workflow(Scan, "2").start("a", key="acme")
+async def test_paused_workflows_are_no_problem_of_their_queue() -> None:
+    async with office("broken", "broken", *"abc") as system:
+        assert await problems(system) == []
+
+
+async def test_blocked_key_is_named_in_the_dashboard_but_not_in_the_metrics() -> None:
+    async with office() as system, browser(system) as http:
+        system.serve(Letter)
+        for name, key in (("1", "<acme>"), ("2", "<acme>"), ("3", "alone")):
+            await system.workflow(Letter, name).start("broken", key=key)
         await anyio.sleep(SAMPLED)
-        [problem] = await problems(system)
-        assert problem.is_severe
-        assert "it has 2 paused workflows and a limit of 2. Remove the cause and resume" in words(await http.get(""))
-        assert "workflows?type=Scan&status=paused" in addresses(await http.get("queues"))
+        for page in ("", "queues"):
+            assert "has the blocked key '<acme>'. Workflows wait" in words(await http.get(page))
+        assert "workflows?type=Letter&status=paused" in addresses(await http.get("queues"))
+        assert metric(system, "queue_blocked_keys", queue="Letter") == 1
+        assert "acme" not in (await http.get("metrics")).text
+
+
+async def test_step_is_a_problem_after_ten_minutes_of_failures() -> None:
+    async with office() as system, browser(system) as http:
+        system.serve(Letter)
+        await system.workflow(Letter, "old").start("hello", key="a")
+        await system.advance(580)
+        await system.workflow(Letter, "new").start("hello", key="b")
+        await anyio.sleep(SAMPLED)
+        assert await problems(system, "failing") == []
+        await anyio.sleep(20 + SAMPLED)
+        assert metric(system, "failing_workflows", type="Letter") == 1
+        [link] = [each for each in addresses(await http.get("")) if "problem=failing" in each]
+        assert [each for each in addresses(await http.get(link)) if "id=" in each] == ["entity?type=Letter&id=old"]
+
+
+async def test_workflow_that_no_node_serves_is_a_problem_until_it_is_cancelled() -> None:
+    async with TestSystem() as system, browser(system, actions=True) as http:
+        await system.workflow(Scan, "1").start("a", key="acme")
+        await anyio.sleep(SAMPLED)
+        assert "Scan has 1 workflow that no node serves" in words(await http.get(""))
+        assert metric(system, "unserved_workflows", type="Scan") == 1
+        assert "entity?type=Scan&id=1" in addresses(await http.get("workflows"))
+        assert "No paused workflows" in words(await http.get("workflows?type=Scan&status=paused"))
+        assert "Cancelled" in words(await http.post("cancel?type=Scan&id=1"))
+        await anyio.sleep(SAMPLED)
+        assert await problems(system, "unserved") == []
+
+
+async def test_session_with_an_old_snapshot_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with office(store=(store := MemoryStore())) as system, browser(system) as http:
+        assert metric(system, "store_old_snapshot") == 0
+        monkeypatch.setattr(store, "old_snapshot", AsyncMock(return_value="pg_dump"))
+        await anyio.sleep(SAMPLED)
+        assert metric(system, "store_old_snapshot") == 1
+        assert [each.error for each in await problems(system, "snapshot")] == ["pg_dump"]
+        assert "pg_dump" in words(await http.get("store"))
 
 
 async def test_paused_queue_is_a_problem_only_while_workflows_wait() -> None:
@@ -140,9 +194,10 @@ async def test_paused_queue_is_a_problem_only_while_workflows_wait() -> None:
         ]
 
 
-async def test_store_that_fails_is_named_and_the_metrics_keep_their_values() -> None:
+async def test_store_that_fails_is_named_and_the_metrics_keep_their_values(monkeypatch: pytest.MonkeyPatch) -> None:
     async with office(*"abc", store=(store := TroubledStore())) as system, browser(system) as http:
         store.fails = True
+        monkeypatch.setattr(store.runs, "queues", AsyncMock(side_effect=ConnectionError("no database")))
         await anyio.sleep(SAMPLED)
         assert metric(system, "queue_queued_workflows", queue="scans") == 1
         for page in ("queues", "schedules"):
@@ -172,9 +227,10 @@ async def test_json_api_tells_a_limit_that_is_left_out_from_none() -> None:
 
 async def test_action_on_a_cluster_without_workflows_is_refused() -> None:
     async with TestSystem() as system:
-        for action in (system.inspector.pause_queue, system.inspector.pause_schedule):
-            with pytest.raises(RequestRefusedError, match="no node serves a workflow"):
-                await action("scans")
+        with pytest.raises(RequestRefusedError, match="no queue"):
+            await system.inspector.pause_queue("scans")
+        with pytest.raises(RequestRefusedError, match="no node serves a workflow"):
+            await system.inspector.pause_schedule("scans")
 
 
 async def test_queued_workflow_is_listed_and_shown_with_its_input_and_its_place() -> None:

@@ -222,7 +222,8 @@ def _job_metrics(report: NodeReport) -> Iterator[Metric]:
         yield _metric(name, text, ("queue",), {(key,): value for key, value in values.items() if value is not None})
     blocked: dict[Labels, float] = {(each.name,): len(each.blocked_keys) for each in report.queues}
     yield _metric("queue_blocked_keys", "Keys whose first workflow cannot continue, at most 10.", ("queue",), blocked)
-    unserved: dict[Labels, float] = {(key,): number for key, number in report.unserved_workflows.items()}
+    unserved: dict[Labels, float] = {(each.name,): 0 for each in report.types if each.workflows}
+    unserved |= {(key,): number for key, number in report.unserved_workflows.items()}
     yield _metric("unserved_workflows", "Unfinished workflows that no node serves, at most 100.", ("type",), unserved)
     runs: dict[Labels, float] = {(key, why): n for key, each in report.skipped_runs.items() for why, n in each.items()}
     yield _metric("skipped_runs_total", "Skipped times of schedules and recurring timers.", ("type", "reason"), runs)
@@ -231,6 +232,9 @@ def _job_metrics(report: NodeReport) -> Iterator[Metric]:
 def _store_metrics(store: StoreReport) -> Iterator[Metric]:
     for name, field, text in _STORE_METRICS:
         yield _single(name, text, getattr(store, field))
+    yield _single(
+        "store_old_snapshot", "1 while an old snapshot slows workflows down, otherwise 0.", bool(store.old_snapshot)
+    )
     yield _histogram("store_commit_seconds", "Duration of successful commits.", (), {(): store.commits})
 
 

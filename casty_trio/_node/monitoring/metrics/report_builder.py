@@ -83,6 +83,7 @@ def report_node(node: ClusterRuntime, counts: JobCounts) -> NodeReport:
         certificate_expires_at=node.node.connector.certificate_expires_at,
         types=tuple(types[name] for name in sorted(types)),
         skipped_runs=_report_skipped_runs(node.node.runtime.meters, node.workflows.served),
+        store=None if report.store is None else replace(report.store, old_snapshot=counts.old_snapshot),
         queues=counts.queues,
         unserved_workflows=counts.unserved,
     )

@@ -201,6 +201,7 @@ class StoreReport(msgspec.Struct, frozen=True, kw_only=True):
         retrying: the same for the stored messages and timers that have failed, and wait for their next attempt.
         deleted_events: number of events that this node has deleted, because their ``event_retention`` was over.
         outbox_lag: time since this node has last emptied the outbox, usually under a second. No row has waited longer.
+        old_snapshot: describes a session of PostgreSQL whose old snapshot slows workflows down; "" if there is none.
     """
 
     name: str
@@ -218,6 +219,7 @@ class StoreReport(msgspec.Struct, frozen=True, kw_only=True):
     retrying: int = 0
     deleted_events: int = 0
     outbox_lag: float = 0.0
+    old_snapshot: str = ""
 
 
 class QueueReport(msgspec.Struct, frozen=True, kw_only=True):
