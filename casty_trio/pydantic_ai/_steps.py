@@ -38,7 +38,7 @@ from pydantic_ai.durable_exec import (
 )
 from pydantic_core import to_json
 
-from casty_trio import NonRetryableError, RetryAfter, StepKeywords, WorkflowContext, current_workflow
+from casty_trio import Backoff, NonRetryableError, RetryAfter, StepKeywords, WorkflowContext, current_workflow
 from casty_trio._base.event_loop.loop_thread import await_on_asyncio
 from casty_trio.pydantic_ai._drafts import Draft, DraftPublisher
 from casty_trio.pydantic_ai._fallback import offers_errors
@@ -50,7 +50,9 @@ METADATA_KEY: Final = "casty_trio"
 """The key of a tool's step options in its ``metadata``."""
 
 DEFAULT_ATTEMPTS: Final = 16
-"""The default of ``attempts=`` in `step`."""
+
+DEFAULT_RETRIES: Final[StepKeywords] = {"attempts": DEFAULT_ATTEMPTS, "backoff": Backoff(1.0, 60.0)}
+"""The steps of agents give up after about ten minutes, because each attempt may cost money, and somebody usually waits."""
 
 MIN_DELAY: Final = 0.5
 """The minimum number of seconds to wait for a ``Retry-After``. A value of 0 would otherwise cause a busy loop."""
@@ -132,7 +134,7 @@ class BoundStep:
             return None  # the handler exists only for drafts
         run: RunContext[Any] = params.ctx if hasattr(params, "ctx") else params.run_context
         defaults = {"model": self._options.requests, "tool": self._options.tools}.get(self.operation.config_role, {})
-        options = cast("StepKeywords", defaults if config is None else config)
+        options = DEFAULT_RETRIES | cast("StepKeywords", defaults if config is None else config)
         is_offered = isinstance(kind, ModelRequestId) and offers_errors()
         is_listing = isinstance(kind, ToolsetGetToolsId | ToolsetGetInstructionsId)
         listings = _listings.setdefault(workflow, {})

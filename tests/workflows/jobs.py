@@ -109,7 +109,7 @@ class Ledger(Entity[Lines], num_shards=2):
             raise DeclinedError(1)
 
 
-class Job(Workflow[str, Any], num_shards=2):
+class Job(Workflow[str, Any]):
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
 
