@@ -13,13 +13,12 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple
 
 import anyio
 from anyio.lowlevel import checkpoint
 
 from casty_trio._actors.actor_task import running_task
-from casty_trio._actors.cell import ActorCell
 from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._base.env import Env
 from casty_trio._base.event_loop.worker_threads import has_worker_thread
@@ -27,10 +26,12 @@ from casty_trio._base.interfaces.workflow_handle import UNDER_WAY
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.running_method import current_method
 from casty_trio._stores.records import StateCommit
+from casty_trio._stores.runs.records import ExchangeResult, RunCommit, Take
+from casty_trio._stores.sqlite.runs import SqliteRuns
 from casty_trio._stores.sqlite.store import MemoryClock, MemoryStore, reach_memory_store
-from casty_trio._workflows.records import JournalEntry, Phase, WorkflowState
+from casty_trio._workflows.handles.requests import RunGateway
+from casty_trio._workflows.records import JournalEntry, Phase, RunStart, WorkflowState, decode_record
 from casty_trio._workflows.steps.attempts import Attempt, Failed, current_step
-from casty_trio._workflows.stored_timers import REVIEW
 from casty_trio.errors import CastyError
 from casty_trio.testing._event_loops import wait_all_tasks_blocked
 from casty_trio.testing._mistake_finder import MistakeFinder
@@ -39,8 +40,9 @@ from casty_trio.testing._system import OfflineEnv, TestSystem
 
 NEXT_TIMER: Final = "SELECT min(due) FROM casty_message WHERE set_aside = 0 AND due > now()"
 
-REVIEWED_STATES: Final = "SELECT position, kind, state FROM casty_message JOIN casty_entity USING (kind, id) WHERE name = ?"
-
+OPEN_RUNS: Final = """
+SELECT kind, id, start, state FROM casty_run WHERE status IN ('queued', 'running', 'paused') ORDER BY number
+"""
 
 TICK: Final = 0.25
 """Virtual seconds between two polls of steps that wait."""
@@ -62,11 +64,13 @@ class FaultPoint(NamedTuple):
         text: describes it, such as ``after the step Checkout.charge``.
         lost_methods: the types of the entities whose methods have run, and are not stored yet.
         may_cancel: whether workflows may be cancelled here, too.
+        may_crash: False while a step with ``attempts=1`` may be running. A crash would pause its workflow by rule (F14).
     """
 
     text: str
     lost_methods: tuple[str, ...] = ()
     may_cancel: bool = False
+    may_crash: bool = True
 
 
 @dataclass(frozen=True)
@@ -102,7 +106,7 @@ class RunRecord:
         step_errors: the failures of attempts.
         drawing_steps: the call ids of the steps that have drawn random values.
         warnings: the warnings that the workflows have stored.
-        states: the stored states of the workflows at the last point, by type and id.
+        has_workflows: whether a workflow has run.
         cancelled: the types and ids of the workflows that the check cancels.
         is_over: whether the scenario has ended, so that there are no more points.
         scenario_scope: stops the scenario at a cancellation.
@@ -121,7 +125,7 @@ class RunRecord:
         self.step_errors: list[BaseException] = []
         self.drawing_steps: set[str] = set()
         self.warnings: set[str] = set()
-        self.states: dict[tuple[str, str], WorkflowState] = {}
+        self.has_workflows: bool = False
         self.cancelled: list[tuple[str, str]] = []
         self.is_over: bool = False
 
@@ -133,10 +137,8 @@ class RunRecord:
     def takes_points(self) -> bool:
         return not (self.has_crashed or self.cancelled or self.is_over)
 
-    def cancellable(self) -> list[tuple[str, str]]:
-        """Return type and id of the workflows that the check may cancel: unfinished, not cancelled, and without a parent."""
-        # A child is cancelled by its parent, and a second `cancel()` would change nothing.
-        return [key for key, state in self.states.items() if not (state.has_ended or state.parent or state.cancels)]
+    def crash_points(self) -> list[int]:
+        return [number for number in range(self.order.first_new_point, len(self.points)) if self.points[number].may_crash]
 
     def cancel_points(self) -> list[int]:
         return [number for number in range(self.order.first_new_point, len(self.points)) if self.points[number].may_cancel]
@@ -151,11 +153,34 @@ class StandingClock(MemoryClock):
         return self.time
 
 
+class CrashingRuns(SqliteRuns):
+    """Calls ``on_commit`` before each exchange with its commits, and afterwards with those that were accepted."""
+
+    on_commit: Callable[[str, Sequence[RunCommit]], None]
+
+    async def exchange(
+        self, uid: int, commits: Sequence[RunCommit], take: Take | None, held: Sequence[int] | None = None
+    ) -> ExchangeResult:
+        self.on_commit("before", commits)
+        result = await super().exchange(uid, commits, take, held)
+        self.on_commit(
+            "after", [each for each, verdict in zip(commits, result.verdicts, strict=True) if verdict == "accepted"]
+        )
+        await reach_memory_store.get()()  # a crashed node does not learn the result
+        return result
+
+
 class CrashingStore(MemoryStore):
-    """A store in memory whose clock moves only when it is set. It calls ``on_commit`` before and after each commit."""
+    """A store in memory whose clock moves only when it is set. It calls ``on_commit`` around each commit of entities."""
 
     clock: StandingClock
     on_commit: Callable[[str, Sequence[StateCommit]], None]
+
+    def __init__(self, started: float) -> None:
+        super().__init__()
+        self.clock.epoch = started
+        self.crashing_runs: CrashingRuns = CrashingRuns(self)
+        self.runs = self.crashing_runs
 
     def _new_clock(self) -> MemoryClock:
         self.clock = StandingClock()
@@ -182,8 +207,10 @@ class CrashingNode(TestSystem):
         super().__init__(store=store)
         self.runtime: ActorRuntime = self._runtime
         self.gateway: EntityGateway = self._entities
+        self.runs: RunGateway = self._runs
         self._cluster.workflows.limits.waits_for_rates = False
-        store.on_commit = self._on_commit
+        store.on_commit = self._on_entity_commit
+        store.crashing_runs.on_commit = self._on_run_commit
         self._database.execute("DELETE FROM casty_member")  # otherwise, it would wait for the crashed node
 
     def _new_env(self) -> Env:
@@ -191,6 +218,8 @@ class CrashingNode(TestSystem):
 
     def serve(self, cls: Any, /, *args: Any, **kwargs: Any) -> None:
         super().serve(cls, *args, **kwargs)
+        if self._worker is not None:
+            self._worker.standing_clock = self._standing_clock.wall_time
         for served in self._cluster.workflows.served.values():
             served.type.run_step = self._run_step
             served.type.observer = self._record.finder
@@ -253,8 +282,13 @@ class CrashingNode(TestSystem):
             elif held := self._attempts.held:
                 self._record.order.release_one(held, len(self._record.points))
 
-    def _count_busy_steps(self) -> int:
-        return super()._count_busy_steps() - sum(each.is_held or each.is_slow for each in self._attempts)
+    def _is_busy(self, attempt: Attempt) -> bool:
+        is_ignored = any(each.step is attempt and (each.is_held or each.is_slow) for each in self._attempts)
+        return super()._is_busy(attempt) and not is_ignored
+
+    @property
+    def has_running_steps(self) -> bool:
+        return any(self._attempts)
 
     async def _wait_for_workflows(self) -> None:
         await wait_all_tasks_blocked()
@@ -267,35 +301,30 @@ class CrashingNode(TestSystem):
     # --- Time ---------------------------------------------------------------------------------------------------------
 
     def next_timer(self) -> float:
-        """The time of the store at which the next message is due; infinity without one."""
+        """The time of the store at which the next message or workflow is due; infinity without one."""
         [(due,)] = self._database.execute(NEXT_TIMER)
-        return math.inf if due is None else float(due)
+        next_run = math.inf if self._worker is None else self._worker.next_due - self._record.plan.started
+        return next_run if due is None else min(float(due), next_run)
 
-    async def move_to(self, moment: float) -> None:
-        """Set the store's clock to ``moment``, unless a running step finishes first.
+    async def move_towards(self, end: float) -> None:
+        """Set the store's clock to the next timer or to ``end``, unless a running step finishes first.
 
         If steps are running, this first waits for as many virtual seconds as the clock would move. A step that finishes
         during this wait ends the call, and the clock stays unchanged.
         """
-        if any(self._attempts):
+        if self.has_running_steps and self._worker is not None:
+            await self._worker.release_idle()  # otherwise, the clock would stop at their releases, which a crash changes
+            await self._poll_runs()
+        moment = min(end, self.next_timer())
+        if self.has_running_steps:
             with anyio.move_on_after(moment - self._standing_clock.time):
                 await self._attempts.wait_for_change()
                 return
+        if moment == math.inf:
+            return
         await self._persistence.skip_time(int(moment) - int(self._standing_clock.time))
         # The time is absolute, because a sum of delays would differ between the runs.
         self._standing_clock.time = moment
-
-    def review_now(self) -> None:
-        """Let the workflows that a crash has interrupted resume without delay, by making their recovery timers due now."""
-        served = self._cluster.workflows.served
-        for position, kind, stored in self._database.execute(REVIEWED_STATES, (REVIEW,)).fetchall():
-            if kind in served and stored is not None and self._decode_state(stored).phase is Phase.WORKING:
-                self._database.execute("UPDATE casty_message SET due = now() WHERE position = ?", (position,))
-
-    def _decode_state(self, stored: bytes) -> WorkflowState:
-        state = self._entities.codec.decode(stored)
-        assert isinstance(state, WorkflowState)
-        return state
 
     # --- Points -------------------------------------------------------------------------------------------------------
 
@@ -311,11 +340,21 @@ class CrashingNode(TestSystem):
         # A crash would save a failed step one back-off, and so change all later times. The step runs again anyway.
         if not record.takes_points or self._unstored_failures:
             return
-        record.points.append(point := FaultPoint(text, lost_methods, may_cancel and bool(record.cancellable())))
+        cancellable = list[tuple[str, str]]()
+        may_crash = True
+        for kind, workflow_id, start, stored in self._database.execute(OPEN_RUNS):
+            state = WorkflowState() if stored is None else decode_record(WorkflowState, stored)
+            may_crash &= not state.single_attempts
+            # A child is cancelled by its parent, and a second `cancel()` would change nothing.
+            if not (state.cancels or decode_record(RunStart, start).parent) and kind in self._cluster.workflows.served:
+                cancellable.append((kind, workflow_id))
+        if not may_crash and len(record.points) == record.plan.crash_at:
+            return
+        record.points.append(point := FaultPoint(text, lost_methods, may_cancel and bool(cancellable), may_crash))
         if record.has_crashed:
             self.crash()
         elif point.may_cancel and record.plan.cancel_at is not None and len(record.points) > record.plan.cancel_at:
-            record.cancelled = record.cancellable()
+            record.cancelled = cancellable
             record.finder.watches_calls = True
             self._cancellation = anyio.Event()
             record.scenario_scope.cancel()
@@ -331,43 +370,39 @@ class CrashingNode(TestSystem):
             await wait_all_tasks_blocked()
             self._cancellation.set()
 
-    def _on_commit(self, when: str, commits: Sequence[StateCommit]) -> None:
-        for commit in commits if when == "after" and not self._record.has_crashed else ():
-            if commit.claim.kind in self._cluster.workflows.served and commit.state is not None:
-                self._record.warnings.update(self._decode_state(commit.state).warnings)
-        if not self._record.takes_points:
+    def _on_entity_commit(self, when: str, commits: Sequence[StateCommit]) -> None:
+        names = " and ".join(f"{each.claim.kind}/{each.claim.entity_id}" for each in commits)
+        self._reach(f"{when} the commit of {names}", tuple(each.claim.kind for each in commits if when == "before"))
+
+    def _on_run_commit(self, when: str, commits: Sequence[RunCommit]) -> None:
+        if self._worker is None or self._record.has_crashed:
             return
         names = list[str]()
-        lost_methods = list[str]()
         waits = False
         for commit in commits:
-            key = commit.claim.kind, commit.claim.entity_id
-            names.append("/".join(key))
-            if key[0] not in self._cluster.workflows.served:
-                lost_methods += key[:1] if when == "before" else ()
-            elif commit.state is not None:
-                state = self._decode_state(commit.state)
-                entries = [self._decode_entry(each) for each in commit.events]
-                if when == "after":
-                    self._record.states[key] = state
-                    waits |= state.phase is Phase.WAITING and bool(entries)
-                    for number in [*(entry.number for entry in entries), *_failed_steps(state)]:
-                        self._unstored_failures.pop((names[-1], number), None)
-                names[-1] += _describe(state, entries)
-        self._reach(f"{when} the commit of {' and '.join(names)}", tuple(lost_methods), may_cancel=waits)
-
-    def _decode_entry(self, stored: bytes) -> JournalEntry:
-        entry = self._entities.codec.decode(stored)
-        assert isinstance(entry, JournalEntry)
-        return entry
+            run = self._worker.runs.get(commit.number)
+            if run is None or commit.state is None or (commit.state == run.row.state and not commit.entries):
+                continue  # a mere release
+            name = f"{run.row.kind}/{run.row.id}"
+            state = decode_record(WorkflowState, commit.state)
+            entries = [decode_record(JournalEntry, each) for each in commit.entries]
+            names.append(name + _describe(commit, state, entries))
+            if when == "after":
+                self._record.has_workflows = True
+                self._record.warnings.update(state.warnings)
+                waits |= state.phase is Phase.WAITING and bool(entries)
+                for number in [*(entry.number for entry in entries), *_failed_steps(state)]:
+                    self._unstored_failures.pop((name, number), None)
+        if names:
+            self._reach(f"{when} the commit of {' and '.join(names)}", may_cancel=waits)
 
     async def _run_step(self, step: Attempt, perform: Callable[[], Awaitable[None]]) -> None:
-        task = running_task()
-        assert task is not None  # it is a task of the workflow's entity
-        entity = cast("ActorCell[Any]", task.cell).context.entity
+        assert self._worker is not None  # it runs the step
+        rows = (run.row for run in self._worker.runs.values() if run.attempts.active.get(step.number) is step)
+        name = next((f"{row.kind}/{row.id}" for row in rows), "")
         await self._pass(f"before the step {step.title}")
         self._record.attempts[step.title, step.call_id] += 1
-        attempt = TrackedAttempt(step, (f"{entity.shard_type}/{entity.entity_id}", step.number))
+        attempt = TrackedAttempt(step, (name, step.number))
         with self._attempts.track(attempt):
             await perform()
             if isinstance(result := step.result, Failed):
@@ -398,18 +433,17 @@ def _failed_steps(state: WorkflowState) -> list[int]:
     return [number for number, failure in state.failures.items() if failure.due or failure.reason]
 
 
-def _describe(state: WorkflowState, entries: Sequence[JournalEntry]) -> str:
+def _describe(commit: RunCommit, state: WorkflowState, entries: Sequence[JournalEntry]) -> str:
     parts = [entry.name or entry.kind for entry in entries]
-    parts += [f"waits for {wait}" for wait in state.info().waits_for] if state.status in UNDER_WAY else [state.status]
+    parts += [f"waits for {wait}" for wait in state.waits_for()] if commit.status in UNDER_WAY else [commit.status]
     return f" ({', '.join(parts)})" if parts else ""
 
 
-class _Middle(random.Random):
+class _NoJitter(random.Random):
+    """The generator of the node itself. A crash must not change the length of a back-off."""
+
     def random(self) -> float:
         return 0.5
-
-
-_NO_JITTER: Final = _Middle()
 
 
 class _RepeatableEnv(OfflineEnv):
@@ -418,30 +452,21 @@ class _RepeatableEnv(OfflineEnv):
     def __init__(self, clock: StandingClock, record: RunRecord) -> None:
         super().__init__(clock)
         self._record = record
-        self._rng = random.Random(record.has_crashed)  # the next node needs another uid
+        self._rng = _NoJitter(record.has_crashed)  # the next node needs another uid
         self._generators: dict[str, random.Random] = {}
 
     @property
     def rng(self) -> random.Random:
-        method = current_method.get()
-        if method is not None and method.is_open and isinstance(method.state, WorkflowState):
-            return _NO_JITTER  # a crash changes which method computes a back-off
-        return self._generator()
-
-    def token(self, size: int) -> bytes:
-        return self._generator().randbytes(size)
-
-    def _generator(self) -> random.Random:
         place = self._place()
         if place and place not in self._generators:
             self._generators[place] = random.Random(place)
         return self._generators.get(place, self._rng)
 
+    def token(self, size: int) -> bytes:
+        return self.rng.randbytes(size)
+
     def now(self) -> float:
         return anyio.current_time()
-
-    def wall_time(self) -> float:
-        return self._record.plan.started + self._clock.now()
 
     def _place(self) -> str:
         """Return a seed that identifies the running step attempt or method call; "" in the node's own tasks."""

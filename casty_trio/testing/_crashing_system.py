@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
 from itertools import count
@@ -10,6 +11,7 @@ from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, cast
 
 import anyio
 from anyio.abc import TaskGroup
+from msgspec.structs import replace
 
 from casty_trio._actors.asks.idempotency_keys import AskKey, KeyedMessage
 from casty_trio._base.interfaces.workflow_handle import UNDER_WAY, WorkflowInfo
@@ -21,7 +23,16 @@ from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.options import EntityBase, options_of as entity_options_of
 from casty_trio._wire.transport.messages import ShardQuery
 from casty_trio._workflows.handles.access import WorkflowAccess
-from casty_trio._workflows.result_queries import ReadWorkflow, WorkflowReply
+from casty_trio._workflows.handles.requests import (
+    REQUEST_TIMEOUT,
+    Apply,
+    AwaitEnd,
+    ChangeQueue,
+    Describe,
+    RunGateway,
+    RunReply,
+    RunRequest,
+)
 from casty_trio._workflows.steps.decorator import as_seconds
 from casty_trio._workflows.workflow import Workflow, is_workflow, options_of
 from casty_trio.errors import SystemClosedError, UsageError, WaitTimeoutError
@@ -47,6 +58,11 @@ class CrashingSystem(WorkflowAccess):
     def __init__(self, process: Process) -> None:
         self._process = process
         self._gateway = _Gateway(process)
+        self._run_gateway = _RunGateway(process)
+
+    @property
+    def _runs(self) -> RunGateway:
+        return self._run_gateway
 
     @property
     def _entities(self) -> EntityGateway:
@@ -112,7 +128,7 @@ class CrashingSystem(WorkflowAccess):
             >>> system.check_at_end(lambda: shop.in_stock + len(shop.shipped) == 10)
         """
         check_callable("the check", check)
-        if self._process.record.states:
+        if self._process.record.has_workflows:
             raise UsageError("call check_at_end before a workflow starts: a cancellation ends the scenario from then on")
         self._process.checks.append(check)
 
@@ -138,7 +154,7 @@ class Process:
 
     def __init__(self, record: RunRecord, tasks: TaskGroup) -> None:
         self.record: RunRecord = record
-        self.store: CrashingStore = CrashingStore()
+        self.store: CrashingStore = CrashingStore(record.plan.started)
         self.served: dict[str, Serve] = {}
         self.has_new_version: bool = False
         self.checks: list[EndCheck] = []
@@ -161,7 +177,6 @@ class Process:
             await has_started.wait()
             for serve in self.served.values():
                 serve(self.node)
-            self.node.review_now()
 
     async def _run_node(self, has_started: anyio.Event, has_ended: anyio.Event) -> None:
         def end_calls() -> None:
@@ -200,8 +215,7 @@ class Process:
         The clock does not move if a running step finishes sooner than both the timer and ``end``.
         """
         await self.settle()
-        time = min(end, self.node.next_timer())
-        await self.call(lambda node: node.move_to(time))
+        await self.call(lambda node: node.move_towards(end))
         await self.settle()
 
     async def move_to_end(self, type_name: str, workflow_id: str, advice: str) -> None:
@@ -214,7 +228,7 @@ class Process:
         timers = 0
         while (info := await self._info(type_name, workflow_id)) is not None and info.status in UNDER_WAY:
             timers += 1
-            if self.node.next_timer() == math.inf or timers > MAX_TIMERS:
+            if (self.node.next_timer() == math.inf and not self.node.has_running_steps) or timers > MAX_TIMERS:
                 waits = ", ".join(info.waits_for) or "a step"
                 raise WaitTimeoutError(
                     f"the workflow {type_name}/{workflow_id} does not end, because it waits for {waits}{advice}"
@@ -222,9 +236,7 @@ class Process:
             await self.move_towards(math.inf)
 
     async def _info(self, type_name: str, workflow_id: str) -> WorkflowInfo | None:
-        query = ReadWorkflow(waits=False)
-        reply: WorkflowReply = await self.call(lambda node: node.gateway.query(type_name, workflow_id, query))
-        return reply.info
+        return (await self.call(lambda node: node.runs.request(Describe(type_name, workflow_id)))).info
 
 
 def _pair_as_ref(type_name: str, entity_id: str) -> ActorRef[Any]:
@@ -259,7 +271,23 @@ class _Gateway(EntityGateway):
     async def query(
         self, type_name: str, entity_id: str, query: ShardQuery, *, is_known: bool = False, needs_owner: bool = False
     ) -> Any:
-        if query == ReadWorkflow(waits=True):
-            advice = ": let the scenario send the message or cancel the workflow before it awaits result()"
-            await self._process.move_to_end(type_name, entity_id, advice)
         return await self._process.call(lambda node: node.gateway.query(type_name, entity_id, query))
+
+
+class _RunGateway:
+    """Sends the requests of a scenario's handles to the node that runs."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        self._run_ids = random.Random("run ids")  # they decide call ids and random values, so no crash may change them
+
+    async def request(self, request: RunRequest, timeout: float = REQUEST_TIMEOUT) -> RunReply:
+        if isinstance(request, Apply) and request.command.action == "start":
+            request = Apply(replace(request.command, run_id=self._run_ids.randbytes(16).hex()))
+        elif isinstance(request, AwaitEnd):
+            advice = ": let the scenario send the message or cancel the workflow before it awaits result()"
+            await self._process.move_to_end(request.kind, request.id, advice)
+        reply = await self._process.call(lambda node: node.runs.request(request, timeout))
+        if isinstance(request, Apply | ChangeQueue):
+            await self._process.settle()  # otherwise, the next call would race with the workflow
+        return reply

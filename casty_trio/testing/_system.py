@@ -1,8 +1,9 @@
 """`TestSystem`, a cluster of one node for tests of entities. It has no ports, and a test can move its time forward.
 
-Tells and timers of entities are rows of the store until the commit of their method, which also adds those that follow. So
-the store alone shows whether work is left, and its clock alone decides when a timer fires. The clock of the event loop stays
-as it is. This works on each event loop, with real or virtual time, and a month costs no more than its timers.
+Tells and timers of entities are rows of the store until the commit of their method, which also adds those that follow.
+Workflows are rows, too. So the store and the worker show whether work is left, and the store's clock decides when a timer
+fires. The clock of the event loop stays as it is. This works on each event loop, with real or virtual time, and a month
+costs no more than its timers.
 """
 
 from __future__ import annotations
@@ -12,12 +13,12 @@ import inspect
 import math
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
-from weakref import WeakKeyDictionary
 
 import anyio
 import cattrs
@@ -25,9 +26,8 @@ from anyio.abc import ByteStream, Listener, SocketAttribute, TaskGroup
 from anyio.lowlevel import checkpoint, current_token
 
 from casty_trio._actors.actor_task import running_task
-from casty_trio._actors.cell import ActorCell
 from casty_trio._base.env import LOOPBACK, Env, RealEnv
-from casty_trio._base.interfaces.workflow_handle import UNDER_WAY, WorkflowHandle, WorkflowInfo, WorkflowShape
+from casty_trio._base.interfaces.workflow_handle import UNDER_WAY, WorkflowHandle, WorkflowShape
 from casty_trio._base.settings import Settings, SettingsSection
 from casty_trio._base.validation import check_callable, check_instance, check_seconds, refuse
 from casty_trio._durable.engine.inbox import MAX_MESSAGES, RECURRING
@@ -37,15 +37,14 @@ from casty_trio._durable.entities.entity import Entity
 from casty_trio._node.system import ClusteredActorSystem
 from casty_trio._stores.records import DueMessage
 from casty_trio._stores.sqlite.store import MemoryClock, MemoryStore
-from casty_trio._wire.serialization.stored.state_codec import stored_name
-from casty_trio._wire.serialization.types.type_names import wire_name
-from casty_trio._workflows.handle import ProxyHandle
-from casty_trio._workflows.records import WorkflowState
-from casty_trio._workflows.result_queries import WorkflowReply
+from casty_trio._workflows.handles.handle import RunHandle
+from casty_trio._workflows.handles.requests import REQUEST_TIMEOUT, AwaitEnd, Describe, RunGateway, RunReply, RunRequest
+from casty_trio._workflows.records import WorkflowState, decode_record
+from casty_trio._workflows.steps.attempts import Attempt, current_step
 from casty_trio._workflows.steps.rate_waiters import RateLine
-from casty_trio._workflows.stored_timers import ALARM
+from casty_trio._workflows.worker.worker import Worker
 from casty_trio._workflows.workflow import Workflow
-from casty_trio.errors import UnknownActorError, WaitTimeoutError
+from casty_trio.errors import DecodeError, UnknownActorError, WaitTimeoutError
 from casty_trio.sql._outbox import Outbox, take_rows
 from casty_trio.testing._event_loops import is_on_real_time
 from casty_trio.testing._failures import LivelockError
@@ -77,16 +76,13 @@ ROUNDING: Final = 1e-5
 
 NEXT_DUE: Final = "SELECT min(due) - now() FROM casty_message WHERE set_aside = 0 AND due > ?"
 
-ALARMS: Final = "SELECT state FROM casty_message JOIN casty_entity USING (kind, id) WHERE name = ?"
+WAITING_STATES: Final = "SELECT state FROM casty_run WHERE state IS NOT NULL AND outcome IS NULL"
 
 RESULT_INTERVAL: Final = 0.005
 """Seconds of real time between two polls of a workflow whose result a test awaits."""
 
 RESULT_TIMEOUT: Final = 10.0
 """Seconds of real time without progress of a workflow after which its ``result()`` raises `WaitTimeoutError`."""
-
-_wall_times_at_zero: WeakKeyDictionary[MemoryClock, float] = WeakKeyDictionary()
-"""The wall time at which each store's clock was 0. With it, a new `TestSystem` continues at the time of its store."""
 
 
 class TestSystem(ClusteredActorSystem):
@@ -143,7 +139,6 @@ class TestSystem(ClusteredActorSystem):
             name, LOOPBACK, PORT, name, messages=messages, converter=converter, settings=settings, env=env, store=self.store
         )
         self._cluster.workflows.limits.rates.clock = self._rate_time
-        self._cluster.workflows.max_review_delay = math.inf
 
     def _new_env(self) -> Env:
         return OfflineEnv(self._clock)
@@ -204,7 +199,7 @@ class TestSystem(ClusteredActorSystem):
                 with anyio.CancelScope(shield=True):  # the rows are deleted, so a cancellation would lose them
                     messages = await self._runtime.env.run_sync(partial(take_rows, outbox))
                     await self.store.post(messages)
-                    for key in dict.fromkeys((each.kind, each.entity_id) for each in messages):
+                    for key in dict.fromkeys((each.kind, each.entity_id) for each in messages if not each.is_command):
                         self._persistence.messages.wake_actor(*key, position=0)
 
     def serve(self, cls: Callable[P, Entity[Any] | Workflow[Any, Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
@@ -227,11 +222,32 @@ class TestSystem(ClusteredActorSystem):
         raises `WaitTimeoutError` after ten seconds without progress, for example if the workflow sleeps or waits for a
         message. A running step counts as progress.
         """
-        handle = _TestHandle[A, R](self._entities, cls, id, timeout)
-        handle.skip_backoff = self._skip_backoff
-        handle.is_busy = lambda: self._has_busy_workflows() or bool(self._rate_lines)  # a daily rate takes many skips
-        handle.read_outboxes = self._read_outboxes
-        return handle
+        return RunHandle(self._entities, _PreparedRuns(self._runs, self._prepare), cls, id, timeout)
+
+    async def _prepare(self, request: RunRequest) -> None:
+        if isinstance(request, Describe | AwaitEnd):
+            await self._read_outboxes()
+        # In a method or a step, `advance` would wait for its own caller.
+        if isinstance(request, AwaitEnd) and running_task() is None and current_step.get() is None and is_on_real_time():
+            await self._skip_to_end(Describe(request.kind, request.id))
+
+    async def _skip_to_end(self, request: Describe) -> None:
+        """Skip back-offs until a workflow has ended or is paused."""
+        seen = None
+        since = anyio.current_time()
+        while (info := (await self._runs.request(request)).info) is not None and info.status in UNDER_WAY:
+            if info != seen or self._has_busy_steps() or self._rate_lines:  # a daily rate takes many skips
+                seen = info
+                since = anyio.current_time()
+            elif anyio.current_time() - since > RESULT_TIMEOUT and not self._has_busy_workflows():
+                raise WaitTimeoutError(
+                    f"the workflow {request.kind}/{request.id} still waits for {', '.join(info.waits_for)}: before "
+                    "result(), serve the classes that it needs, send its message, or move the time with advance()"
+                )
+            if (delay := self._next_backoff()) is not None:
+                await self.advance(delay + 0.001)
+            await anyio.sleep(RESULT_INTERVAL)
+            await self._read_outboxes()
 
     def now(self) -> datetime:
         """Return the time of the system in UTC. It starts at the real time, and `advance` moves it."""
@@ -241,7 +257,7 @@ class TestSystem(ClusteredActorSystem):
         """Move the time forward, and fire the stored timers that become due, in order. This includes the timers they set.
 
         The clock stops at the due time of each timer. Entities handle the timer and all resulting tells before the clock
-        moves on. Idempotency keys expire, too.
+        moves on. Workflows wake in the same way. Idempotency keys and ended workflows expire, too.
 
         The clock of the event loop does not move. So this does not shorten sleeps and timeouts outside a workflow's
         ``run``.
@@ -277,16 +293,18 @@ class TestSystem(ClusteredActorSystem):
         await checkpoint()
         await self._cluster.schedules.wait_declared()
         for _ in range(MAX_ROUNDS):
+            self._settled_at = self._clock.now()
             await self._wait_for_workflows()
             await self._read_outboxes()
-            self._settled_at = self._clock.now()
+            await self._poll_runs()
+            was_busy = self._has_busy_workflows()
             due = await self._due_messages()
             served = [each for each in due if self._cluster.sharding.spawned_region(each.kind) is not None]
             if served:
                 await self._wait_for_one(served)
             elif due:
                 raise UnknownActorError(f"a stored message waits for {_recipients(due)}: serve the type in this test")
-            elif not self._has_busy_workflows():
+            elif not (was_busy or self._has_busy_workflows()):
                 return
         raise LivelockError(
             f"messages for {_recipients(await self._due_messages())} follow each other without end. If a method computes "
@@ -296,6 +314,8 @@ class TestSystem(ClusteredActorSystem):
     async def restart_entities(self) -> None:
         """Stop all durable entities and workflows after `settle`. The next call or timer starts them from the store."""
         await self.settle()
+        if self._worker is not None:
+            await self._worker.release_idle()
         cells = self._persistence.running_entities()
         for cell in cells:
             cell.stop(self._runtime.settings.grace)
@@ -307,13 +327,29 @@ class TestSystem(ClusteredActorSystem):
         assert isinstance(self._runtime.persistence, PersistenceService)  # it has a store
         return self._runtime.persistence
 
-    def _next_delay(self) -> float | None:
-        """Return the seconds until the next stored timer or rate-limited step is due; None if there is none.
+    @property
+    def _worker(self) -> Worker | None:
+        return self._cluster.workflows.worker
 
-        The result is 0 if such a timer or step has become due since the last `settle`.
+    async def _poll_runs(self) -> None:
+        """Apply the commands of the outbox, and let the worker read the clock and take the runs that are due."""
+        assert self._cluster.outbox is not None  # it has a store
+        with anyio.move_on_after(STALL_TIMEOUT):
+            await self._cluster.outbox.deliver()
+            if self._worker is not None:
+                await self._worker.poll()
+            return
+        raise WaitTimeoutError(f"the store has not replied for {STALL_TIMEOUT:g} s")
+
+    def _next_delay(self) -> float | None:
+        """Return the seconds until the next stored timer, workflow or rate-limited step is due; None if there is none.
+
+        The result is 0 if one of them has become due since the last `settle`.
         """
         [(delay,)] = self._database.execute(NEXT_DUE, (self._settled_at,))
         delays = [line.due - self._rate_time() for line in self._rate_lines] + ([] if delay is None else [delay])
+        if self._worker is not None and self._worker.next_due < math.inf:
+            delays.append(self._worker.next_due - self._clock.wall_time())
         return max(0.0, min(delays)) if delays else None
 
     def _rate_time(self) -> float:
@@ -330,21 +366,21 @@ class TestSystem(ClusteredActorSystem):
         await self._persistence.skip_time(int(before + seconds) - int(before))
         self._clock.skip(seconds)
         self._skipped += seconds
+        await self._poll_runs()  # first, so that no workflow continues at the old time
         for line in self._rate_lines:
             line.wake()
         await self.settle()
 
-    async def _skip_backoff(self) -> None:
-        """Advance the time to the next retry of a failed step, or to the next step that waits for its rate limit."""
-        stored = [
-            state for (state,) in self._database.execute(ALARMS, (ALARM,)) if stored_name(state) == wire_name(WorkflowState)
-        ]
-        states: list[WorkflowState] = [self._entities.codec.decode(each) for each in stored]
-        now = self._runtime.env.wall_time()
-        delays = [failure.due - now for state in states for failure in state.failures.values() if failure.due]
-        delays += [line.due - self._rate_time() for line in self._rate_lines if not line.is_busy]
-        if delays:
-            await self.advance(max(0.0, min(delays)) + 0.001)
+    def _next_backoff(self) -> float | None:
+        """Return the seconds until the next retry of a failed step, or the next permit of a rate; None if there is none."""
+        now = self._clock.wall_time()
+        delays = [line.due - self._rate_time() for line in self._rate_lines if not line.is_busy]
+        for (stored,) in self._database.execute(WAITING_STATES):
+            with suppress(DecodeError):  # the worker pauses such a run
+                delays += [
+                    each.due - now for each in decode_record(WorkflowState, stored).failures.values() if each.due > now
+                ]
+        return max(0.0, min(delays)) if delays else None
 
     async def _due_messages(self) -> list[DueMessage]:
         """Return the first due stored message of each entity.
@@ -367,18 +403,16 @@ class TestSystem(ClusteredActorSystem):
         return [message for key, message in first.items() if message.kind and key not in blocked]
 
     def _has_busy_workflows(self) -> bool:
-        cells = self._workflow_cells()
-        if any(cell.mailbox.items or cell.handles_message or cell.extras.is_storing for cell in cells):
+        if any(each is not None and not each.is_settled for each in (self._worker, self._cluster.outbox)):
             return True
-        may_start = self._cluster.workflows.limits.has_suspects or any(line.is_busy for line in self._rate_lines)
-        return may_start or self._count_busy_steps() > 0
+        return self._has_busy_steps() or any(line.is_busy for line in self._rate_lines)
 
-    def _count_busy_steps(self) -> int:
-        return sum(len(cell.children.open_work()) for cell in self._workflow_cells() if cell.children is not None)
+    def _has_busy_steps(self) -> bool:
+        runs = () if self._worker is None else self._worker.runs.values()
+        return any(self._is_busy(attempt) for run in runs for attempt in run.attempts.active.values())
 
-    def _workflow_cells(self) -> list[ActorCell[Any]]:
-        served = self._cluster.workflows.served
-        return [cell for cell in self._persistence.running_entities() if cell.context.entity.shard_type in served]
+    def _is_busy(self, attempt: Attempt) -> bool:
+        return not attempt.waits_for
 
     async def _wait_for_workflows(self) -> None:
         with anyio.move_on_after(STALL_TIMEOUT):
@@ -405,34 +439,16 @@ class TestSystem(ClusteredActorSystem):
         raise WaitTimeoutError(f"{_recipients(due)} has not handled a stored message for {STALL_TIMEOUT:g} s")
 
 
-class _TestHandle(ProxyHandle[A, R]):
-    """The workflow handle of a `TestSystem`. On a real clock, its ``result`` skips the back-offs between step attempts."""
+@dataclass(frozen=True)
+class _PreparedRuns:
+    """A `RunGateway` that awaits ``prepare`` before each request."""
 
-    __slots__ = ("is_busy", "read_outboxes", "skip_backoff")
-    is_busy: Callable[[], bool]
-    read_outboxes: Callable[[], Awaitable[None]]
-    skip_backoff: Callable[[], Awaitable[None]]
+    runs: RunGateway
+    prepare: Callable[[RunRequest], Awaitable[None]]
 
-    async def result(self) -> R:
-        if running_task() is None and is_on_real_time():  # in a step, `advance` would wait for its own caller
-            seen = None
-            since = anyio.current_time()
-            while (info := await self.info()).status in UNDER_WAY:
-                if info != seen or self.is_busy():
-                    seen = info
-                    since = anyio.current_time()
-                elif anyio.current_time() - since > RESULT_TIMEOUT:
-                    raise WaitTimeoutError(
-                        f"the workflow {self._name} still waits for {', '.join(info.waits_for)}: before result(), "
-                        "send its message, or move the time with advance()"
-                    )
-                await self.skip_backoff()
-                await anyio.sleep(RESULT_INTERVAL)
-        return await super().result()
-
-    async def _read(self, *, waits: bool) -> tuple[WorkflowInfo, WorkflowReply]:
-        await self.read_outboxes()
-        return await super()._read(waits=waits)
+    async def request(self, request: RunRequest, timeout: float = REQUEST_TIMEOUT) -> RunReply:
+        await self.prepare(request)
+        return await self.runs.request(request, timeout)
 
 
 async def run_checks(checks: Iterable[EndCheck]) -> None:
@@ -475,8 +491,7 @@ class OfflineEnv(Env):
         return self._real.now()
 
     def wall_time(self) -> float:
-        now = self._clock.now()
-        return now + _wall_times_at_zero.setdefault(self._clock, self._real.wall_time() - now)
+        return self._clock.wall_time()
 
     def token(self, size: int) -> bytes:
         return self._real.token(size)

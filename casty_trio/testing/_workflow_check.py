@@ -88,6 +88,7 @@ def check_workflow(
 
     The scenario runs without a crash, and then with one crash before or after each commit and each step. Each run has to
     return the same value, apart from the order in lists. No workflow may pause, and no method of an entity may fail.
+    There is no crash while a step with ``attempts=1`` runs, because that always pauses its workflow.
 
     Further runs cancel the workflows before or after each step, and at each wait. The scenario stops there. The workflows
     have to end, and the functions of `CrashingSystem.check_at_end` have to pass. If a cancellation cuts an ``except`` or
@@ -180,7 +181,7 @@ def _check_all(undisturbed: Sequence[_Run], cancel: bool, progress_interval: flo
     """Make the runs with a crash or a cancellation, and return the warnings of their workflows."""
     __tracebackhide__ = True
     seen = {warning for run in undisturbed for warning in run.record.warnings}
-    crashes = {run: range(run.record.order.first_new_point, len(run.record.points)) for run in undisturbed}
+    crashes = {run: run.record.crash_points() for run in undisturbed}
     cancels = {run: run.record.cancel_points() if cancel else [] for run in undisturbed}
     progress = _Progress(sum(map(len, [*crashes.values(), *cancels.values()])), progress_interval)
     for base in undisturbed:

@@ -125,7 +125,7 @@ class Returned:
     condition: str
 
 
-class Refund(Workflow[Complaint, str], num_shards=12, retention=timedelta(minutes=10)):
+class Refund(Workflow[Complaint, str], retention=timedelta(minutes=10)):
     @step(shield=True)
     async def print_label(self, product: str) -> str:
         await anyio.sleep(random.uniform(0.1, 1))  # the request to a parcel service

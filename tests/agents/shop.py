@@ -33,7 +33,7 @@ class Decision:
     is_approved: bool = True
 
 
-class Support(Workflow[str, str], num_shards=1):
+class Support(Workflow[str, str]):
     def __init__(self, agent: Agent[None, str]) -> None:
         self.agent = agent
 

@@ -19,7 +19,7 @@ SETTINGS = ShardingSettings(leave_timeout=1)
 """A node that stops waits so long for its steps, which the test holds."""
 
 
-class Research(Workflow[str, str], num_shards=12):
+class Research(Workflow[str, str]):
     def __init__(self, agent: Agent[None, str]) -> None:
         self.agent = agent
 

@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.anyio]
 REPORT = "report"
 
 
-class RunAgent(Workflow[str, None], num_shards=1):
+class RunAgent(Workflow[str, None]):
     def __init__(self, agent: Agent[None, str], outputs: list[str | BaseException]) -> None:
         self.agent, self.outputs = agent, outputs
 

@@ -46,7 +46,7 @@ class Release:
         self.prompt = prompt
 
 
-class Support(Workflow[str, str], num_shards=1):
+class Support(Workflow[str, str]):
     def __init__(self, release: Release, previous: Release | None = None) -> None:
         self.release, self.previous = release, previous
 

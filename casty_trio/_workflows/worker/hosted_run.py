@@ -46,6 +46,7 @@ class RunNode(NamedTuple):
 
     Attributes:
         now: returns the time of the store.
+        delay_until: returns the seconds until such a time.
         commit: waits until the store has replied. It raises a `RefusalError` if the store keeps refusing the data.
         publish: wakes the callers that wait for a run.
         is_member: returns whether the node with a uid belongs to the cluster.
@@ -56,6 +57,7 @@ class RunNode(NamedTuple):
     calls: StoreCalls
     set_aside: SetAsideCalls
     now: Callable[[], float]
+    delay_until: Callable[[float], float]
     commit: Callable[[RunCommit], Awaitable[CommitVerdict]]
     publish: Callable[[RunRow], None]
     is_member: Callable[[int], bool]
@@ -208,7 +210,7 @@ class HostedRun:
         self._reached = -math.inf
         if self._is_notified:
             return
-        timer = self._runtime.call_later(max(0.0, self.wakes_at - self._node.now()), self._on_timer)
+        timer = self._runtime.call_later(self._node.delay_until(self.wakes_at), self._on_timer)
         self._is_waiting = True
         try:
             await self._wakeup.park()

@@ -67,6 +67,7 @@ class Worker:
 
     Attributes:
         runs: the runs that this node has taken, by their numbers.
+        standing_clock: returns the time of a store whose clock moves only in jumps; None except in ``check_workflow``.
     """
 
     def __init__(
@@ -79,6 +80,7 @@ class Worker:
         queues: Mapping[str, QueueLimits],
     ) -> None:
         self.runs: dict[int, HostedRun] = {}
+        self.standing_clock: Callable[[], float] | None = None
         self._cluster = cluster
         self._runtime = cluster.runtime
         self._calls = calls
@@ -104,7 +106,15 @@ class Worker:
         self._changed = ParkingLot()
         steps = StepNode(self._runtime, limits, self._start_task, self._wait_confirmed, lambda: self._is_stopping)
         self._node = RunNode(
-            steps, calls, SetAsideCalls(calls), self.now, self._commit, hints.publish, self._is_member, self._is_crowded
+            steps,
+            calls,
+            SetAsideCalls(calls),
+            self.now,
+            self._delay_until,
+            self._commit,
+            hints.publish,
+            self._is_member,
+            self._is_crowded,
         )
         hints.on_hint = limits.on_room = self.wake
         cluster.on_changed.append(self._on_members_changed)
@@ -117,7 +127,12 @@ class Worker:
 
     def now(self) -> float:
         """Return the time of the store: that of the last exchange, plus the time since. No wall clock affects it."""
-        return current_time() + self._clock_offset
+        return current_time() + self._clock_offset if self.standing_clock is None else self.standing_clock()
+
+    def _delay_until(self, time: float) -> float:
+        """Return the seconds until the clock of the store reaches a time by itself."""
+        delay = max(0.0, time - self.now())
+        return math.inf if delay and self.standing_clock is not None else delay
 
     def wake(self) -> None:
         """Start an exchange soon, because there may be work or mail."""
@@ -177,7 +192,7 @@ class Worker:
     @property
     def next_due(self) -> float:
         """The next time of the store at which a run wakes; infinity for none."""
-        return min([self._next_due, *(run.wakes_at for run in self.runs.values())])
+        return min([math.inf if self._is_stopping else self._next_due, *(run.wakes_at for run in self.runs.values())])
 
     async def poll(self) -> None:
         """Start a poll, and wait for its end."""
@@ -282,7 +297,7 @@ class Worker:
         if not take.limit and self._starting and self._limits.free_steps():
             self._is_woken = self._is_woken or bool(result.verdicts)  # these runs may turn out to need no slot
         self._next_due = math.inf if result.next_due is None else result.next_due
-        self._due_at = current_time() + max(self._next_due - result.now, 1e-6)
+        self._due_at = current_time() + max(self._delay_until(self._next_due), 1e-6)
         if take.paused and len(result.taken) < take.limit and len(take.kinds) == len(self._types):
             self._paused_at = current_time() + PAUSED_INTERVAL
 
