@@ -248,7 +248,7 @@ class Tracer:
         parent = trace.get_current_span()
         if parent is _SILENT or (_is_traced(parent) and not _is_sampled(parent)):
             return nullcontext()
-        name, attributes = self._describe_method(Destination(type=type_name, entity_id=workflow_id, path=""), method)
+        name, attributes = self._describe_method(Destination(type_name, workflow_id), method)
         span = self._start(f"send {name}", SpanKind.PRODUCER, parent, _with_operation(attributes, "send"))
         return OpenSpan(span, trace.set_span_in_context(span), self._wall_time).around()
 

@@ -24,6 +24,7 @@ def add_queue_commands(add: AddCommand) -> None:
         add("queues resume", partial(_change, Inspector.resume_queue), "let a paused queue admit workflows again"),
         limit := add("queues limit", _set_limits, "replace the limits of a queue, until 'queues reset'"),
         add("queues reset", partial(_change, Inspector.reset_queue_limits), "give a queue its declared limits again"),
+        add("queues delete", partial(_change, Inspector.delete_queue), "remove an empty queue that no class declares"),
     ]
     for command in commands:
         command.add_argument("name", metavar="QUEUE", help="the name of the queue")

@@ -39,10 +39,11 @@ from casty_trio._node.monitoring.metrics.reports import NodeReport
 from casty_trio._node.monitoring.node_view import EntityPart, MemberPart, NodeView
 from casty_trio._node.monitoring.requests import Request
 from casty_trio._node.monitoring.store_view import StoreView
+from casty_trio._node.monitoring.stored_workflows import UNFINISHED
 from casty_trio._node.runtime.runtime import ClusterRuntime
-from casty_trio._stores.runs.records import Action, RunCommand
+from casty_trio._stores.runs.records import Action, QueueChange, RunCommand, RunQuery
 from casty_trio._stores.state_store import is_storable
-from casty_trio._workflows.handles.requests import Apply, Describe
+from casty_trio._workflows.handles.requests import Apply, ChangeQueue, Describe, Find
 from casty_trio._workflows.records import Order, encode_record
 from casty_trio.errors import AskError, AskTimeoutError, RequestRefusedError, StoreUnavailableError
 
@@ -124,7 +125,7 @@ class ClusterView:
                 return ScheduleList() if self._store is None else await self._store.schedules(request)
 
     async def act(self, request: requests.SingleAction, asker: str) -> None:
-        """Carry out an operator's action: resume or cancel a workflow, retry or discard a message, or drain or down a node.
+        """Carry out an operator's action: on a workflow, a stored message or a node, or the deletion of a queue.
 
         ``asker`` describes who has requested it, for the log.
 
@@ -148,6 +149,9 @@ class ClusterView:
             case requests.Cancel():
                 await self._order(request, "cancel", Order(request.force))
                 return f"cancels {escaped(request.type)}/{escaped(request.id)}{' by force' * request.force}"
+            case requests.DeleteQueue():
+                await self._delete_queue(request.name)
+                return f"deletes the queue {escaped(request.name)}"
             case requests.Drain():
                 await self._drain(request)
                 return f"drains {request.node}"
@@ -371,6 +375,20 @@ class ClusterView:
             raise RequestRefusedError(f"the workflow {name} has ended already")
         with suppress(AskError):  # this waits briefly for the worker, so that the operator's next page shows the effect
             await self._runs.request(Describe(request.type, request.id), WORKFLOW_TIMEOUT)
+
+    async def _delete_queue(self, name: str) -> None:
+        unknown = RequestRefusedError(f"there is no queue {name!r:.200}")
+        if not (name and is_storable(name)):
+            raise unknown
+        parts = await self._gather(requests.GetCluster(), MemberPart)
+        for each in (each for part in parts.of.values() for each in part.report.types):
+            if each.workflows is not None and each.workflows.queue == name:
+                raise RequestRefusedError(f"{each.name} declares the queue {name!r}: deploy a version without it first")
+        if (await self._runs.request(Find(RunQuery(statuses=UNFINISHED, queue=name, limit=1)), WORKFLOW_TIMEOUT)).found:
+            raise RequestRefusedError(f"the queue {name!r} has unfinished workflows: let them end, or cancel them")
+        change = QueueChange(name, is_paused=False, resets=True, hides=True)
+        if (await self._runs.request(ChangeQueue(change), WORKFLOW_TIMEOUT)).verdict == "unknown":
+            raise unknown
 
     async def _encode_start(self, request: requests.EncodeStart) -> EncodedStart:
         parts = await self._gather(request, EncodedStart)

@@ -253,6 +253,14 @@ class Inspector:
         check_text("name", name)
         await self._send(requests.ControlQueue(name, "reset_limits"))
 
+    async def delete_queue(self, name: str) -> None:
+        """Remove a queue from the lists and the metrics, and forget its pause and its changed limits.
+
+        It is refused while a served class declares the queue, or while that has unfinished workflows.
+        """
+        _check_id("name", name)
+        await self._send(requests.DeleteQueue(name))
+
     async def schedules(self, *, prefix: str = "", after: str = "", limit: int = 100) -> ScheduleList:
         """Return a page of the schedules, in the order of their names.
 

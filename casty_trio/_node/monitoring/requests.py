@@ -126,6 +126,10 @@ class ControlQueue(_Request, frozen=True):
     limit_per_key: int | UnsetType | None = UNSET
 
 
+class DeleteQueue(_Request, frozen=True):
+    name: str
+
+
 class ControlSchedule(_Request, frozen=True):
     name: str
     method: Literal["pause", "resume", "delete"]
@@ -192,7 +196,7 @@ Query: TypeAlias = (
     | GetQueues
     | GetSchedules
 )
-SingleAction: TypeAlias = Resume | Cancel | Resolve | Drain | Down
+SingleAction: TypeAlias = Resume | Cancel | DeleteQueue | Resolve | Drain | Down
 JobAction: TypeAlias = ControlQueue | ControlSchedule | TriggerSchedule
 Action: TypeAlias = SingleAction | ResumePage | JobAction
 Request: TypeAlias = Query | Action

@@ -301,6 +301,8 @@ class QueueChange(msgspec.Struct, frozen=True, omit_defaults=True):
         is_paused: None keeps the value.
         overrides: fields of `QueueLimits` with the values that replace the declared ones.
         resets: whether all previous overrides are removed.
+        hides: whether the list of all queues leaves it out while it is empty, until a worker declares it again. Its row
+            stays, because a start takes no lock that would keep a deletion away.
     """
 
     name: str
@@ -308,6 +310,7 @@ class QueueChange(msgspec.Struct, frozen=True, omit_defaults=True):
     is_paused: bool | None = None
     overrides: dict[str, int | None] = {}
     resets: bool = False
+    hides: bool = False
 
 
 class QueueRow(msgspec.Struct, frozen=True, kw_only=True):

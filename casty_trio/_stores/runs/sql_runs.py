@@ -96,6 +96,10 @@ SELECT name, {LIMITS}, coalesce(total_override, per_key_override) IS NOT NULL, i
 FROM casty_queue q
 """
 
+IS_LISTED: Final = f"""
+NOT is_hidden OR coalesce((SELECT 1 {OF_QUEUE} AND {IS_QUEUED} LIMIT 1), (SELECT 1 {OF_QUEUE} AND place >= 0 LIMIT 1)) = 1
+"""
+
 BLOCKING_KEYS: Final = f"""
 SELECT key FROM casty_run r WHERE queue = ? AND {{condition}} AND (
     SELECT 1 FROM casty_run WHERE {IN_LANE} AND queue = r.queue AND key = r.key AND {LANE} > 'n'
@@ -183,7 +187,7 @@ class SqlRuns(RunStore):
         return result
 
     async def register(self, worker: WorkerRow, queues: Mapping[str, QueueLimits]) -> None:
-        declare = f"{ADD_QUEUE} DO UPDATE SET total = excluded.total, per_key = excluded.per_key"
+        declare = f"{ADD_QUEUE} DO UPDATE SET total = excluded.total, per_key = excluded.per_key, is_hidden = false"
         await self._execute(
             "INSERT INTO casty_worker VALUES (?, ?, ?) "
             "ON CONFLICT (uid) DO UPDATE SET kinds = excluded.kinds, is_stopping = excluded.is_stopping",
@@ -278,7 +282,9 @@ class SqlRuns(RunStore):
     async def queues(self, name: str | None = None) -> list[QueueRow]:
         query = QUEUES.format(now=self._NOW)
         rows = await (
-            self._execute(f"{query} ORDER BY name") if name is None else self._execute(f"{query} WHERE name = ?", name)
+            self._execute(f"{query} WHERE {IS_LISTED} ORDER BY name")
+            if name is None
+            else self._execute(f"{query} WHERE name = ?", name)
         )
         return [await self._queue_row(row) for row in rows]
 
@@ -315,6 +321,8 @@ class SqlRuns(RunStore):
         values |= {columns[field]: limit or 0 for field, limit in change.overrides.items()}
         if change.is_paused is not None:
             values["is_paused"] = change.is_paused
+        if change.hides:
+            values["is_hidden"] = True
         script = [self._LOCK_QUEUE]
         if change.default is not None:
             script.append(f"{ADD_QUEUE} DO NOTHING")

@@ -125,7 +125,7 @@ def run_tables(serial_key: str, blob: str) -> list[str]:
 )""",
         f"""CREATE TABLE IF NOT EXISTS casty_queue (
     name text PRIMARY KEY, total {number}, per_key {number},
-    total_override bigint, per_key_override bigint, is_paused {flag},
+    total_override bigint, per_key_override bigint, is_paused {flag}, is_hidden {flag},
     admitted {number}, last_admitted float8,
     first_place bigint NOT NULL DEFAULT 1, -- no run has a lower place, so counts skip the index entries of ended runs
     keyless_turn {number} -- the runs without a key take turns like one key

@@ -101,6 +101,8 @@ def _check_request(request: RunRequest, limit: MemoryLimit) -> None:
             _check_strings([change.name])
             if not change.name:
                 raise RequestRefusedError("a queue needs a name")
+            if change.hides:
+                raise RequestRefusedError("only an inspector can delete a queue")
             for limits in (change.default or QueueLimits(), QueueLimits(**change.overrides)):
                 check_limit("limit", limits.limit)
                 check_limit("limit_per_key", limits.limit_per_key)

@@ -36,7 +36,7 @@ QUERIES: Final = (
 )
 ACTIONS: Final = (
     *("retry", "discard", "resume", "resume_all", "cancel", "drain", "down"),
-    *("pause_queue", "resume_queue", "set_queue_limits", "reset_queue_limits"),
+    *("pause_queue", "resume_queue", "set_queue_limits", "reset_queue_limits", "delete_queue"),
     *("pause_schedule", "resume_schedule", "trigger_schedule", "delete_schedule"),
 )
 
