@@ -36,7 +36,7 @@ from casty_trio._workflows.records import (
     info_of,
 )
 from casty_trio._workflows.replay.execution import REMEDY
-from casty_trio._workflows.step_retries import STEP_REMEDY
+from casty_trio._workflows.worker.step_retries import STEP_REMEDY
 from casty_trio.errors import DecodeError
 
 MAX_ENTRIES: Final = 50

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from casty_trio._base.failures import describe_error, leaf_errors
 from casty_trio._workflows.records import StepFailure, WorkflowState, short_text
@@ -17,6 +17,8 @@ from casty_trio._workflows.steps.attempts import Attempt, Failed
 from casty_trio._workflows.steps.decorator import RetryPolicy
 from casty_trio._workflows.worker.failure_reports import WorkflowFailureReporter
 from casty_trio.errors import NonRetryableError, RetryAfter, StepFailedError
+
+STEP_REMEDY: Final = "Correct the cause, and call resume()"
 
 
 class StepRetries(NamedTuple):
@@ -51,7 +53,7 @@ class StepRetries(NamedTuple):
             return StepFailedError(attempt.title, attempt.attempt, cause, type(error).__name__)
         else:
             last = f"attempt {attempt.attempt} of the step {attempt.title} has failed, and was the last one: {cause}"
-            reason = str(error) if failed.is_mistake else f"{last.removesuffix('.')}. Correct the cause, and call resume()"
+            reason = str(error) if failed.is_mistake else f"{last.removesuffix('.')}. {STEP_REMEDY}"
             self._pause(failure, attempt.title, PauseReason(reason, error))
         return None
 
