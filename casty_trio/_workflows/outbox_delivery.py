@@ -15,14 +15,17 @@ from typing import Final, TypeAlias
 import anyio
 from msgspec.structs import replace
 
+from casty_trio._actors.metrics.meters import WorkflowMeter
 from casty_trio._actors.service_nursery import ServiceNursery
 from casty_trio._base.failures import describe_error
-from casty_trio._durable.engine.store_calls import MAX_REFUSALS, StoreCalls
+from casty_trio._durable.engine.service import PersistenceService
+from casty_trio._durable.engine.store_calls import MAX_REFUSALS
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._stores.runs.outbox import UNDELIVERABLE, decode_command
 from casty_trio._stores.runs.records import CommandResult, RunCommand
 from casty_trio._stores.state_store import StateStore
-from casty_trio.errors import CastyError, StoreUnavailableError
+from casty_trio._workflows.worker.failure_reports import WorkflowFailureReporter
+from casty_trio.errors import StoreUnavailableError
 
 POLL_INTERVAL: Final = 1.0
 """Seconds between two looks at the outbox."""
@@ -74,11 +77,8 @@ def _report(gateway: EntityGateway, command: RunCommand, result: CommandResult) 
     if result.verdict in UNDELIVERABLE and command.action != "reply":
         _log_set_aside(gateway, _title(command), UNDELIVERABLE[result.verdict])
     elif result.verdict == "ended" and command.action == "send":
-        message: object = command.body
-        with suppress(CastyError):
-            message = gateway.codec.decode(command.body)
-        recipient = gateway.entity_ref(command.kind, command.id)
-        gateway.runtime.dead_letter(message, recipient, "the workflow has ended without receiving it")
+        reporter = WorkflowFailureReporter(gateway.runtime, command.kind, command.id, WorkflowMeter(), gateway.codec)
+        reporter.report_dead_letter(command.body)
 
 
 def _title(command: RunCommand) -> str:
@@ -87,21 +87,17 @@ def _title(command: RunCommand) -> str:
 
 def _log_set_aside(gateway: EntityGateway, title: str, reason: str) -> None:
     if gateway.runtime.repeat_log.allows("commands that are set aside"):
-        gateway.runtime.log.error("%s is set aside: %s", title, reason)
+        gateway.runtime.log.error("%s is set aside: %s. 'python -m casty_trio state messages STORE' lists it", title, reason)
 
 
 class OutboxDelivery:
-    """Delivers the commands of the outbox each second, and immediately after an entity of this node has appended one.
+    """Delivers the commands of the outbox each second, and immediately after an entity of this node has appended one."""
 
-    Attributes:
-        emptied_at: when the outbox was last found without commands, in scheduler time; None before the start.
-    """
-
-    def __init__(self, calls: StoreCalls, gateway: EntityGateway, after_commands: AfterCommands) -> None:
-        self.emptied_at: float | None = None
-        self._calls = calls
+    def __init__(self, persistence: PersistenceService, gateway: EntityGateway, after_commands: AfterCommands) -> None:
+        self._emptied_at = persistence.messages.outbox_emptied_at
+        self._calls = persistence.calls
         self._runtime = gateway.runtime
-        self._deliver_batch = partial(deliver_commands, calls.store, gateway, after_commands)
+        self._deliver_batch = partial(deliver_commands, self._calls.store, gateway, after_commands)
         self._wakeup = anyio.Event()
         self._lock = anyio.Lock(fast_acquire=True)
         gateway.on_command_stored = self.wake
@@ -109,7 +105,7 @@ class OutboxDelivery:
     @asynccontextmanager
     async def open(self) -> AsyncGenerator[None]:
         nursery = ServiceNursery(self._runtime.name)
-        self.emptied_at = self._runtime.clock()
+        self._emptied_at["commands"] = self._runtime.clock()
         async with nursery.open():
             nursery.start_soon(self._run, "outbox")
             yield
@@ -128,7 +124,7 @@ class OutboxDelivery:
             with suppress(StoreUnavailableError):  # it is logged, and the next poll tries again
                 while await self._calls.attempt("outbox", self._deliver_batch):
                     pass
-                self.emptied_at = self._runtime.clock()
+                self._emptied_at["commands"] = self._runtime.clock()
 
     async def _run(self) -> None:
         while True:

@@ -75,7 +75,7 @@ class StoredMessageDelivery:
         reads: reads the messages of one actor up to a limit. Concurrent reads share one call of the store.
         set_aside: the number of messages that are set aside in the whole store, at most `MAX_COUNTED`.
         retrying: the same for the messages that have failed, and are tried again.
-        outbox_emptied_at: when the outbox was last found empty, in scheduler time; None if this system does not read it.
+        outbox_emptied_at: for each kind of row that this system takes from the outbox, when it has last found none.
     """
 
     def __init__(
@@ -92,7 +92,7 @@ class StoredMessageDelivery:
         )
         self.set_aside: int = 0
         self.retrying: int = 0
-        self.outbox_emptied_at: float | None = None
+        self.outbox_emptied_at: dict[str, float] = {}
         self._runtime = runtime
         self._calls = calls
         self._store = calls.store
@@ -198,13 +198,12 @@ class StoredMessageDelivery:
         if not self._runtime.clustered:  # the rows are for entities, and a system that only reads events may not write
             return False
         end = current_time() + SEARCH_INTERVAL
-        if self.outbox_emptied_at is None:
-            self.outbox_emptied_at = self._runtime.clock()
+        self.outbox_emptied_at.setdefault("calls", self._runtime.clock())
         with suppress(StoreUnavailableError):  # the search must continue if only this call fails
             while await self._calls.attempt("move_outbox", partial(self._store.move_outbox, BATCH)):
                 if current_time() >= end:
                     return True
-            self.outbox_emptied_at = self._runtime.clock()
+            self.outbox_emptied_at["calls"] = self._runtime.clock()
         return False
 
     async def count_failed(self) -> None:

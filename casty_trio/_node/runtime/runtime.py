@@ -110,7 +110,9 @@ class ClusterRuntime:
             cluster, self.entities, calls, self.sharding.resolve_stored, self.hints, handle
         )
         self.outbox: OutboxDelivery | None = (
-            None if calls is None else OutboxDelivery(calls, self.entities.gateway, self.hints.after_commands)
+            None
+            if calls is None
+            else OutboxDelivery(self.entities.persistence, self.entities.gateway, self.hints.after_commands)
         )
         self.schedules: ScheduleService = ScheduleService(cluster, self.entities, calls)
         self.clients: ClientSubscriptions = ClientSubscriptions(

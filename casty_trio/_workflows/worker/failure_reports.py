@@ -59,10 +59,13 @@ class WorkflowFailureReporter:
             text = "the workflow has ended without receiving the messages %s: send the classes that run passes to receive"
             self.log.warning(text, str(count_by_class(messages)))
         for encoded in messages:
-            message: object = encoded
-            with suppress(CastyError):
-                message = self._codec.decode(encoded)
-            self._runtime.dead_letter(message, self._ref(), "the workflow has ended without receiving it")
+            self.report_dead_letter(encoded)
+
+    def report_dead_letter(self, encoded: bytes) -> None:
+        message: object = encoded
+        with suppress(CastyError):
+            message = self._codec.decode(encoded)
+        self._runtime.dead_letter(message, self._ref(), "the workflow has ended without receiving it")
 
     def _ref(self) -> DeadLetterRef:
         """Return a ref with the path of the workflow, by which events name it."""

@@ -205,7 +205,7 @@ def _report_store(service: PersistenceService, now: float) -> StoreReport:
         set_aside=service.messages.set_aside,
         retrying=service.messages.retrying,
         deleted_events=service.events.retention.deleted,
-        outbox_lag=0.0 if service.messages.outbox_emptied_at is None else now - service.messages.outbox_emptied_at,
+        outbox_lag=now - min(service.messages.outbox_emptied_at.values(), default=now),
     )
 
 
