@@ -15,12 +15,12 @@ from functools import partial
 from pathlib import Path
 
 import anyio
+import msgspec
 
 from casty_trio._base.env import Env, RealEnv
 from casty_trio._base.refs.address import format_address
 from casty_trio._base.validation import import_extra
 from casty_trio._cli.cluster import calls
-from casty_trio._cli.cluster.entity_details import inspect_entity
 from casty_trio._cli.cluster.member_removal import add_removal_arguments, down, drain
 from casty_trio._cli.cluster.queues import add_queue_commands
 from casty_trio._cli.cluster.schedules import add_schedule_commands
@@ -36,9 +36,10 @@ from casty_trio._cli.cluster_options import (
     run_client_command,
     split_entity,
 )
+from casty_trio._cli.entity_details import entity_lines
 from casty_trio._cli.node.command import add_node_command
 from casty_trio._cli.option_parser import OptionParser, Subcommands
-from casty_trio._cli.output import escape_unencodable_output, write_json
+from casty_trio._cli.output import escape_unencodable_output, terminal_width, write_json, write_lines
 from casty_trio._cli.passwords import check_passwords
 from casty_trio._cli.state import add_state_commands
 from casty_trio._cli.store.state_deletion import add_deletion_commands
@@ -125,7 +126,7 @@ def _parser() -> argparse.ArgumentParser:
         return command
 
     add_top_arguments(client_command("top", top, "show the problems, members, types and busiest entities of a cluster"))
-    inspect = client_command("inspect", inspect_entity, "print the state and the current work of an entity or a workflow")
+    inspect = client_command("inspect", _inspect, "print the state and the current work of an entity or a workflow")
     inspect.add_argument("entity", metavar="TYPE/ID", help="the type and the id of the entity")
     add_workflow_arguments(
         client_command("workflows", list_workflows, "list the workflows of a type"),
@@ -187,6 +188,16 @@ def _add_cert(commands: Subcommands) -> None:
         out = "where the files are written (default: here)"
         kind.add_argument("--out", type=Path, default=Path(), metavar="FOLDER", help=out)
         kind.add_argument("--days", type=int, default=days, help="days until it expires (default: %(default)s)")
+
+
+async def _inspect(options: argparse.Namespace, env: Env) -> None:
+    type_name, entity_id = split_entity(options.entity)
+    async with create_client(options, env) as client:
+        entity = await client.inspector.entity(type_name, entity_id)
+    if options.json:
+        write_json(msgspec.to_builtins(entity))
+    else:
+        write_lines(entity_lines(entity, terminal_width()))
 
 
 async def _call(options: argparse.Namespace, env: Env) -> int:

@@ -23,7 +23,7 @@ from casty_trio._base.failures import describe_error
 from casty_trio._base.interfaces.shared_data import Entries, Entry, EntryId, ValueName
 from casty_trio._base.refs.address import format_address
 from casty_trio._base.validation import check_given
-from casty_trio._cli.cluster.entity_details import entity_lines
+from casty_trio._cli.entity_details import entity_lines
 from casty_trio._cli.imports import import_object, with_traceback
 from casty_trio._cli.option_parser import Subcommands
 from casty_trio._cli.output import printable, terminal_width, write_json, write_lines, write_rows, write_table

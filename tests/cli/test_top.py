@@ -18,9 +18,9 @@ import pytest
 import trio
 
 from casty_trio import AwaitedWorkflowCancelledError, ClusteredActorSystem, Entity, Workflow
-from casty_trio._cli.cluster.entity_details import entity_lines
 from casty_trio._cli.cluster.top import Overview, overview_lines
 from casty_trio._cli.commands import main
+from casty_trio._cli.entity_details import entity_lines
 from casty_trio._cli.output import json_text, table_lines, width_of
 from casty_trio._node.monitoring.inspector_results import (
     Activity,

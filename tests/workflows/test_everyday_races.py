@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 import anyio
 import pytest
 
-from casty_trio._cli.cluster.entity_details import entity_lines
+from casty_trio._cli.entity_details import entity_lines
 from tests.event_loops import long_on_asyncio
 from tests.workflows.jobs import (
     DAY,

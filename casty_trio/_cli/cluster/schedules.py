@@ -10,8 +10,8 @@ import msgspec
 
 from casty_trio._base.env import Env
 from casty_trio._base.validation import check_count
-from casty_trio._cli.cluster.entity_details import time_text
 from casty_trio._cli.cluster_options import AddCommand, create_client
+from casty_trio._cli.entity_details import time_text
 from casty_trio._cli.output import printable, write_json, write_lines, write_rows
 from casty_trio._node.monitoring.inspector import Inspector
 from casty_trio._node.monitoring.inspector_results import ScheduleRow

@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 from casty_trio import Workflow, step
-from casty_trio._cli.cluster.entity_details import entity_lines
+from casty_trio._cli.entity_details import entity_lines
 from casty_trio.testing import TestSystem
 from tests.web.dashboard.test_pages import browser, words
 

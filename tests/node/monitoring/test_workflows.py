@@ -17,7 +17,7 @@ from prometheus_client import CollectorRegistry
 
 from casty_trio import ApplicationError, Backoff, Entity, MemoryStore, Workflow, step, web
 from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
-from casty_trio._cli.cluster.entity_details import entity_lines
+from casty_trio._cli.entity_details import entity_lines
 from casty_trio._node.monitoring.inspector_results import Resumed, WorkflowDetail
 from casty_trio._node.monitoring.problem_detection import find_problems
 from casty_trio.errors import RequestRefusedError, WorkflowPausedError

@@ -1,40 +1,22 @@
-"""The command ``inspect``, which prints the state and the current work of one entity or workflow."""
+"""Formats the state and the current work of one entity or workflow, for ``inspect`` and ``state show``."""
 
 from __future__ import annotations
 
-import argparse
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-import msgspec
-
-from casty_trio._base.env import Env
-from casty_trio._cli.cluster_options import create_client, split_entity
 from casty_trio._cli.output import (
     duration,
     json_text,
     table_lines,
-    terminal_width,
     wrapped_lines,
-    write_json,
-    write_lines,
 )
 from casty_trio._node.monitoring.formatting import number, usage_text
 from casty_trio._node.monitoring.inspector_results import EntityDetail, MessageDetail, OperationDetail, Value, WorkflowDetail
 
 LAST_SECOND: Final = datetime.max.replace(microsecond=0, tzinfo=UTC).timestamp()
 """The latest time that has a date. A wait may end later, as with ``timeout=timedelta.max``."""
-
-
-async def inspect_entity(options: argparse.Namespace, env: Env) -> None:
-    type_name, entity_id = split_entity(options.entity)
-    async with create_client(options, env) as client:
-        entity = await client.inspector.entity(type_name, entity_id)
-    if options.json:
-        write_json(msgspec.to_builtins(entity))
-    else:
-        write_lines(entity_lines(entity, terminal_width()))
 
 
 def entity_lines(entity: EntityDetail, width: int | None = None) -> list[str]:
