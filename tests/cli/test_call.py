@@ -53,7 +53,7 @@ class Account(Entity[int], num_shards=1):
         raise ValueError("a bug")
 
 
-class Welcome(Workflow[Profile, None], num_shards=1):
+class Welcome(Workflow[Profile, None]):
     async def run(self, profile: Profile) -> None:
         await self.ctx.receive(Profile)
 

@@ -24,7 +24,7 @@ class Stock(Entity[int], num_shards=1):
         self.state = 1
 
 
-class Checkout(Workflow[int, None], num_shards=1):
+class Checkout(Workflow[int, None]):
     def __init__(self, charges: list[int], *, limit: int) -> None:
         self.charges, self.limit = charges, limit
 

@@ -24,7 +24,7 @@ class Till(Entity[Count], num_shards=12, timeout=600):
             await anyio.sleep(0.1)
 
 
-class Refund(Workflow[None, None], num_shards=1, queue=Queue(limit=1, limit_per_key=1)):
+class Refund(Workflow[None, None], queue=Queue(limit=1, limit_per_key=1)):
     """A node has the metrics of workflows and queues only if it serves some."""
 
     async def run(self, _: None) -> None:

@@ -6,7 +6,7 @@ from casty_trio import ClusteredActorSystem, Cron, Queue, Workflow
 from casty_trio.errors import UnknownWorkflowError
 
 
-class Scan(Workflow[str, None], queue=Queue(limit=2, limit_per_key=5, name="scans"), num_shards=1):
+class Scan(Workflow[str, None], queue=Queue(limit=2, limit_per_key=5, name="scans")):
     """Pauses for a broken page. Otherwise, it keeps its place until it gets a message."""
 
     async def run(self, page: str) -> None:
@@ -15,7 +15,7 @@ class Scan(Workflow[str, None], queue=Queue(limit=2, limit_per_key=5, name="scan
         await self.ctx.receive(str)
 
 
-class Binder(Workflow[str, str], num_shards=1):
+class Binder(Workflow[str, str]):
     async def run(self, child_id: str) -> str:
         try:
             await self.ctx.child(Scan, "page", id=child_id, key="acme")
@@ -24,7 +24,7 @@ class Binder(Workflow[str, str], num_shards=1):
         return "bound"
 
 
-class Nightly(Workflow[datetime, None], schedule=Cron("0 2 * * *", zone="Europe/Berlin"), num_shards=1):
+class Nightly(Workflow[datetime, None], schedule=Cron("0 2 * * *", zone="Europe/Berlin")):
     async def run(self, planned: datetime) -> None:
         await self.ctx.receive(str)
 
