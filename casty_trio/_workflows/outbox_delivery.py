@@ -77,7 +77,7 @@ def _report(gateway: EntityGateway, command: RunCommand, result: CommandResult) 
     if result.verdict in UNDELIVERABLE and command.action != "reply":
         _log_set_aside(gateway, _title(command), UNDELIVERABLE[result.verdict])
     elif result.verdict == "ended" and command.action == "send":
-        reporter = WorkflowFailureReporter(gateway.runtime, command.kind, command.id, WorkflowMeter(), gateway.codec)
+        reporter = WorkflowFailureReporter(gateway.runtime, command.kind, command.id, WorkflowMeter(""), gateway.codec)
         reporter.report_dead_letter(command.body)
 
 

@@ -87,7 +87,7 @@ class Approval:
     by: str
 
 
-class Checkout(Workflow[str, str], retention=FAR, num_shards=2):
+class Checkout(Workflow[str, str], retention=FAR):
     """Its result shows which run of the program has executed each step."""
 
     def __init__(self, run_name: str) -> None:
@@ -114,7 +114,7 @@ class Checkout(Workflow[str, str], retention=FAR, num_shards=2):
         return ", ".join([*done, await self.work("shipped")])
 
 
-class Packing(Workflow[str, str], queue=Queue(limit=1, limit_per_key=1), retention=FAR, num_shards=2):
+class Packing(Workflow[str, str], queue=Queue(limit=1, limit_per_key=1), retention=FAR):
     async def run(self, parcel: str) -> str:
         return f"{parcel} for {(await self.ctx.receive(Approval)).by}"
 

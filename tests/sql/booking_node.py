@@ -28,7 +28,7 @@ class Tally(Entity[list[str]], num_shards=4):
         return self.state
 
 
-class Booking(Workflow[str, bool], num_shards=4):
+class Booking(Workflow[str, bool]):
     """Returns whether the last attempt of its step was the first to commit."""
 
     def __init__(self, database: str) -> None:

@@ -31,7 +31,7 @@ class Auction(Entity[None], num_shards=1):
         self.lateness.append((self.ctx.now() - end).total_seconds())
 
 
-class Sleeper(Workflow[None, None], num_shards=1):
+class Sleeper(Workflow[None, None]):
     def __init__(self, lateness: list[float], end: datetime) -> None:
         self.lateness, self.end = lateness, end
 

@@ -23,7 +23,7 @@ class Times(Entity[list[datetime]], num_shards=4):
         return self.state
 
 
-class Beat(Workflow[datetime, None], schedule=HALF_SECOND, num_shards=4):
+class Beat(Workflow[datetime, None], schedule=HALF_SECOND):
     async def run(self, planned: datetime) -> None:
         await self.ctx.entity(Times, "schedule").note(planned)
 
