@@ -64,7 +64,7 @@ class Greeting(Workflow[str, str]):
         return f"{word} {(await self.ctx.receive(Added)).item}"
 
 
-class Delivery(Workflow[str, str], queue=Queue(limit=1), num_shards=1):
+class Delivery(Workflow[str, str], queue=Queue(limit=1)):
     async def run(self, item: str) -> str:
         return item
 

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.extended
 runs: list[str] = []
 
 
-class Import(Workflow[str, str], num_shards=2):
+class Import(Workflow[str, str]):
     @step
     async def load(self, name: str) -> None:
         runs.append(name)

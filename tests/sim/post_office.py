@@ -62,7 +62,7 @@ class UndeliverableError(ApplicationError):
     pass
 
 
-class Scripted(Workflow[int, None], num_shards=3):
+class Scripted(Workflow[int, None]):
     """Follows the script of its job, and cleans up after a cancellation."""
 
     def __init__(self, witness: Witness) -> None:
@@ -157,7 +157,7 @@ class Clerk(Entity[Orders], num_shards=1, passivation=Passivation(idle=3.0)):
             self.ctx.tell(start, job.number, key=job.key, priority=job.priority, delay=job.delay, reuse_id=job.reuse_id)
 
 
-class Collection(Workflow[datetime, None], num_shards=2, schedule=Every(seconds=INTERVAL, overlap="allow")):
+class Collection(Workflow[datetime, None], schedule=Every(seconds=INTERVAL, overlap="allow")):
     """Has a declared schedule."""
 
     def __init__(self, witness: Witness) -> None:
@@ -167,7 +167,7 @@ class Collection(Workflow[datetime, None], num_shards=2, schedule=Every(seconds=
         self._witness.planned(self.ctx.id, planned_time)
 
 
-class Round(Workflow[float, None], num_shards=2, queue=Queue(limit=1)):
+class Round(Workflow[float, None], queue=Queue(limit=1)):
     """Has a schedule that is set at run time. It may take longer than the interval."""
 
     def __init__(self, witness: Witness) -> None:

@@ -239,7 +239,7 @@ class Desk(Entity[Bookings], num_shards=2, passivation=Passivation(idle=3.0)):
         self.ctx.tell(self.ctx.workflow(Trip, trip).start, by)
 
 
-class Trip(Workflow[str, str], num_shards=6):
+class Trip(Workflow[str, str]):
     """Its input names the caller of ``start``. Its result has the outcomes of the actions of its script."""
 
     def __init__(self, witness: Witness, host: str) -> None:

@@ -99,7 +99,7 @@ class Till(Entity[Count], num_shards=12):
         self.state.value += amount
 
 
-class Shipment(Workflow[Parcel, str], num_shards=12):
+class Shipment(Workflow[Parcel, str]):
     """Returns the courier. The parcel of an order that will be cancelled is never collected."""
 
     def __init__(self, services: Services) -> None:
@@ -132,7 +132,7 @@ class Shipment(Workflow[Parcel, str], num_shards=12):
         return parcel.courier
 
 
-class Checkout(Workflow[Order, str], num_shards=12):
+class Checkout(Workflow[Order, str]):
     """The first release. Returns the courier."""
 
     def __init__(self, services: Services) -> None:

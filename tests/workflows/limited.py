@@ -29,7 +29,7 @@ class Service:
     max_running: int = 0
 
 
-class Calls(Workflow[int, None], num_shards=6):
+class Calls(Workflow[int, None]):
     """Makes so many calls concurrently."""
 
     def __init__(self, service: Service) -> None:

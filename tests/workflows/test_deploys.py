@@ -347,7 +347,7 @@ async def test_values_are_counted_for_each_kind(office: Office) -> None:
     assert seen == [seen[0]] * 2
 
 
-class Old(Workflow[str, str], name="letter", num_shards=1):
+class Old(Workflow[str, str], name="letter"):
     @step
     async def write(self, name: str) -> str:
         return f"old {name}"
@@ -358,7 +358,7 @@ class Old(Workflow[str, str], name="letter", num_shards=1):
         return "never"
 
 
-class Letter(Workflow[str, str], name="letter", num_shards=1):
+class Letter(Workflow[str, str], name="letter"):
     async def start_letter(self, name: str) -> str:
         return "no step"
 

@@ -212,7 +212,7 @@ async def test_wait_that_is_not_durable_pauses_only_its_workflow(
     assert (await office.correct(lambda job: job.act("first")), office.plan.attempts) == ("FIRST", ["first"])
 
 
-class Short(Workflow[int, int], journal_limit=4, retention=timedelta(minutes=1), num_shards=1):
+class Short(Workflow[int, int], journal_limit=4, retention=timedelta(minutes=1)):
     @step
     async def echo(self, number: int) -> int:
         return number

@@ -154,7 +154,7 @@ class NewAddress:
     postcode: str
 
 
-class OldParcel(Workflow[None, None], name="parcel", num_shards=1):
+class OldParcel(Workflow[None, None], name="parcel"):
     @step
     async def label(self, address: OldAddress) -> None:
         pass
@@ -164,7 +164,7 @@ class OldParcel(Workflow[None, None], name="parcel", num_shards=1):
         await self.ctx.receive(Approval)
 
 
-class NewParcel(Workflow[None, None], name="parcel", num_shards=1):
+class NewParcel(Workflow[None, None], name="parcel"):
     def __init__(self, postcode: str) -> None:
         self.postcode = postcode
 

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 on_virtual_time = pytest.mark.usefixtures("autojump_clock")
 
 
-class Other(Workflow[None, None], num_shards=1):
+class Other(Workflow[None, None]):
     @step
     async def work(self) -> None: ...
 
@@ -115,7 +115,7 @@ async def test_limit_per_node_holds_if_nothing_ends_and_the_log_says_why(caplog:
     assert "1 attempts of the step Calls.call wait for its limit_per_node=1" in caplog.text
 
 
-class Export(Workflow[None, None], num_shards=1):
+class Export(Workflow[None, None]):
     def __init__(self, events: list[str]) -> None:
         self.events = events
 

@@ -69,7 +69,7 @@ async def test_interrupted_step_runs_again_with_the_same_id() -> None:
     assert second.plan.call_ids == [second.plan.call_ids[0]] * 2
 
 
-class Sorter(Workflow[list[int], list[list[int]]], num_shards=1):
+class Sorter(Workflow[list[int], list[list[int]]]):
     def __init__(self, kept: list[int]) -> None:
         self.kept = kept
 

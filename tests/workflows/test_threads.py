@@ -21,7 +21,7 @@ def name_thread() -> tuple[int, str]:
     return threading.get_ident(), "" if ctx is None else ctx.id
 
 
-class Namer(Workflow[None, tuple[int, str]], num_shards=1):
+class Namer(Workflow[None, tuple[int, str]]):
     async def run(self, _: None) -> tuple[int, str]:
         return await name_thread()
 
@@ -37,7 +37,7 @@ async def test_plain_step_is_awaited_outside_a_workflow_too() -> None:
     assert (await name_thread())[1] == ""
 
 
-class Export(Workflow[str, None], num_shards=1):
+class Export(Workflow[str, None]):
     def __init__(self, events: list[str], may_end: threading.Event, seconds: float) -> None:
         self.events, self.may_end, self.seconds = events, may_end, seconds
 

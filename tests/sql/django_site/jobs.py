@@ -9,7 +9,7 @@ outbox = Outbox(settings.CASTY_STORE)
 client = SyncClient(system_name="shop", store=settings.CASTY_STORE)
 
 
-class Billing(Workflow[int, int], queue=Queue(limit=2), num_shards=2):
+class Billing(Workflow[int, int], queue=Queue(limit=2)):
     @step(attempts=2, backoff=Backoff(0.01, 0.01))
     def write_invoice(self, order_id: int) -> int:
         with transaction.atomic():
