@@ -304,7 +304,7 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def current_time(self) -> float:
-        """Return the time of the clock that counts the delays of timers, in seconds since any fixed moment."""
+        """Return the time of the clock that counts the delays of timers, in seconds since 1970. Runs use it, too."""
 
     @abstractmethod
     async def replies(self, ask_ids: Sequence[str]) -> list[bytes | None]:

@@ -204,3 +204,24 @@ def test_lower_rate_applies_while_nodes_define_it_differently(caplog: pytest.Log
 
     run(scenario)
     assert "nodes define the rate 'Calls.call' as 10 per 1 s and as 2 per 1 s" in caplog.text
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("skew", [-86_400, 86_400])
+def test_rate_neither_stops_nor_doubles_after_a_limiter_with_a_wrong_clock(skew: float) -> None:
+    """J5."""
+
+    async def scenario(sim: Simulation) -> None:
+        service = Service({"rate": Rate(2, per=20)})
+        async with three_nodes(sim, service) as nodes:
+            await start(nodes.systems["n1"], range(1), 6)
+            await anyio.sleep(2)
+            name = limiter_node(nodes)
+            survivor = next(system for each, system in nodes.systems.items() if each != name)
+            sim.host(name).skew(skew)
+            await anyio.sleep(20)
+            await cause("leave", sim, nodes, name)
+            await finish(survivor, range(1))
+        assert busiest_window(service.times, 20) == 2
+
+    run(scenario)

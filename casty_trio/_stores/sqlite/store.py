@@ -249,7 +249,7 @@ class SqliteTables(SqlStore):
     """The queries that `SqliteStore` and `MemoryStore` have in common."""
 
     _DELAY = "due - now()"
-    _NOW = "now()"
+    _NOW = "wall_time()"
 
     @abstractmethod
     async def _run(self, work: Callable[[Database], T]) -> T:
@@ -476,6 +476,7 @@ class MemoryStore(SqliteTables):
         self._clock = self._new_clock()
         self._database = Database(MEMORY, self._clock.now)
         self._database.connection.create_function("wall_time", 0, self._clock.wall_time)
+        self._database.connection.create_function("epoch", 0, lambda: self._clock.epoch or 0.0)
         self.runs = SqliteRuns(self)
         self._identity = self._database.create_tables()
         weakref.finalize(self, self._database.close)
@@ -575,6 +576,7 @@ class Database:
         )
         self.connection.create_function("now", 0, now)
         self.connection.create_function("wall_time", 0, now)  # the clock of runs, which differs in a MemoryStore
+        self.connection.create_function("epoch", 0, lambda: 0.0)  # by this much
         try:
             if read_only:  # with mode=ro, SQLite would leave the files of its log behind
                 self.connection.execute("PRAGMA query_only = ON")
@@ -874,7 +876,8 @@ def _commit_messages(database: sqlite3.Connection, commit: StateCommit) -> None:
 
 
 def _add_messages(database: sqlite3.Connection, sender: StateClaim, messages: Sequence[StoredMessage]) -> None:
-    insert = f"INSERT INTO casty_message ({POSTED_COLUMNS}, name, due) VALUES (?, ?, ?, ?, ?, coalesce(?, now() + ?))"
+    due = "coalesce(? - epoch(), now() + ?)"
+    insert = f"INSERT INTO casty_message ({POSTED_COLUMNS}, name, due) VALUES (?, ?, ?, ?, ?, {due})"
     sent = [m for m in messages if not m.is_command]
     database.executemany(
         insert, [(m.kind, m.entity_id, m.message, channel_of(sender, m), m.name, m.due, m.delay) for m in sent]
