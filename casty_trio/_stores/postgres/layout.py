@@ -57,7 +57,7 @@ END IF; END $migration$;
 """
 """Applies one migration. It does nothing if another node has applied the migration while this node waited for `LOCK`."""
 
-GRANT: Final = r"""DO $grant$ DECLARE relation record; BEGIN
+GRANT: Final = r"""DO $grant$ DECLARE relation record; routine regprocedure; BEGIN
 FOR relation IN
     SELECT oid::regclass AS name, relkind FROM pg_class
     WHERE relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = {table}::regclass)
@@ -67,6 +67,12 @@ LOOP
         'GRANT %s ON %s TO %I', CASE relation.relkind WHEN 'r' THEN 'SELECT, INSERT, UPDATE, DELETE' ELSE 'ALL' END,
         relation.name, {role}
     );
+END LOOP;
+FOR routine IN
+    SELECT oid FROM pg_proc
+    WHERE pronamespace = (SELECT relnamespace FROM pg_class WHERE oid = {table}::regclass) AND proname LIKE 'casty\_%'
+LOOP
+    EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO %I', routine, {role});
 END LOOP; END $grant$;
 """
 

@@ -24,6 +24,7 @@ from casty_trio._stores.age import AGE_COUNTER
 from casty_trio._stores.database_thread import DatabaseConnection
 from casty_trio._stores.layout import check_layout
 from casty_trio._stores.message_order import in_order
+from casty_trio._stores.postgres.runs import RUN_FUNCTIONS, RUN_TABLES, PostgresRuns
 from casty_trio._stores.records import (
     LAST_POSITION,
     UNCHANGED,
@@ -146,7 +147,7 @@ INSERT INTO casty_head DEFAULT VALUES ON CONFLICT DO NOTHING;
 """
 
 # Strings are sorted by their bytes. Other collations differ between operating systems, so a moved index would miss rows.
-MIGRATIONS: Final = (TABLES.replace(" text", ' text COLLATE "C"'),)
+MIGRATIONS: Final = ((TABLES + RUN_TABLES).replace(" text", ' text COLLATE "C"') + RUN_FUNCTIONS,)
 """The SQL script of each schema version; see `_stores.layout`.
 
 The scripts run again if somebody has emptied the tables, so each must be idempotent.
@@ -639,9 +640,21 @@ SEQUENCES: Final = {
     "casty_message_position_seq": "SELECT max(position) FROM casty_message",
     "casty_outbox_position_seq": "SELECT max(position) FROM casty_outbox",
     "casty_deletion_position_seq": "SELECT max(position) FROM casty_deletion",
+    "casty_run_number_seq": "SELECT max(number) FROM casty_run",
     "casty_private_position": "SELECT -min(position) FROM casty_event",
 }
 """The sequences for `RAISE_SEQUENCE`, each with the query for its highest stored value."""
+
+MAX_SNAPSHOT_AGE: Final = 300.0
+"""Seconds after which an open transaction is reported. The server keeps all versions of rows that it might read."""
+
+OLD_SNAPSHOT: Final = """
+SELECT pid, usename::text, application_name, date_part('epoch', now() - xact_start) FROM pg_stat_activity
+WHERE backend_type = 'client backend' AND xact_start < now() - ?::float8 * interval '1 second' AND query !~* '^ *vacuum'
+    AND (backend_xid IS NOT NULL OR (backend_xmin IS NOT NULL AND datname = current_database()))
+ORDER BY xact_start LIMIT 1
+"""
+"""Finds the oldest such transaction. Those of other roles are visible only to members of ``pg_read_all_stats``."""
 
 REFUSALS: Final = ("22", "23", "54", "P0", "XX001", "XX002")
 """The prefixes of the SQLSTATE codes about data: invalid values, violated constraints, exceeded limits, exceptions of
@@ -722,6 +735,7 @@ class PostgresStore(SqlStore):
         )
         self._has_tables = False
         self._checks_grants = True
+        self.runs = PostgresRuns(self)
 
     def __repr__(self) -> str:
         return f"<PostgresStore {self._place}>"
@@ -823,6 +837,14 @@ class PostgresStore(SqlStore):
 
         code = getattr(error, "sqlstate", None) or ""  # psycopg's own errors have none
         return isinstance(error, DataError | UnicodeError) or code.startswith(REFUSALS)
+
+    async def old_snapshot(self) -> str:
+        rows = await self._execute(OLD_SNAPSHOT, MAX_SNAPSHOT_AGE)
+        return "".join(
+            f"the session {pid} of the role {role} ({program or 'no application name'}) has had a transaction open for "
+            f"{seconds // 60:.0f} minutes"
+            for pid, role, program, seconds in rows
+        )
 
     async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
         given = [(c.kind, c.entity_id, c.cluster, *c.token, c.number, c.previous, c.member) for c in claims]

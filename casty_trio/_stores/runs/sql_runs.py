@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import astuple
 
 from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
+from casty_trio._stores.records import StateClaim
 from casty_trio._stores.runs.contract import RunStore
 from casty_trio._stores.runs.records import (
     ExchangeResult,
@@ -25,7 +26,7 @@ from casty_trio._stores.runs.records import (
     WorkerRow,
 )
 from casty_trio._stores.runs.tables import HAS_TIMER, IN_LANE, IN_LINE, IS_QUEUED, IS_TROUBLED, LANE, LIMITS
-from casty_trio._stores.sql_store import SqlStore, literal
+from casty_trio._stores.sql_store import SqlStore, channel_of, literal
 
 MAX_PAGE_BYTES: Final = 4 * 1024 * 1024
 """The size at which a page of runs, entries or commands ends."""
@@ -350,6 +351,12 @@ def to_json(value: object) -> str:
 def uid_list(uids: Sequence[int]) -> str:
     """Return the column ``tried_by``. Each uid has spaces around it, so that SQL can search for it."""
     return "".join(f" {uid} " for uid in uids)
+
+
+def message_rows(commit: RunCommit) -> list[tuple[str, str, bytes, int | None]]:
+    """Return the `POSTED_COLUMNS` of the messages that a commit sends to entities."""
+    sender = StateClaim("/run", str(commit.number), 0)
+    return [(each.kind, each.entity_id, each.message, channel_of(sender, each)) for each in commit.messages]
 
 
 def storable_text(text: str) -> str:

@@ -9,7 +9,6 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from casty_trio._stores.age import AGE_COUNTER
-from casty_trio._stores.records import StateClaim
 from casty_trio._stores.runs.outbox import UNDELIVERABLE
 from casty_trio._stores.runs.records import (
     MAX_UNREAD,
@@ -22,9 +21,8 @@ from casty_trio._stores.runs.records import (
     RunCommit,
     Verdict,
 )
-from casty_trio._stores.runs.sql_runs import storable_text, uid_list
+from casty_trio._stores.runs.sql_runs import message_rows, storable_text, uid_list
 from casty_trio._stores.runs.tables import ENDED, FREED_STAGE, IN_LANE, IS_QUEUED, LANE
-from casty_trio._stores.sql_store import channel_of
 from casty_trio._stores.sqlite.run_queues import QueueKey, next_turn
 
 ADD_RUN: Final = """
@@ -63,8 +61,6 @@ WHERE stage = 'held' AND owner = :uid
 
 class _Run(NamedTuple):
     number: int
-    kind: str
-    id: str
     run_id: str
     stage: str
     queue: str
@@ -289,10 +285,7 @@ class RunChanges:
 
     def _send(self, sender: _Run, commit: RunCommit) -> None:
         insert = "INSERT INTO casty_message (kind, id, message, channel, name, due) VALUES (?, ?, ?, ?, '', now())"
-        for each in commit.messages:
-            self._execute(
-                insert, each.kind, each.entity_id, each.message, channel_of(StateClaim(sender.kind, sender.id, 0), each)
-            )
+        self._database.executemany(insert, message_rows(commit))
         for command in commit.commands:
             verdict = self.apply(command).verdict
             if (command.waits or command.action == "watch") and verdict in ("done", "ended"):

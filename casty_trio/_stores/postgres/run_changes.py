@@ -1,0 +1,352 @@
+"""The functions with which PostgreSQL applies commands and commits to runs.
+
+They mirror `_stores.sqlite.run_changes`. `_stores.postgres.runs` has the rules for locks and plans. A function that may add
+mail returns ``_notified``: the owners of the recipients, with 0 for none.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from casty_trio._stores.age import AGE_COUNTER
+from casty_trio._stores.postgres.run_queues import NEXT_NUMBER, NOW
+from casty_trio._stores.runs.outbox import UNDELIVERABLE
+from casty_trio._stores.runs.records import MAX_UNREAD, MAX_UNREAD_BYTES, MAX_WAITERS
+from casty_trio._stores.runs.sql_runs import to_json
+from casty_trio._stores.runs.tables import ENDED, FREED_STAGE, IN_LANE, IS_QUEUED, LANE
+
+CHANGE_TYPES: Final = {
+    "casty_command": """action text, kind text, id text, body text, run_id text, call_id text, waits boolean,
+        held_queues text[], queue text, key text, priority bigint, delay float8, not_before float8, retention float8,
+        reuse_id boolean, token text, fingerprint text, keep bigint, message bigint, position bigint, sender bigint""",
+    "casty_commit": """number bigint, last_commit bigint, token bigint, status text, reason text, state text,
+        entries text, entry_count integer, mail_seen integer, checks_mail boolean, unread integer, unread_bytes integer,
+        messages json, outcome text, retention float8, releases boolean, due float8, needs text, needs_until float8,
+        keeps_place boolean, moves_to text[], is_busy boolean, has_progress boolean, failing_since float8,
+        is_hung boolean, tried_by text""",
+}
+"""A `RunCommand` and a `RunCommit`. Their bytes are in Base64."""
+
+RUN: Final = (
+    "number, run_id, stage, queue, key, place, owner, retention, unread, unread_bytes, state IS NOT NULL AS has_state"
+)
+
+MAIL: Final = f"""
+CREATE OR REPLACE FUNCTION casty_add_mail(_number bigint, _action text, _body bytea, _call_id text, _verdict text)
+RETURNS bigint[] LANGUAGE plpgsql AS $$
+DECLARE _run record;
+BEGIN
+    UPDATE casty_run SET mail_count = mail_count + 1 WHERE number = _number AND stage <> 'ended'
+    RETURNING mail_count, stage, queue, key, owner INTO _run;
+    IF NOT FOUND THEN RETURN NULL; END IF;
+    INSERT INTO casty_mail VALUES (_number, _run.mail_count, {NOW}, _action, _call_id, _verdict, coalesce(_body, ''));
+    IF _run.stage IN ('sleeping', 'ready', 'returning', 'blocked') THEN
+        UPDATE casty_run SET stage = 'woken', rank = 0, turn = {NOW} WHERE number = _number;
+    END IF;
+    IF _run.stage IN ('returning', 'blocked') THEN PERFORM casty_review_keys(_run.queue, ARRAY[_run.key]); END IF;
+    RETURN ARRAY[_run.owner];
+END $$;
+
+-- Replies to the waiters of runs that have ended or were deleted.
+CREATE OR REPLACE FUNCTION casty_notify_waiters(_numbers bigint[], _verdict text, OUT _notified bigint[])
+LANGUAGE plpgsql AS $$
+DECLARE _each record;
+BEGIN
+    FOR _each IN WITH gone AS (DELETE FROM casty_waiter WHERE run = ANY(_numbers) RETURNING *)
+        SELECT waiter, call_id, (SELECT outcome FROM casty_run WHERE number = run)
+        FROM gone ORDER BY array_position(_numbers, run), waiter, call_id
+    LOOP
+        _notified := _notified || casty_add_mail(_each.waiter, 'reply', _each.outcome, _each.call_id, _verdict);
+    END LOOP;
+END $$;
+
+CREATE OR REPLACE FUNCTION casty_watch(_command casty_command) RETURNS bigint[] LANGUAGE plpgsql AS $$
+DECLARE _run record; _verdict text;
+BEGIN
+    SELECT number, stage, queue, outcome INTO _run FROM casty_run WHERE (kind, id) = (_command.kind, _command.id) FOR UPDATE;
+    _verdict := CASE WHEN NOT FOUND THEN 'unknown' WHEN _run.stage = 'ended' THEN 'ended'
+        WHEN _command.action = 'watch' AND _run.queue <> '' AND _run.queue = ANY(_command.held_queues) THEN 'blocked' END;
+    IF _verdict IS NULL AND {MAX_WAITERS} <= (
+        SELECT count(DISTINCT waiter) FROM casty_waiter WHERE run = _run.number AND waiter <> _command.sender
+    ) THEN
+        DELETE FROM casty_waiter
+        WHERE run = _run.number AND coalesce((SELECT stage = 'ended' FROM casty_run WHERE number = waiter), true);
+        IF NOT FOUND THEN _verdict := 'full'; END IF;
+    END IF;
+    IF _verdict IS NOT NULL THEN
+        RETURN casty_add_mail(_command.sender, 'reply', _run.outcome, _command.call_id, _verdict);
+    END IF;
+    INSERT INTO casty_waiter VALUES (_run.number, _command.sender, _command.call_id) ON CONFLICT DO NOTHING;
+    RETURN NULL;
+END $$;
+"""
+
+STARTS: Final = f"""
+CREATE OR REPLACE FUNCTION casty_add_queues(_names text[]) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    INSERT INTO casty_queue (name) SELECT new FROM (SELECT DISTINCT unnest(_names) ORDER BY 1 OFFSET 0) AS w(new)
+    WHERE new <> '' AND (SELECT 1 FROM casty_queue WHERE name = new) IS NULL -- a conflict would wait for a take
+    ON CONFLICT DO NOTHING;
+END $$;
+
+-- Whether a run waits in a lane. It stays there until this transaction ends, so a later review sees the new runs behind it.
+CREATE OR REPLACE FUNCTION casty_pin_lane(_queue text, _key text, _kind text, _arrival float8, _number bigint)
+RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM FROM casty_run
+    WHERE {IN_LANE} AND (queue, key, {LANE}) = (_queue, _key, 'n' || _kind) AND (arrival, number) < (_arrival, _number)
+    ORDER BY arrival DESC, number DESC LIMIT 1 FOR SHARE SKIP LOCKED;
+    RETURN FOUND;
+END $$;
+
+-- Adds runs whose ids are free. Their numbers follow the commands, and the inserts follow the ids.
+CREATE OR REPLACE FUNCTION casty_add_runs(_starts casty_command[]) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM casty_add_queues(ARRAY(SELECT queue FROM unnest(_starts)));
+    WITH new AS MATERIALIZED (
+        SELECT kind, id, run_id, queue, key, priority, body, retention, {NEXT_NUMBER} AS number,
+            nullif(greatest({NOW}, {NOW} + delay, not_before), {NOW}) AS due, coalesce((
+                SELECT arrival FROM casty_run WHERE {IS_QUEUED} AND queue = w.queue AND arrival > {NOW}
+                ORDER BY arrival DESC LIMIT 1 -- a clock that has jumped back must not reorder a queue
+            ), {NOW}) AS arrival
+        FROM unnest(_starts) AS w
+    )
+    INSERT INTO casty_run
+        (kind, id, number, run_id, queue, key, priority, rank, start, retention, started, changed, due, arrival, turn, stage)
+    SELECT kind, id, number, run_id, queue, key, priority, -priority, decode(body, 'base64'), retention, {NOW}, {NOW}, due,
+        coalesce(due, arrival), CASE WHEN queue = '' OR key = '' THEN arrival ELSE number END,
+        CASE WHEN due IS NOT NULL THEN 'delayed' WHEN queue = '' OR key = '' THEN 'new'
+            WHEN row_number() OVER (PARTITION BY queue, key, kind, due ORDER BY number) > 1 THEN 'behind'
+            WHEN casty_pin_lane(queue, key, kind, arrival, number) THEN 'behind' ELSE 'first' END
+    FROM new ORDER BY kind, id;
+END $$;
+
+CREATE OR REPLACE FUNCTION casty_add_tokens(_commands casty_command[], _verdict text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    INSERT INTO casty_reply
+    SELECT token, convert_to(_verdict || ' ', 'UTF8') || decode(fingerprint, 'base64'), {AGE_COUNTER} + keep, message
+    FROM unnest(_commands) WHERE token <> '' ORDER BY token;
+END $$;
+
+-- Whether all commands are starts that get the verdict 'done', so that one statement can add their runs.
+CREATE OR REPLACE FUNCTION casty_are_new(_commands casty_command[]) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN count(DISTINCT kind || '/' || id) = count(*) AND count(DISTINCT nullif(token, '')) = count(nullif(token, ''))
+        AND bool_and(
+            action = 'start' AND (SELECT 1 FROM casty_run WHERE (kind, id) = (w.kind, w.id)) IS NULL
+            AND (token = '' OR (SELECT 1 FROM casty_reply WHERE ask = token) IS NULL)
+            AND (position = 0 OR (SELECT 1 FROM casty_outbox WHERE position = w.position) IS NOT NULL)
+        ) FROM unnest(_commands) AS w;
+END $$;
+"""
+
+COMMANDS: Final = f"""
+CREATE OR REPLACE FUNCTION casty_remove_runs(_numbers bigint[]) RETURNS integer LANGUAGE plpgsql AS $$
+BEGIN
+    DELETE FROM casty_run WHERE number = ANY(_numbers);
+    DELETE FROM casty_journal WHERE run = ANY(_numbers);
+    DELETE FROM casty_mail WHERE run = ANY(_numbers);
+    RETURN cardinality(_numbers);
+END $$;
+
+CREATE OR REPLACE FUNCTION casty_is_full(_number bigint, _count integer, _size bigint) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN _count + count(*) >= {MAX_UNREAD} OR _size + coalesce(sum(length(body)), 0) > {MAX_UNREAD_BYTES}
+    FROM casty_mail WHERE run = _number AND action = 'send';
+END $$;
+
+CREATE OR REPLACE FUNCTION casty_change(_command casty_command, OUT _verdict text, OUT _owner bigint, OUT _notified bigint[])
+LANGUAGE plpgsql AS $$
+DECLARE _run record; _action text := _command.action; _body bytea := decode(_command.body, 'base64'); _known bytea;
+BEGIN
+    SELECT {RUN} INTO _run FROM casty_run WHERE (kind, id) = (_command.kind, _command.id) FOR UPDATE;
+    _owner := coalesce(_run.owner, 0);
+    IF _command.token <> '' THEN SELECT reply INTO _known FROM casty_reply WHERE ask = _command.token; END IF;
+    IF _known IS NOT NULL THEN
+        _verdict := CASE _known WHEN 'done '::bytea || decode(_command.fingerprint, 'base64') THEN 'done'
+            WHEN 'exists '::bytea || decode(_command.fingerprint, 'base64') THEN 'exists' ELSE 'mismatch' END;
+        RETURN;
+    END IF;
+    _verdict := 'done';
+    IF _action = 'start' THEN
+        IF _run.number IS NULL THEN
+            PERFORM casty_add_runs(ARRAY[_command]);
+        ELSIF _run.run_id <> _command.run_id AND _command.reuse_id AND _run.stage = 'ended' THEN
+            PERFORM casty_remove_runs(ARRAY[_run.number]);
+            PERFORM casty_add_runs(ARRAY[_command]);
+        ELSIF _run.run_id <> _command.run_id THEN
+            _verdict := 'exists';
+        END IF;
+    ELSIF _run.number IS NULL OR _command.run_id NOT IN ('', _run.run_id) THEN
+        _verdict := 'unknown';
+    ELSIF _action = 'delete' THEN
+        PERFORM casty_remove_runs(ARRAY[_run.number]);
+        PERFORM casty_review_keys(_run.queue, ARRAY[_run.key]);
+        _notified := casty_notify_waiters(ARRAY[_run.number], 'unknown');
+    ELSIF _run.stage = 'ended' THEN
+        _verdict := 'ended';
+    ELSIF _action = 'send' AND casty_is_full(_run.number, _run.unread, _run.unread_bytes + length(_body)) THEN
+        _verdict := 'full';
+    ELSIF _action = 'cancel' AND NOT _run.has_state AND _owner = 0 THEN
+        UPDATE casty_run SET {ENDED}, status = 'cancelled', reason = '', changed = {NOW}, expires = {NOW} + retention
+        WHERE number = _run.number;
+        PERFORM casty_review_keys(_run.queue, ARRAY[_run.key]);
+        _notified := casty_notify_waiters(ARRAY[_run.number], 'ended');
+    ELSIF _action = 'send' OR (_action <> 'watch' AND _run.place IS NOT NULL) THEN
+        _notified := casty_add_mail(
+            _run.number, _action, _body, CASE _action WHEN 'reply' THEN _command.call_id ELSE '' END, NULL
+        );
+    END IF;
+    IF _command.token <> '' AND _verdict IN ('done', 'exists') THEN
+        PERFORM casty_add_tokens(ARRAY[_command], _verdict);
+    END IF;
+END $$;
+
+-- Applies a command that may have come from the outbox, and returns its verdict and the owner of its run.
+CREATE OR REPLACE FUNCTION casty_deliver(_command casty_command) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE _message bytea; _result record; _error text;
+BEGIN
+    IF _command.position <> 0 THEN
+        DELETE FROM casty_outbox WHERE position = _command.position RETURNING message INTO _message;
+        IF NOT FOUND THEN RETURN 'skipped 0'; END IF;
+    END IF;
+    _result := casty_change(_command);
+    _error := $errors${to_json(UNDELIVERABLE)}$errors$::jsonb->>_result._verdict;
+    IF _message IS NOT NULL AND _error IS NOT NULL AND _command.action <> 'reply' THEN
+        INSERT INTO casty_message (kind, id, message, error, channel, name, due, set_aside)
+        VALUES (_command.kind, _command.id, _message, _error, 0, '', now(), 1);
+    END IF;
+    RETURN _result._verdict || ' ' || _result._owner;
+END $$;
+
+-- Applies the commands of commits, and replies to their senders.
+CREATE OR REPLACE FUNCTION casty_send(_commands casty_command[], OUT _notified bigint[]) LANGUAGE plpgsql AS $$
+DECLARE _command casty_command; _result record;
+BEGIN
+    FOREACH _command IN ARRAY _commands LOOP
+        _result := casty_change(_command);
+        _notified := _notified || _result._notified;
+        IF (_command.waits OR _command.action = 'watch') AND _result._verdict IN ('done', 'ended') THEN
+            _notified := _notified || casty_watch(_command);
+        ELSIF _command.call_id <> '' AND _command.action <> 'reply' THEN
+            _notified := _notified || casty_add_mail(_command.sender, 'reply', '', _command.call_id, _result._verdict);
+        END IF;
+    END LOOP;
+END $$;
+"""
+
+COMMITS: Final = f"""
+-- Where a run waits after a commit. The columns of a run that continues stay the same, so no index is written.
+CREATE OR REPLACE FUNCTION casty_next_stage(
+    _commit casty_commit, _priority bigint, _is_new boolean, _has_mail boolean, INOUT _queue text, INOUT _key text,
+    INOUT _place bigint, INOUT _owner bigint, INOUT _rank bigint, INOUT _turn float8, INOUT _arrival float8, OUT _stage text
+) LANGUAGE plpgsql AS $$
+BEGIN
+    IF _commit.outcome IS NOT NULL THEN
+        _stage := 'ended'; _owner := 0; _place := NULL;
+        RETURN;
+    END IF;
+    IF _commit.moves_to IS NOT NULL THEN
+        _queue := _commit.moves_to[1]; _key := _commit.moves_to[2]; _place := 0;
+        PERFORM casty_add_queues(ARRAY[_queue]);
+        IF _is_new THEN
+            _stage := 'new'; _owner := 0; _place := NULL; _rank := -_priority; _turn := _arrival;
+            IF _queue <> '' AND _key <> '' THEN _stage := 'first'; _turn := {NEXT_NUMBER}; END IF;
+            RETURN;
+        END IF;
+    END IF;
+    _place := CASE WHEN _queue = '' THEN 1 WHEN _commit.keeps_place THEN _place ELSE 0 END;
+    _stage := 'held';
+    IF NOT _commit.releases THEN RETURN; END IF;
+    _owner := 0;
+    _arrival := coalesce(_commit.due, {NOW});
+    _turn := CASE WHEN _has_mail THEN {NOW} ELSE _arrival END;
+    _rank := CASE WHEN _place > 0 AND NOT _has_mail THEN -_priority ELSE 0 END;
+    _stage := CASE WHEN _has_mail THEN 'woken' WHEN (_commit.due <= {NOW}) IS NOT true THEN 'sleeping'
+        WHEN _place > 0 THEN 'ready' ELSE 'returning' END;
+END $$;
+
+-- Writes the rows and the journals of accepted commits.
+CREATE OR REPLACE FUNCTION casty_store_commits(_commits casty_commit[], _numbers bigint[], OUT _notified bigint[])
+LANGUAGE plpgsql AS $$
+BEGIN
+    WITH changed AS (
+        UPDATE casty_run r SET changed = {NOW}, (
+            queue, key, place, owner, rank, turn, arrival, stage, last_commit, status, reason, entries, due, needs,
+            needs_until, is_busy, failing_since, is_hung, tried_by, state, unread, unread_bytes, mail_seen, outcome, expires,
+            crashes, crowd, lone_crashes
+        ) = (
+            SELECT n.*, w.token, CASE WHEN _stage IN ('new', 'first') THEN 'queued' ELSE w.status END, w.reason,
+                r.entries + w.entry_count, w.due, w.needs, w.needs_until, w.is_busy, w.failing_since, w.is_hung, w.tried_by,
+                coalesce(decode(w.state, 'base64'), r.state), coalesce(w.unread, r.unread),
+                coalesce(w.unread_bytes, r.unread_bytes), greatest(r.mail_seen, w.mail_seen * (w.state IS NOT NULL)::int),
+                decode(w.outcome, 'base64'), CASE _stage WHEN 'ended' THEN {NOW} + w.retention END,
+                r.crashes * (NOT has_progress)::int, r.crowd * (NOT has_progress)::int,
+                r.lone_crashes * (NOT has_progress)::int
+            FROM unnest(ARRAY[_commits[array_position(_numbers, r.number)]]) AS w, casty_next_stage(
+                w, r.priority, r.state IS NULL AND w.state IS NULL, r.mail_count > greatest(w.mail_seen, r.mail_seen),
+                r.queue, r.key, r.place, r.owner, r.rank, r.turn, r.arrival
+            ) AS n
+        ) WHERE number = ANY(_numbers)
+        RETURNING number, stage, entries, (_commits[array_position(_numbers, number)]).entries AS added
+    ), journals AS (
+        INSERT INTO casty_journal SELECT number, entries, decode(added, 'base64') FROM changed WHERE added IS NOT NULL
+    )
+    SELECT array_agg(0) INTO _notified FROM changed WHERE stage = 'woken';
+END $$;
+
+-- Checks the claims of commits, and stores the accepted ones. _stored has their runs, except for repeated commits.
+CREATE OR REPLACE FUNCTION casty_commit_runs(
+    _uid bigint, _commits casty_commit[], OUT _verdicts text[], OUT _stored bigint[], OUT _notified bigint[]
+) LANGUAGE plpgsql AS $$
+DECLARE _commit casty_commit; _run record; _accepted casty_commit[]; _ended bigint[]; _queues text[]; _keys text[];
+BEGIN
+    FOR _run IN SELECT w, r.* FROM unnest(_commits) AS w LEFT JOIN LATERAL (
+        SELECT owner, last_commit, mail_count, mail_seen, queue, key FROM casty_run WHERE number = w.number FOR UPDATE
+    ) AS r ON true LOOP
+        _commit := _run.w;
+        _verdicts := _verdicts || CASE WHEN _run.last_commit = _commit.token THEN 'accepted'
+            WHEN (_run.owner, _run.last_commit) IS DISTINCT FROM (_uid, _commit.last_commit) THEN 'lost'
+            WHEN _commit.checks_mail AND _run.mail_count > _commit.mail_seen THEN 'mail' ELSE 'accepted' END;
+        CONTINUE WHEN _verdicts[cardinality(_verdicts)] <> 'accepted' OR _run.last_commit = _commit.token;
+        _accepted := _accepted || _commit;
+        _stored := _stored || _commit.number;
+        IF _commit.outcome IS NOT NULL THEN _ended := _ended || _commit.number; END IF;
+        IF _run.key <> '' AND NOT _commit.keeps_place THEN
+            _queues := _queues || _run.queue;
+            _keys := _keys || _run.key;
+        END IF;
+        IF _commit.state IS NOT NULL AND _commit.mail_seen > _run.mail_seen THEN
+            DELETE FROM casty_mail WHERE run = _commit.number AND position BETWEEN _run.mail_seen AND _commit.mail_seen;
+        END IF;
+        IF _commit.messages IS NOT NULL THEN
+            INSERT INTO casty_message (kind, id, message, channel, name, due)
+            SELECT m->>0, m->>1, decode(m->>2, 'base64'), (m->>3)::bigint, '', now()
+            FROM json_array_elements(_commit.messages) AS m;
+        END IF;
+    END LOOP;
+    IF _stored IS NOT NULL THEN _notified := casty_store_commits(_accepted, _stored); END IF;
+    IF _ended IS NOT NULL THEN _notified := _notified || casty_notify_waiters(_ended, 'ended'); END IF;
+    IF _keys IS NOT NULL THEN
+        PERFORM casty_review_keys(queue, array_agg(key ORDER BY n))
+        FROM unnest(_queues, _keys) WITH ORDINALITY AS w(queue, key, n) GROUP BY queue;
+    END IF;
+END $$;
+
+-- Makes the runs of a removed member due.
+CREATE OR REPLACE FUNCTION casty_free_runs(_uid bigint) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE _was_stopping boolean; _busy integer; _suspects integer;
+BEGIN
+    DELETE FROM casty_worker WHERE uid = _uid RETURNING is_stopping INTO _was_stopping;
+    SELECT count(*), count(nullif(crashes, 0)) INTO _busy, _suspects FROM casty_run
+    WHERE stage = 'held' AND owner = _uid AND is_busy;
+    UPDATE casty_run SET crashes = crashes + 1, crowd = CASE crashes WHEN 0 THEN _busy ELSE _suspects END,
+        lone_crashes = lone_crashes + (CASE crashes WHEN 0 THEN _busy ELSE _suspects END = 1)::int
+    WHERE stage = 'held' AND owner = _uid AND is_busy AND _was_stopping IS NOT true;
+    UPDATE casty_run SET stage = {FREED_STAGE}, owner = 0, is_busy = false, is_hung = false, needs = '',
+        due = {NOW}, turn = {NOW}, arrival = {NOW}, rank = CASE WHEN place > 0 THEN -priority ELSE 0 END
+    WHERE stage = 'held' AND owner = _uid;
+END $$;
+"""
+
+CHANGE_FUNCTIONS: Final = MAIL + STARTS + COMMANDS + COMMITS

@@ -1,0 +1,307 @@
+"""The functions with which PostgreSQL chooses the runs that a worker takes.
+
+They mirror `_stores.sqlite.run_queues`. `_stores.postgres.runs` has the rules for locks and plans.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from casty_trio._stores.runs.records import MAX_WOKEN
+from casty_trio._stores.runs.tables import HAS_TIMER, IN_LANE, IN_LINE, LANE, LIMITS, LINE, LINE_ORDER, MAX_MOVES, WAS_TRIED
+
+NOW: Final = "date_part('epoch', now())"
+
+NEXT_NUMBER: Final = "nextval('casty_run_number_seq')"
+
+QUEUE_LOCKS: Final = "'casty_queue'::regclass::int"
+"""The first key of the advisory lock of a queue. The second one is the hash of its name."""
+
+WAITING: Final = f"{LINE_ORDER}, key, arrival, CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END"
+"""The columns of a run for the type ``casty_waiting``."""
+
+QUEUE_TYPES: Final = {
+    "casty_waiting": """stage text, queue text, kind text, needs text, rank bigint, turn float8, number bigint,
+        key text, arrival float8, source text""",
+    "casty_gate": "name text, room bigint, per_key bigint, admitted bigint, first_place bigint, keyless_turn bigint",
+}
+"""A run in a line or a lane, and a queue that the transaction has locked."""
+
+KEYS: Final = f"""
+CREATE OR REPLACE FUNCTION casty_heads(_queue text, _key text) RETURNS casty_waiting[] LANGUAGE plpgsql AS $$
+DECLARE _lane text := ''; _head record; _heads casty_waiting[] := '{{}}';
+BEGIN
+    LOOP
+        SELECT {LANE} AS lane, ({WAITING})::casty_waiting AS run INTO _head FROM casty_run
+        WHERE {IN_LANE} AND queue = _queue AND key = _key AND {LANE} > _lane ORDER BY {LANE}, arrival, number LIMIT 1;
+        IF NOT FOUND THEN RETURN _heads; END IF;
+        _lane := _head.lane;
+        _heads := _heads || _head.run;
+    END LOOP;
+END $$;
+
+CREATE OR REPLACE FUNCTION casty_key_has_room(_gate casty_gate, _key text, _is_new boolean) RETURNS boolean
+LANGUAGE plpgsql AS $$
+BEGIN
+    IF _gate.per_key IS NULL THEN RETURN true; END IF;
+    PERFORM FROM casty_run WHERE key <> '' AND queue = _gate.name AND key = _key AND place >= _gate.first_place
+    OFFSET _gate.per_key - 1 LIMIT 1;
+    IF NOT FOUND AND _is_new AND _gate.per_key = 1 THEN
+        PERFORM FROM casty_run WHERE key <> '' AND queue = _gate.name AND key = _key AND place = 0 LIMIT 1;
+    END IF;
+    RETURN NOT FOUND;
+END $$;
+
+-- Whether the key has room for a run, and no other run has to start before it.
+CREATE OR REPLACE FUNCTION casty_key_admits(_gate casty_gate, _run casty_waiting, _kinds text[]) RETURNS boolean
+LANGUAGE plpgsql AS $$
+DECLARE _head casty_waiting;
+BEGIN
+    IF NOT casty_key_has_room(_gate, _run.key, _run.stage = 'first') THEN RETURN false; END IF;
+    IF _run.stage = 'returning' THEN RETURN true; END IF;
+    FOREACH _head IN ARRAY casty_heads(_run.queue, _run.key) LOOP
+        CONTINUE WHEN _head.stage = 'blocked' OR (_head.stage = 'delayed' AND _head.arrival > {NOW});
+        IF (_head.arrival, _head.number) < (_run.arrival, _run.number) AND (_gate.per_key = 1 OR _head.kind = ANY(_kinds))
+        THEN RETURN false; END IF;
+    END LOOP;
+    RETURN true;
+END $$;
+
+-- Puts the heads of a key that may start into their lines, and returns them. With _ends_turn, the key goes last.
+CREATE OR REPLACE FUNCTION casty_review(_gate casty_gate, _key text, _ends_turn boolean) RETURNS casty_waiting[]
+LANGUAGE plpgsql AS $$
+DECLARE _head casty_waiting; _moved casty_waiting[] := '{{}}';
+BEGIN
+    FOREACH _head IN ARRAY casty_heads(_gate.name, _key) LOOP
+        CONTINUE WHEN NOT CASE _head.stage WHEN 'delayed' THEN false WHEN 'first' THEN _ends_turn
+            ELSE casty_key_has_room(_gate, _key, _head.stage = 'behind') END;
+        UPDATE casty_run SET stage = CASE stage WHEN 'blocked' THEN 'returning' ELSE 'first' END,
+            turn = CASE stage WHEN 'blocked' THEN turn ELSE {NEXT_NUMBER} END
+        WHERE number = _head.number AND stage = _head.stage RETURNING stage, turn INTO _head.stage, _head.turn;
+        IF FOUND THEN _moved := _moved || _head; END IF;
+    END LOOP;
+    RETURN _moved;
+END $$;
+
+CREATE OR REPLACE FUNCTION casty_review_keys(_queue text, _keys text[]) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE _gate casty_gate;
+BEGIN
+    IF _queue = '' OR _keys = ARRAY[''] THEN RETURN; END IF;
+    PERFORM pg_advisory_xact_lock({QUEUE_LOCKS}, hashtext(_queue));
+    SELECT name, {LIMITS}, admitted, first_place INTO _gate FROM casty_queue WHERE name = _queue;
+    PERFORM casty_review(_gate, key, false) FROM unnest(_keys) AS key;
+END $$;
+"""
+
+GATES: Final = f"""
+-- Counts the free places of a queue. The room is NULL without a limit.
+CREATE OR REPLACE FUNCTION casty_read_gate(_name text) RETURNS casty_gate LANGUAGE plpgsql AS $$
+DECLARE _gate casty_gate;
+BEGIN
+    SELECT _name, CASE WHEN is_paused THEN 0 ELSE total - used END, per_key, admitted, coalesce(low, admitted + 1),
+        keyless_turn INTO _gate
+    FROM (
+        SELECT {LIMITS}, is_paused, admitted, first_place, keyless_turn FROM casty_queue WHERE name = _name
+    ) AS q(total, per_key), LATERAL (
+        SELECT count(*) AS used, min(place) AS low FROM (
+            SELECT place FROM casty_run WHERE queue <> '' AND queue = _name AND place >= first_place
+            ORDER BY place LIMIT coalesce(total, 1)
+        ) AS places
+    ) AS counted;
+    RETURN _gate;
+END $$;
+
+-- Locks a queue, and then counts in a new snapshot. Returns NULL if it has room, but another transaction has the lock.
+CREATE OR REPLACE FUNCTION casty_open_gate(_name text) RETURNS casty_gate LANGUAGE plpgsql AS $$
+DECLARE
+    _is_locked boolean := pg_try_advisory_xact_lock({QUEUE_LOCKS}, hashtext(_name));
+    _gate casty_gate := casty_read_gate(_name);
+BEGIN
+    RETURN CASE WHEN _is_locked OR _gate.room = 0 THEN _gate END;
+END $$;
+
+CREATE OR REPLACE FUNCTION casty_close_gates(_gates casty_gate[]) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE _gate casty_gate;
+BEGIN
+    FOREACH _gate IN ARRAY _gates LOOP
+        UPDATE casty_queue SET admitted = _gate.admitted, last_admitted = {NOW}, first_place = _gate.first_place,
+            keyless_turn = _gate.keyless_turn
+        WHERE name = _gate.name AND admitted < _gate.admitted;
+    END LOOP;
+END $$;
+"""
+
+LINES: Final = f"""
+CREATE OR REPLACE FUNCTION casty_first_timer() RETURNS float8 LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN least(
+        (SELECT due FROM casty_run WHERE {HAS_TIMER} ORDER BY due LIMIT 1),
+        (SELECT needs_until FROM casty_run WHERE needs_until IS NOT NULL ORDER BY needs_until LIMIT 1)
+    );
+END $$;
+
+CREATE OR REPLACE FUNCTION casty_end_timers() RETURNS void LANGUAGE plpgsql AS $$
+DECLARE _numbers bigint[]; _turns bigint[];
+BEGIN
+    UPDATE casty_run SET needs = '', needs_until = NULL WHERE number = ANY(ARRAY(
+        SELECT number FROM casty_run WHERE needs_until <= {NOW} LIMIT {MAX_MOVES} FOR UPDATE SKIP LOCKED
+    ));
+    SELECT array_agg(number), array_agg(CASE WHEN is_first THEN {NEXT_NUMBER} END) INTO _numbers, _turns FROM (
+        SELECT number, place IS NULL AND queue <> '' AND key <> '' AS is_first FROM casty_run
+        WHERE {HAS_TIMER} AND due <= {NOW} ORDER BY due, number LIMIT {MAX_MOVES} FOR UPDATE SKIP LOCKED
+    ) AS due;
+    UPDATE casty_run SET turn = coalesce(_turns[array_position(_numbers, number)], due), stage = CASE
+        WHEN place > 0 THEN 'ready' WHEN place = 0 THEN 'returning'
+        WHEN queue <> '' AND key <> '' THEN 'first' ELSE 'new' END
+    WHERE number = ANY(_numbers);
+END $$;
+
+-- The first run of each line of some types.
+CREATE OR REPLACE FUNCTION casty_fronts(_kinds text[]) RETURNS casty_waiting[] LANGUAGE plpgsql AS $$
+DECLARE _run casty_waiting; _fronts casty_waiting[] := '{{}}';
+BEGIN
+    SELECT {WAITING} INTO _run FROM casty_run WHERE {IN_LINE} ORDER BY {LINE_ORDER} LIMIT 1;
+    WHILE FOUND LOOP
+        IF _run.kind = ANY(_kinds) THEN _fronts := _fronts || _run; END IF;
+        SELECT {WAITING} INTO _run FROM casty_run
+        WHERE {IN_LINE} AND ({LINE}) > (_run.stage, _run.queue, _run.kind, _run.needs) ORDER BY {LINE_ORDER} LIMIT 1;
+    END LOOP;
+    RETURN _fronts;
+END $$;
+
+-- The run that follows another one in its line, if any. Starting there skips the index entries of all taken runs.
+CREATE OR REPLACE FUNCTION casty_follower(_run casty_waiting) RETURNS casty_waiting[] LANGUAGE plpgsql AS $$
+BEGIN
+    SELECT {WAITING} INTO _run FROM casty_run
+    WHERE {IN_LINE} AND ({LINE}) = (_run.stage, _run.queue, _run.kind, _run.needs)
+        AND (rank, turn, number) > (_run.rank, _run.turn, _run.number)
+    ORDER BY rank, turn, number LIMIT 1;
+    RETURN CASE WHEN FOUND THEN ARRAY[_run] END;
+END $$;
+
+CREATE OR REPLACE FUNCTION casty_choose(_fronts casty_waiting[], _served text[], _queues text[], _gates casty_gate[])
+RETURNS casty_waiting LANGUAGE plpgsql AS $$
+DECLARE _best casty_waiting; _run casty_waiting;
+BEGIN
+    IF cardinality(_fronts) = 1 THEN RETURN _fronts[1]; END IF;
+    SELECT * INTO _best FROM unnest(_fronts) ORDER BY array_position('{{woken,ready,returning}}', stage),
+        CASE WHEN stage NOT IN ('woken', 'ready') THEN array_position(_served, source) END NULLS FIRST, rank,
+        CASE stage WHEN 'new' THEN greatest(number, (_gates[array_position(_queues, queue)]).keyless_turn) ELSE turn END,
+        number
+    LIMIT 1;
+    IF _best.stage <> 'new' THEN RETURN _best; END IF;
+    FOREACH _run IN ARRAY _fronts LOOP -- it is the turn of the runs without a key: their arrivals decide between their types
+        IF (_run.stage, _run.source, _run.rank) = (_best.stage, _best.source, _best.rank)
+            AND (_run.turn, _run.number) < (_best.turn, _best.number)
+        THEN _best := _run; END IF;
+    END LOOP;
+    RETURN _best;
+END $$;
+
+-- Locks a run if it still stands in its line. Returns 'locked', 'gone', or 'busy' if another transaction has the lock.
+CREATE OR REPLACE FUNCTION casty_lock_waiting(_run casty_waiting) RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM FROM casty_run WHERE (number, stage, queue, turn) = (_run.number, _run.stage, _run.queue, _run.turn)
+    FOR UPDATE SKIP LOCKED;
+    IF FOUND THEN RETURN 'locked'; END IF;
+    PERFORM FROM casty_run WHERE (number, stage, queue, turn) = (_run.number, _run.stage, _run.queue, _run.turn);
+    RETURN CASE WHEN FOUND THEN 'busy' ELSE 'gone' END;
+END $$;
+
+-- Gives runs to a worker, each with a new place or with NULL.
+CREATE OR REPLACE FUNCTION casty_hold(_uid bigint, _numbers bigint[], _places bigint[]) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    IF _numbers = '{{}}' THEN RETURN; END IF;
+    UPDATE casty_run SET stage = 'held', owner = _uid, is_busy = true, needs_until = NULL,
+        place = coalesce(_places[array_position(_numbers, number)], place),
+        status = CASE WHEN status = 'queued' AND coalesce(_places[array_position(_numbers, number)], place) > 0
+            THEN 'running' ELSE status END
+    WHERE number = ANY(_numbers) AND owner = 0;
+END $$;
+
+CREATE OR REPLACE FUNCTION casty_untried(_uid bigint, _kinds text[], _room bigint) RETURNS bigint[] LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN ARRAY(
+        SELECT number FROM casty_run
+        WHERE {WAS_TRIED} AND strpos(tried_by, ' ' || _uid || ' ') = 0 AND kind || '' = ANY(_kinds)
+        ORDER BY number LIMIT _room FOR UPDATE SKIP LOCKED
+    );
+END $$;
+"""
+
+TAKE: Final = f"""
+-- Merges the lines. A line for which there is no room drops out. _has_rest says that the worker should return soon.
+CREATE OR REPLACE FUNCTION casty_take(
+    _uid bigint, _take jsonb, INOUT _served text[], OUT _taken bigint[], OUT _has_rest boolean
+) LANGUAGE plpgsql AS $$
+DECLARE
+    _kinds text[] := ARRAY(SELECT jsonb_object_keys(_take->'kinds'));
+    _fronts casty_waiting[] := casty_fronts(_kinds);
+    _room bigint := _take->'limit';
+    _used text[] := '{{}}'; -- for each taken run, the limit that it counts towards
+    _queues text[] := '{{}}';
+    _gates casty_gate[] := '{{}}';
+    _places bigint[] := '{{}}';
+    _passed_over integer := 0;
+    _run casty_waiting; _gate casty_gate; _use text; _limit bigint; _is_gated boolean; _lock text;
+BEGIN
+    _taken := '{{}}';
+    WHILE cardinality(_fronts) > 0 AND _passed_over < {MAX_MOVES} LOOP
+        _run := casty_choose(_fronts, _served, _queues, _gates);
+        EXIT WHEN _room <= 0 AND _run.stage <> 'woken';
+        _is_gated := _run.queue <> '' AND _run.stage NOT IN ('woken', 'ready');
+        IF _is_gated AND _run.queue <> ALL(_queues) THEN
+            _gate := casty_open_gate(_run.queue);
+            IF _gate.name IS NULL THEN _has_rest := true; _gate.room := 0; END IF;
+            _queues := _queues || _run.queue;
+            _gates := _gates || _gate;
+            CONTINUE; -- the gate has a say in the choice
+        END IF;
+        _gate := _gates[array_position(_queues, _run.queue)];
+        _fronts := array_remove(_fronts, _run);
+
+        IF _run.stage = 'woken' THEN _use := 'mail'; _limit := {MAX_WOKEN};
+        ELSIF _run.stage IN ('new', 'first') THEN _use := 'kind ' || _run.kind; _limit := _take->'kinds'->_run.kind;
+        ELSE _use := 'slot ' || _run.needs; _limit := _take->'slots'->_run.needs;
+        END IF;
+        CONTINUE WHEN _run.kind <> ALL(_kinds) OR cardinality(array_positions(_used, _use)) >= _limit
+            OR (_is_gated AND _gate.room <= 0);
+        _fronts := _fronts || casty_follower(_run);
+        CONTINUE WHEN _run.number = ANY(_taken);
+
+        _lock := casty_lock_waiting(_run);
+        IF _lock = 'busy' THEN
+            _has_rest := true;
+            _passed_over := _passed_over + 1;
+            IF _run.stage <> 'first' THEN _gate.room := 0; END IF; -- no run of its queue may overtake it
+        ELSIF _lock = 'gone' THEN
+            CONTINUE;
+        ELSIF _is_gated AND _run.key <> '' AND NOT casty_key_admits(_gate, _run, _kinds) THEN
+            UPDATE casty_run SET stage = CASE stage WHEN 'first' THEN 'behind' ELSE 'blocked' END WHERE number = _run.number;
+            _passed_over := _passed_over + 1;
+        ELSE
+            _taken := _taken || _run.number;
+            _places := _places || CASE WHEN _is_gated THEN _gate.admitted + 1 WHEN _run.queue = '' THEN 1 END;
+            _used := _used || _use;
+            _room := _room - (_run.stage <> 'woken')::int;
+            CONTINUE WHEN _run.stage IN ('woken', 'ready');
+            _served := array_remove(_served, _run.source) || _run.source;
+            CONTINUE WHEN NOT _is_gated;
+            _gate.room := _gate.room - 1;
+            _gate.admitted := _gate.admitted + 1;
+            IF _run.key <> '' THEN
+                PERFORM casty_hold(_uid, ARRAY[_run.number], ARRAY[_gate.admitted]); -- the review has to count it
+                _fronts := _fronts || casty_review(_gate, _run.key, _run.stage = 'first');
+            ELSIF _run.stage = 'new' THEN
+                _gate.keyless_turn := {NEXT_NUMBER};
+            END IF;
+        END IF;
+        IF _is_gated THEN _gates[array_position(_queues, _run.queue)] := _gate; END IF;
+    END LOOP;
+    _has_rest := _has_rest OR _passed_over = {MAX_MOVES};
+    IF (_take->'paused')::boolean AND _room > 0 THEN _taken := _taken || casty_untried(_uid, _kinds, _room); END IF;
+    PERFORM casty_hold(_uid, _taken, _places), casty_close_gates(_gates);
+END $$;
+"""
+
+QUEUE_FUNCTIONS: Final = KEYS + GATES + LINES + TAKE

@@ -1,0 +1,249 @@
+"""`PostgresRuns`: the `RunStore` of `PostgresStore`. Each transaction is one call of a function in PL/pgSQL.
+
+**Locks.** A transaction first waits for the locks that it can foresee, in one order: rows of the outbox, queues, and then
+runs by their numbers. It inserts runs in the order of their ids. A take skips what is locked. Each function still locks what
+it changes, because a run or a waiter may have appeared meanwhile. Such a wait is out of order, so it ends long before the
+server would look for a deadlock. The transaction then gives up all its locks, and starts again.
+
+**Plans.** The server keeps the plans that it has made while the tables were empty. So no statement joins a table: each reads
+it by a key, an array of keys, or the condition of one partial index.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+from msgspec.structs import asdict
+
+from casty_trio._stores.postgres.run_changes import CHANGE_FUNCTIONS, CHANGE_TYPES
+from casty_trio._stores.postgres.run_queues import NOW, QUEUE_FUNCTIONS, QUEUE_LOCKS, QUEUE_TYPES
+from casty_trio._stores.runs.records import CommandResult, RunCommand, RunCommit, Take
+from casty_trio._stores.runs.sql_runs import EXPIRED, SqlRuns, StoredExchange, message_rows, storable_text, to_json, uid_list
+from casty_trio._stores.runs.tables import HAS_MAIL, LOST_WORKERS, SOON, run_tables
+
+# Free space lets a commit stay in its page. By default, a million sleeping runs would put the vacuum off for too long.
+RUN_TABLES: Final = f"""{";".join(run_tables("bigserial PRIMARY KEY", "bytea"))};
+ALTER TABLE casty_run SET (fillfactor = 70, autovacuum_vacuum_scale_factor = 0.02, vacuum_index_cleanup = on);
+"""
+
+TYPES: Final = "".join(
+    f"IF to_regtype('{name}') IS NULL THEN CREATE TYPE {name} AS ({fields}); END IF;\n"
+    for name, fields in (QUEUE_TYPES | CHANGE_TYPES).items()
+)
+
+PLANS: Final = "SET enable_bitmapscan = off SET enable_sort = off SET enable_incremental_sort = off"
+
+SHORT_WAITS: Final = "SET lock_timeout = '50ms'"
+
+START_AGAIN: Final = """EXCEPTION WHEN lock_not_available OR unique_violation THEN
+        IF clock_timestamp() > now() + interval '2 seconds' THEN RAISE; END IF;
+        PERFORM pg_sleep(random() / 100);"""
+
+LOCKS: Final = f"""
+-- Waits for the locks that commits and commands will need, and for the runs of lost workers.
+CREATE OR REPLACE FUNCTION casty_lock(_commits casty_commit[], _commands casty_command[], _lost bigint[]) RETURNS void
+LANGUAGE plpgsql AS $$
+DECLARE _runs bigint[]; _leaving bigint[];
+BEGIN
+    SELECT array_agg(number), array_agg(number) FILTER (WHERE leaves) INTO _runs, _leaving FROM (
+        SELECT number, NOT keeps_place AS leaves FROM unnest(_commits)
+        UNION ALL SELECT (SELECT number FROM casty_run WHERE (kind, id) = (w.kind, w.id)), action IN ('cancel', 'delete')
+        FROM unnest(_commands) AS w
+    ) AS targets;
+    IF _leaving IS NOT NULL THEN _runs := _runs || ARRAY(SELECT waiter FROM casty_waiter WHERE run = ANY(_leaving)); END IF;
+    IF _lost <> '{{}}' THEN
+        _runs := _runs || ARRAY(SELECT number FROM casty_run WHERE stage = 'held' AND owner = ANY(_lost));
+    END IF;
+    IF _leaving IS NOT NULL OR cardinality(_commands) > 0 THEN
+        PERFORM pg_advisory_xact_lock({QUEUE_LOCKS}, hash) FROM (
+            SELECT DISTINCT hashtext(queue) AS hash FROM casty_run WHERE number = ANY(_runs) AND length(queue) > 0 AND CASE
+                WHEN number = ANY(_leaving) THEN true
+                ELSE key <> '' AND stage IN ('first', 'behind', 'returning', 'blocked') END
+            ORDER BY 1
+        ) AS queues;
+    END IF;
+    PERFORM FROM casty_run WHERE number = ANY(_runs) ORDER BY number FOR UPDATE;
+END $$;
+"""
+
+APPLY: Final = f"""
+CREATE OR REPLACE FUNCTION casty_apply_locked(_commands casty_command[], _are_new boolean, _positions bigint[])
+RETURNS text[] LANGUAGE plpgsql {SHORT_WAITS} AS $$
+BEGIN
+    IF NOT _are_new THEN RETURN ARRAY(SELECT casty_deliver(w) FROM unnest(_commands) AS w); END IF;
+    PERFORM casty_add_runs(_commands), casty_add_tokens(_commands, 'done');
+    IF _positions IS NOT NULL THEN DELETE FROM casty_outbox WHERE position = ANY(_positions); END IF;
+    RETURN array_fill('done 0'::text, ARRAY[cardinality(_commands)]);
+END $$;
+
+CREATE OR REPLACE FUNCTION casty_apply(_json json) RETURNS text[] LANGUAGE plpgsql {PLANS} AS $$
+DECLARE _commands casty_command[]; _positions bigint[]; _are_new boolean;
+BEGIN
+    SELECT array_agg(w), array_agg(position) FILTER (WHERE position <> 0) INTO _commands, _positions
+    FROM json_populate_recordset(NULL::casty_command, _json) AS w;
+    IF _positions IS NOT NULL THEN
+        PERFORM FROM casty_outbox WHERE position = ANY(_positions) ORDER BY position FOR UPDATE;
+    END IF;
+    LOOP BEGIN
+        _are_new := coalesce(casty_are_new(_commands), false);
+        IF NOT _are_new THEN PERFORM casty_lock(NULL, _commands, NULL); END IF;
+        RETURN casty_apply_locked(_commands, _are_new, _positions);
+    {START_AGAIN}
+    END; END LOOP;
+END $$;
+"""
+
+EXCHANGE: Final = f"""
+-- The runs that a worker has lost, and those that it has taken without learning it.
+CREATE OR REPLACE FUNCTION casty_check_claims(
+    _uid bigint, _commits casty_commit[], _held bigint[], OUT _lost bigint[], OUT _taken bigint[]
+) LANGUAGE plpgsql AS $$
+BEGIN
+    WITH owned AS MATERIALIZED (SELECT number, last_commit, place FROM casty_run WHERE stage = 'held' AND owner = _uid)
+    SELECT ARRAY(SELECT unnest(_held) EXCEPT SELECT number FROM owned), ARRAY(
+        SELECT number FROM owned WHERE number NOT IN (SELECT unnest(_held) UNION ALL SELECT number FROM unnest(_commits))
+            OR (number, last_commit) IN (SELECT number, token FROM unnest(_commits) WHERE releases) -- and taken again
+        ORDER BY place, number
+    ) INTO _lost, _taken;
+END $$;
+
+-- Returns a StoredExchange.
+CREATE OR REPLACE FUNCTION casty_exchange_locked(
+    _uid bigint, _commits casty_commit[], _commands casty_command[], _take jsonb, _held bigint[], _served text[],
+    _lost_workers bigint[]
+) RETURNS json LANGUAGE plpgsql {SHORT_WAITS} AS $$
+DECLARE
+    _lost bigint[]; _taken bigint[]; _verdicts text[]; _stored bigint[]; _notified bigint[]; _with_mail bigint[];
+    _next_due float8; _result record;
+BEGIN
+    IF _held IS NOT NULL THEN SELECT * INTO _lost, _taken FROM casty_check_claims(_uid, _commits, _held); END IF;
+    IF cardinality(_commits) > 0 THEN
+        SELECT * INTO _verdicts, _stored, _notified FROM casty_commit_runs(_uid, _commits);
+        IF cardinality(_commands) > 0 THEN
+            _notified := _notified || casty_send(ARRAY(SELECT w FROM unnest(_commands) AS w WHERE sender = ANY(_stored)));
+        END IF;
+        _with_mail := ARRAY(SELECT DISTINCT run FROM casty_mail WHERE run = ANY(ARRAY(
+            SELECT number FROM unnest(_commits) WITH ORDINALITY
+            WHERE outcome IS NOT NULL AND _verdicts[ordinality] = 'accepted'
+        )));
+    END IF;
+    IF _lost_workers <> '{{}}' THEN PERFORM casty_free_runs(uid) FROM unnest(_lost_workers) AS uid; END IF;
+    _with_mail := _with_mail || ARRAY(SELECT number FROM casty_run WHERE {HAS_MAIL} AND owner = _uid);
+    IF _take <> 'null' THEN
+        _next_due := casty_first_timer();
+        IF _next_due <= {NOW} THEN
+            PERFORM casty_end_timers();
+            _next_due := casty_first_timer();
+        END IF;
+        _result := casty_take(_uid, _take, _served);
+        _taken := _taken || _result._taken;
+        _served := _result._served;
+        IF _result._has_rest OR _next_due <= {NOW} THEN _next_due := {NOW} + {SOON}; END IF;
+    END IF;
+    RETURN json_strip_nulls(json_build_object(
+        'taken', _taken, 'with_mail', _with_mail, 'served', _served, 'result', json_build_object(
+            'now', {NOW}, 'verdicts', _verdicts, 'lost', _lost, 'next_due', nullif(_next_due, 'Infinity'),
+            'owners', ARRAY(SELECT DISTINCT uid FROM unnest(_notified) AS uid WHERE uid NOT IN (0, _uid)),
+            'has_woken', 0 = ANY(_notified)
+        )
+    ));
+END $$;
+
+CREATE OR REPLACE FUNCTION casty_exchange(
+    _uid bigint, _commit_json json, _command_json json, _take jsonb, _held bigint[], _served text[]
+) RETURNS json LANGUAGE plpgsql {PLANS} AS $$
+DECLARE
+    _commits casty_commit[] := ARRAY(SELECT w FROM json_populate_recordset(NULL::casty_commit, _commit_json) AS w);
+    _commands casty_command[] := ARRAY(SELECT w FROM json_populate_recordset(NULL::casty_command, _command_json) AS w);
+    _lost bigint[];
+BEGIN
+    IF NOT EXISTS (SELECT FROM casty_writer WHERE uid = _uid) THEN
+        RETURN json_build_object('result', json_build_object(
+            'now', {NOW}, 'is_member', false, 'lost', coalesce(_held, '{{}}'),
+            'verdicts', array_fill('lost'::text, ARRAY[cardinality(_commits)])
+        ));
+    END IF;
+    -- A take need not wait for the disk: a step starts only after a later commit, which fails if the take was lost.
+    IF cardinality(_commits) = 0 THEN SET LOCAL synchronous_commit = off; END IF;
+    IF _held IS NOT NULL THEN _lost := ARRAY({LOST_WORKERS} ORDER BY 1); END IF;
+    LOOP BEGIN
+        IF cardinality(_commits) > 0 OR _lost <> '{{}}' THEN PERFORM casty_lock(_commits, _commands, _lost); END IF;
+        RETURN casty_exchange_locked(_uid, _commits, _commands, _take, _held, _served, _lost);
+    {START_AGAIN}
+    END; END LOOP;
+END $$;
+"""
+
+RUN_FUNCTIONS: Final = TYPES + QUEUE_FUNCTIONS + CHANGE_FUNCTIONS + LOCKS + APPLY + EXCHANGE
+
+REMOVE_EXPIRED: Final = f"SELECT casty_remove_runs(ARRAY({EXPIRED.format(now=NOW, lock='FOR UPDATE SKIP LOCKED')}))"
+
+
+class PostgresRuns(SqlRuns):
+    """Keeps runs in PostgreSQL. Commands and commits travel as JSON."""
+
+    _NOW = NOW
+    _IN_NUMBERS = "= ANY(translate(?, '[]', '{}')::bigint[])"
+    _RUNS_BY_KEY = """
+        (SELECT n - 1 AS n, e->>0 AS kind, e->>1 AS id FROM json_array_elements(?::json) WITH ORDINALITY AS a(e, n)) AS w
+        LEFT JOIN LATERAL (SELECT * FROM casty_run WHERE (kind, id) = (w.kind, w.id) LIMIT 1) AS r ON true"""
+    _JOIN_MAIL = """
+        LEFT JOIN LATERAL (SELECT * FROM casty_mail WHERE run = r.number AND position > r.mail_seen OFFSET 0) AS m ON true"""
+    _JOIN_EACH = "CROSS JOIN LATERAL ({}) AS found"
+    _LOCK_QUEUE = f"SELECT pg_advisory_xact_lock({QUEUE_LOCKS}, hashtext(%(name)s))"
+
+    async def apply(self, commands: Sequence[RunCommand]) -> list[CommandResult]:
+        [(results,)] = await self._execute("SELECT casty_apply(?::json)", to_json([_command(each, 0) for each in commands]))
+        return [CommandResult(verdict, int(owner)) for verdict, owner in (each.split() for each in results)]
+
+    async def remove_expired(self, limit: int) -> int:
+        [(count,)] = await self._execute(REMOVE_EXPIRED, limit)
+        return int(count)
+
+    async def _exchange(
+        self, uid: int, commits: Sequence[RunCommit], take: Take | None, held: Sequence[int] | None, served: list[str]
+    ) -> StoredExchange:
+        [(stored,)] = await self._execute(
+            "SELECT casty_exchange(?::bigint, ?::json, ?::json, ?::jsonb, ?::bigint[], ?::text[])::text",
+            uid,
+            to_json([_commit(commit) for commit in commits]),
+            to_json([_command(each, commit.number) for commit in commits for each in commit.commands]),
+            to_json(take),
+            None if held is None else list(held),
+            served,
+        )
+        return msgspec.json.decode(stored, type=StoredExchange)
+
+
+def _seconds(value: float | None) -> str | None:
+    return None if value is None else str(float(value))  # JSON has no infinite numbers
+
+
+def _command(command: RunCommand, sender: int) -> dict[str, object]:
+    """Return the fields of the type ``casty_command``."""
+    fields = asdict(command)
+    return fields | {name: _seconds(fields[name]) for name in ("delay", "not_before", "retention")} | {"sender": sender}
+
+
+def _commit(commit: RunCommit) -> dict[str, object]:
+    """Return the fields of the type ``casty_commit``. A missing field is NULL."""
+    fields = asdict(commit)
+    fields.update(
+        commands=None,
+        reason=storable_text(commit.reason),
+        entries=msgspec.msgpack.encode(commit.entries) if commit.entries else None,
+        entry_count=len(commit.entries),
+        messages=message_rows(commit) or None,
+        retention=_seconds(commit.retention),
+        due=_seconds(commit.due),
+        needs_until=_seconds(commit.needs_until) if commit.releases else None,
+        keeps_place=commit.keeps_place and commit.outcome is None and commit.moves_to is None,
+        tried_by=uid_list(commit.tried_by),
+    )
+    if commit.state is None:
+        fields.update(unread=None, unread_bytes=None)
+    if commit.outcome is not None:
+        fields.update(due=None, failing_since=None, is_hung=False, tried_by="")
+    return {name: value for name, value in fields.items() if value is not None}
