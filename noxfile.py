@@ -159,6 +159,7 @@ FAULT_RUNS = {
     "chaos": FaultRun(f"tests.cluster.membership.chaos {recorded('chaos')}"),
     "entities": FaultRun(f"tests.cluster.sharding.processes {recorded('entities')}", defaults="--rounds 3"),
     "durable": FaultRun("tests.durable.engine.processes", defaults="--store postgres"),
+    "workflows": FaultRun("pytest -rP -o faulthandler_timeout=900 -m long tests/workflows/test_depot_processes.py"),
     "imports": FaultRun(
         "pytest -rP -o faulthandler_timeout=1100 tests/examples/test_imports_processes.py -k postgresql",
         env={"CASTY_DOCUMENTS": "2000", "API_RATE": "20"},

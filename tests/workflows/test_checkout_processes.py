@@ -5,15 +5,14 @@ from __future__ import annotations
 import json
 import random
 import re
-import subprocess
 import sys
-from collections import Counter, defaultdict
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections import defaultdict
+from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import cycle
 from pathlib import Path
-from typing import Any, Final, TypeVar, get_args
+from typing import Any, Final, get_args
 
 import msgspec
 import pytest
@@ -21,8 +20,8 @@ import trio
 
 from casty_trio import ClusterClient
 from casty_trio._wire.serialization.stored.state_codec import decode_row
-from casty_trio.errors import AskError, WorkflowEndedError
-from tests.stores.postgres import crash, postgres_server, query
+from casty_trio.errors import WorkflowEndedError
+from tests.stores.postgres import postgres_server, query
 from tests.workflows import checkout_node
 from tests.workflows.checkout_node import (
     Approval,
@@ -36,14 +35,11 @@ from tests.workflows.checkout_node import (
     Till,
     UnpatchedCheckout,
 )
+from tests.workflows.fleet import ROOT, SECONDS_BETWEEN_FAULTS, Fleet, until_replied
 
-T = TypeVar("T")
-
-ROOT: Final = Path(__file__).parents[2]
 ORDERS_PER_SECOND: Final = 5
 MAX_RUNNING: Final = 40
 """Checkouts that run, without those that wait for the rollout. So a slow machine gets fewer orders."""
-SECONDS_BETWEEN_FAULTS: Final = (4, 9)
 SECONDS_TO_END: Final = 180
 ITEMS: Final = ("piano", "flute", "drum", "harp")
 PLANS: Final[tuple[Plan, ...]] = get_args(Plan)
@@ -52,64 +48,15 @@ SHIPMENTS: Final[dict[str, str]] = dict.fromkeys(SOLD, "completed") | {"undelive
 """The status in which the shipment of an order has to end, and so does the order. Orders without a shipment fail."""
 
 
-class Shop:
-    """The database and the processes of the nodes, which run on each event loop in turn."""
-
+class Shop(Fleet):
     def __init__(self, server: Any, folder: Path) -> None:
-        self.server = server
-        self.store: str = server.get_uri()
-        self.attempts = folder / "attempts"
-        self.log = folder / "nodes.log"
-        self.nodes: list[trio.Process] = []
-        self.faults: Counter[str] = Counter()
+        super().__init__(server, folder, checkout_node, size=3)
         self.release: type[Checkout] = Checkout
         self.named_by_check: set[str] = set()
         self.is_rolled_out = trio.Event()
-        self._loops = cycle(("trio", "asyncio"))
-        kill_one, kill_all = partial(self.replace_nodes, 1), partial(self.replace_nodes, 3)
-        stop_database = partial(self.restart_database, server.stop)
-        crash_database = partial(self.restart_database, partial(crash, server))
-        self._next_faults = cycle((crash_database, kill_one, stop_database, kill_one, kill_all, kill_one))
 
-    async def start_nodes(self) -> None:
-        """Start the missing nodes, and wait until they serve."""
-        program = "import sys, tests.workflows.checkout_node as node; node.main(*sys.argv[1:])"
-        known = len(self.nodes)
-        with self.log.open("ab") as log:
-            while len(self.nodes) < 3:
-                arguments = [self.store, str(self.attempts), next(self._loops), self.release.__name__]
-                command = [sys.executable, "-c", program, *arguments]
-                self.nodes.append(await trio.lowlevel.open_process(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=log))
-        for node in self.nodes[known:]:
-            assert node.stdout is not None  # it is a pipe
-            async with node.stdout:
-                assert await node.stdout.receive_some(), f"a node has not started; see {self.log}"
-
-    async def kill(self, number: int) -> None:
-        assert [node.poll() for node in self.nodes] == [None] * 3, f"a node has ended by itself; see {self.log}"
-        for node in random.sample(self.nodes, number):
-            node.kill()
-            await node.wait()
-            self.nodes.remove(node)
-        self.faults["killed nodes"] += number
-
-    async def replace_nodes(self, number: int) -> None:
-        await self.kill(number)
-        await trio.sleep(random.uniform(0, 2))
-        await self.start_nodes()
-
-    async def restart_database(self, stop: Callable[[], None]) -> None:
-        await trio.to_thread.run_sync(stop)
-        self.faults["restarts of the database"] += 1
-        await trio.sleep(random.uniform(0, 3))
-        await trio.to_thread.run_sync(self.server.ensure_postgres_running)
-
-    async def cause_faults(self, seconds: float) -> None:
-        """Cause faults until so many seconds are over. The last one may come later."""
-        end = trio.current_time() + seconds
-        while trio.current_time() < end:
-            await trio.sleep(random.uniform(*SECONDS_BETWEEN_FAULTS))
-            await next(self._next_faults)()
+    def arguments(self, loop: str) -> list[str]:
+        return [self.store, str(self.attempts), loop, self.release.__name__]
 
     async def check(self, release: type[Checkout]) -> dict[str, str]:
         """Run `workflows check`, and return the reasons by the ids of the workflows."""
@@ -162,15 +109,8 @@ class Shop:
 @asynccontextmanager
 async def open_shop(folder: Path) -> AsyncGenerator[Shop]:
     with postgres_server(fsync=False) as server:
-        shop = Shop(server, folder)
-        try:
-            await shop.start_nodes()
+        async with Shop(server, folder).running() as shop:
             yield shop
-        finally:
-            with trio.CancelScope(shield=True):
-                for node in shop.nodes:
-                    node.kill()
-                    await node.wait()
 
 
 def unfinished_checkouts(store: str) -> dict[str, set[str]]:
@@ -185,14 +125,6 @@ def unfinished_checkouts(store: str) -> dict[str, set[str]]:
 
 def fields_of(row: bytes) -> dict[str, Any]:
     return msgspec.msgpack.decode(decode_row(row)[2], type=dict[str, Any])
-
-
-async def until_replied(call: Callable[[], Awaitable[T]]) -> T:
-    while True:
-        try:
-            return await call()
-        except AskError:
-            await trio.sleep(1)
 
 
 async def follow_up(client: ClusterClient, order_id: str, order: Order, may_approve: trio.Event | None) -> None:
@@ -251,7 +183,7 @@ async def wait_for_the_ends(client: ClusterClient) -> dict[str, str]:
     end = trio.current_time() + SECONDS_TO_END
     while True:
         found = await until_replied(statuses)
-        if {"running", "paused"}.isdisjoint(found.values()) or trio.current_time() >= end:
+        if {"queued", "running", "paused"}.isdisjoint(found.values()) or trio.current_time() >= end:
             return found
         await trio.sleep(1)
 
