@@ -92,6 +92,7 @@ def choice(session: nox.Session, names: Collection[str]) -> tuple[str, list[str]
 SERVER_TESTS = [  # listed, because it takes long to collect all tests
     *(f"tests/{folder}" for folder in ("cli", "client", "deploy", "durable/engine", "examples", "sql", "stores", "web")),
     "tests/wire/discovery",
+    "tests/workflows/test_depot_processes.py",
     "tests/test_leases.py",
     "tests/test_kubernetes_leases.py",
 ]
@@ -159,7 +160,9 @@ FAULT_RUNS = {
     "chaos": FaultRun(f"tests.cluster.membership.chaos {recorded('chaos')}"),
     "entities": FaultRun(f"tests.cluster.sharding.processes {recorded('entities')}", defaults="--rounds 3"),
     "durable": FaultRun("tests.durable.engine.processes", defaults="--store postgres"),
-    "workflows": FaultRun("pytest -rP -o faulthandler_timeout=900 -m long tests/workflows/test_depot_processes.py"),
+    "workflows": FaultRun(
+        "pytest -rP -o faulthandler_timeout=900 tests/workflows/test_depot_processes.py", env={"CASTY_FAULT_SECONDS": "300"}
+    ),
     "imports": FaultRun(
         "pytest -rP -o faulthandler_timeout=1100 tests/examples/test_imports_processes.py -k postgresql",
         env={"CASTY_DOCUMENTS": "2000", "API_RATE": "20"},

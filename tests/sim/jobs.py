@@ -2,8 +2,9 @@
 
     python -m tests.sim.swarm --program tests.sim.jobs:jobs --swarm tests.sim.jobs:SWARM --seeds 0..300
 
-The faults are those of `tests.sim.workflows`. Operators also cancel, delete and resume workflows, pause queues and
-schedules, and change limits.
+The faults are those of `tests.sim.workflows`, and wrong clocks. Some jobs are bad, and some nodes have an old release.
+Operators also cancel, delete and resume workflows, pause queues and schedules, and change limits. After the faults,
+they touch no workflow until all that can end without them have ended.
 """
 
 from __future__ import annotations
@@ -14,34 +15,57 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from datetime import datetime
 from functools import partial
 from math import inf
-from typing import Final
+from typing import Any, Final
 
+import msgspec
 import trio
 
-from casty_trio import AskError, ClusteredActorSystem, Every
-from casty_trio._workflows.queues.records import QUEUE_TYPE
-from casty_trio._workflows.schedules.records import SCHEDULE_TYPE
-from casty_trio.errors import UnknownScheduleError, UnknownWorkflowError
+from casty_trio import AskError, ClusteredActorSystem, Every, Workflow
+from casty_trio._stores.runs.records import RunCommand
+from casty_trio._workflows.records import RunStart, encode_record
+from casty_trio._workflows.worker.hosted_run import SHORT_WAIT
+from casty_trio.errors import UnknownScheduleError, UnknownWorkflowError, WorkflowEndedError
 from casty_trio.testing._simulation import NodeProgram
+from tests.fault_plans import faults
 from tests.fault_plans.observer import Invariant
 from tests.fault_plans.runner import Bench
-from tests.sim.job_invariants import DECLARED, SCHEDULED, Endings, Limits, Order, Pauses, PlannedTimes, Rules, Run, Tables
+from tests.sim.job_history import DECLARED, SCHEDULED, Run, Tables
+from tests.sim.job_invariants import Claims, Limits, Order, Pauses, PlannedTimes, Progress, needs_operator
 from tests.sim.methods import KINDS, Access, nodes_and_client
-from tests.sim.post_office import CLASSES, INTERVAL, QUEUES, Clerk, Collection, Job, Round, Script
-from tests.sim.store_server import Caller, StoreServer
+from tests.sim.post_office import (
+    CLASSES,
+    INTERVAL,
+    NEED_NEW_RELEASE,
+    NEED_REPAIR,
+    Clerk,
+    Collection,
+    Job,
+    Round,
+    Script,
+    Signature,
+)
+from tests.sim.store_server import LATENCY, Caller, StoreServer
 from tests.sim.workflows import PLANNED_EVERY, WorkflowSwarm
 
 __all__ = ["SWARM", "jobs"]
 
-SWARM: Final = WorkflowSwarm(KINDS, nodes=(4, 4), length=(21.0, 24.0), calm=1.0, pace=(1.0, 3.5), max_duration=8.0)
+SWARM: Final = WorkflowSwarm(
+    (*KINDS, faults.Skew), nodes=(4, 4), length=(21.0, 24.0), calm=1.0, pace=(1.0, 3.5), max_duration=8.0
+)
 
 RECOVERY: Final = 115.0
 """Seconds after the calm in which all workflows have to end, and the queues have to become empty."""
 
-SCRIPTS: Final[tuple[Script, ...]] = (
-    *("step", "step", "step", "step", "sleep", "nothing", "failure"),
-    *("bug", "bug beside a step", "stuck step", "stuck branch"),
+SCRIPTS: Final[tuple[Script, ...]] = ("step", "step", "step", "step", "sleep", "nothing", "failure")
+
+HARD_SCRIPTS: Final[tuple[Script, ...]] = (
+    *("message", "narrow step", "payment", "outage", "hanging step", "poison"),
+    *NEED_REPAIR,
+    *NEED_NEW_RELEASE,
 )
+
+FREEZE: Final = 14.0
+"""Seconds of a pause in which a node is removed from the cluster."""
 
 KEYS: Final = ("ann", "ann", "bob", "bob", "cem", "dan")
 
@@ -54,28 +78,51 @@ class Oracles:
     def __init__(self, bench: Bench, server: StoreServer) -> None:
         self.jobs: list[Job] = []
         self.repaired: set[int] = set()
-        add, self.tables = bench.observer.add, Tables(server, self.jobs)
-        self.limits = add(Limits(self.tables, is_planned=not bench.plan.seed % PLANNED_EVERY))
-        self.order, self.pauses = add(Order(self.tables)), add(Pauses(self.tables))
-        self.endings, self.times = add(Endings(self.tables)), add(PlannedTimes(self.tables))
+        add = bench.observer.add
+        self.tables = Tables(server, self.jobs)
+        self.limits = add(Limits(self.tables))
+        self.claims = add(Claims(self.tables))
+        self.order = add(Order(self.tables))
+        self.pauses = add(Pauses())
+        self.progress = add(Progress(self.tables, len(bench.names) - 1))
+        self.times = add(PlannedTimes(self.tables))
+        self._bench = bench
+        self._server = server
+        self._freezes = bench.plan.seed % PLANNED_EVERY == 1
         server.on_change = self.on_store_changed
 
     def on_store_changed(self, caller: Caller | None = None) -> None:
-        admissions = self.tables.read()
-        self.limits.on_store_changed(admissions)
-        self.order.on_store_changed()
-        self.pauses.on_store_changed(admissions)
-        self.endings.on_store_changed()
+        for change in self.tables.read():
+            run = change.run
+            self._bench.observer.note(caller.node if caller else "", f"{run}: {run.row[2:]} {run.row.reason}")
+            self.limits.on_run_changed(change)
+            self.claims.on_run_changed(change, caller.uid if caller else 0)
+            self.order.on_run_changed(run)
+            self.pauses.on_run_changed(run)
+            if self._freezes and caller and len(self.tables.members) > 2 and run.job and run.row.entries == 1:
+                self._freezes = False  # a random pause hardly ever falls between a commit and its step
+                self._bench.inject(faults.Pause(trio.current_time(), caller.node, FREEZE))
         self.times.on_store_changed()
 
+    def has_faults(self) -> bool:
+        return self._bench.observer.healed_at == inf
+
+    def kill(self, host: str) -> None:
+        self._bench.inject(faults.Kill(trio.current_time(), host, 0.5))
+
     @contextmanager
-    def working(self, job: Job) -> Generator[None]:
-        self.limits.steps[job] += 1
+    def working(self, host: str, job: Job, name: str) -> Generator[None]:
+        run = self.tables.of_job[job.number]
+        uid = self._server.systems[host]._runtime.uid
+        run.steps.append(uid)
         try:
-            self.limits.step_started(job)
+            if self._bench.observer.has_not_crashed(host):
+                self._bench.observer.note(host, f"the step {name} of {run} starts")
+                self.claims.step_started(run, name, uid)
+                self.limits.check_steps(run)
             yield
         finally:
-            self.limits.steps[job] -= 1
+            run.steps.remove(uid)
 
     def planned(self, workflow_id: str, planned_time: datetime | None) -> None:
         self.times.saw(workflow_id, planned_time)
@@ -84,14 +131,14 @@ class Oracles:
 class Traffic(Invariant):
     """The callers and the operators on all hosts. In the end, it waits until all has run, and the queues are empty."""
 
-    name = "J3 no place leaks"
+    name = "F2, J3 all jobs end"
 
     def __init__(self, bench: Bench, server: StoreServer, oracles: Oracles, rate: float) -> None:
         self._server, self._oracles, self._tables, self._rate = server, oracles, oracles.tables, rate
         self._rng = bench.sim.rng("calls")
         self._figures = Counter[str]()
         self._accepted: set[tuple[str, str]] = set()  # the workflows that a call has promised
-        self._deleted: set[tuple[str, str]] = set()
+        self._repairs_all = False
         self._duties: dict[str, Action] = {}  # by their subject; any host repeats them until they succeed
         self._busy: set[str] = set()
         self._duties["rounds"] = lambda access: access.schedules.set("rounds", Round, Every(seconds=INTERVAL), argument=6.0)
@@ -100,11 +147,13 @@ class Traffic(Invariant):
             self._cancel,
             self._cancel,
             self._delete,
+            self._start_hopeless,
             self._change_limits,
             self._pause_queue,
             self._operate_schedule,
         ]
         self._disturbances = self._rng.sample(disturbances, self._rng.randint(2, 5))
+        self._scripts = [*SCRIPTS, *self._rng.sample(HARD_SCRIPTS, 5)]
 
     @asynccontextmanager
     async def on(self, access: Access, host: str) -> AsyncGenerator[None]:
@@ -123,7 +172,7 @@ class Traffic(Invariant):
             await trio.sleep(self._rng.expovariate(rate))
 
     async def _try(self, access: Access, action: Action) -> bool:
-        with suppress(AskError, UnknownWorkflowError, UnknownScheduleError):
+        with suppress(AskError, UnknownWorkflowError, UnknownScheduleError, WorkflowEndedError):
             await action(access)
             return True
         return False
@@ -145,7 +194,7 @@ class Traffic(Invariant):
             priority=rng.choice((0, 0, 1, -1)),
             delay=rng.uniform(0.1, 4.0) if not is_child and rng.random() < 0.15 else None,
             reuse_id=is_duplicate and rng.random() < 0.5,
-            script="children" if has_children else rng.choice(SCRIPTS),
+            script="children" if has_children else rng.choice(self._scripts),
             seconds=rng.choice((0.0, 0.2, 0.5, 1.0)),
             children=children,
         )
@@ -168,6 +217,24 @@ class Traffic(Invariant):
         self._figures["direct starts" if is_new else "duplicate starts"] += 1
         self._accepted.add((job.kind, job.id))
 
+    async def _start_hopeless(self, access: Access) -> None:
+        """Start a type that no node serves, or store an argument that none can decode."""
+        number = len(self._oracles.jobs)
+        job = Job(number, self._rng.choice(("Telegram", "Chore")), f"hopeless {number}", script="wrong argument")
+        self._oracles.jobs.append(job)
+        self._oracles.order.called[number] = trio.current_time()
+        if job.kind == "Telegram":
+            await self._start_job(access, job)
+            self._figures["starts of an unknown type"] += 1
+        else:
+            start = encode_record(RunStart(msgspec.msgpack.encode(str(number))))
+            await self._apply(RunCommand("start", job.kind, job.id, start, job.id, queue="chores", retention=inf))
+
+    async def _apply(self, command: RunCommand) -> None:
+        """Change the store as the command line does, without a hint to the nodes."""
+        await self._server.runs.apply([command])
+        self._oracles.on_store_changed()
+
     async def _order(self, access: Access) -> None:
         jobs = list(self._new_jobs(self._rng.randint(2, 4)))
         await access.entity(Clerk, self._rng.choice(("front", "back"))).order([job.number for job in jobs])
@@ -176,7 +243,7 @@ class Traffic(Invariant):
     # --- Operators ----------------------------------------------------------------------------------------------------
 
     def _unfinished_runs(self) -> list[Run]:
-        return [run for queue in DECLARED for run in self._tables.unfinished_in(queue)]
+        return [run for run in self._tables.unfinished() if run.job is not None]
 
     async def _cancel(self, access: Access) -> None:
         if runs := self._unfinished_runs():
@@ -185,27 +252,19 @@ class Traffic(Invariant):
             await access.workflow(CLASSES[run.kind], run.id).cancel(force=force)
 
     async def _delete(self, access: Access) -> None:
-        """Delete a workflow behind the back of its queue, or a start that waits for it."""
-        runs = self._unfinished_runs()
-        runs = [run for run in runs if run.status != "queued" or self._rng.random() < 0.4]
-        waiting = sorted(each for each in self._accepted - self._deleted - self._tables.latest.keys() if each[0] in QUEUES)
-        if candidates := [*((run.kind, run.id, run.status) for run in runs), *((*each, "told") for each in waiting)]:
-            kind, workflow_id, status = self._rng.choice(candidates)
-            self._deleted.add((kind, workflow_id))
-            self._figures[f"deletions while {status}"] += 1
-            self.observer.note("", f"{kind}/{workflow_id} is deleted")
-            await self._server.delete(kind, workflow_id)
-            self._oracles.on_store_changed()
+        if runs := [run for run in self._unfinished_runs() if run.status != "queued" or self._rng.random() < 0.4]:
+            run = self._rng.choice(runs)
+            self._figures[f"deletions while {run.status}"] += 1
+            self.observer.note("", f"{run} is deleted")
+            await self._apply(RunCommand("delete", run.kind, run.id))
 
     async def _change_limits(self, access: Access) -> None:
         queue, limit, per_key = self._rng.choice(list(DECLARED)), self._rng.choice((1, 2, 4, None)), self._rng.choice((1, 2))
         self._figures["changes of limits"] += 1
         if self._rng.random() < 0.25:
-            with self._tables.changing(queue, Rules.of(queue, {"is_paused": True})):
-                await access.queues.reset_limits(queue)
+            await access.queues.reset_limits(queue)
         else:
-            with self._tables.changing(queue, Rules(limit or inf, per_key, is_paused=True)):
-                await access.queues.set_limits(queue, limit=limit, limit_per_key=per_key)
+            await access.queues.set_limits(queue, limit=limit, limit_per_key=per_key)
 
     async def _pause_queue(self, access: Access) -> None:
         queue = self._rng.choice(list(DECLARED))
@@ -215,8 +274,7 @@ class Traffic(Invariant):
         await self._resume_queue(queue, access)
 
     async def _resume_queue(self, queue: str, access: Access) -> None:
-        with self._tables.changing(queue, Rules(0, 0, is_paused=False)):
-            await access.queues.resume(queue)
+        await access.queues.resume(queue)
 
     async def _operate_schedule(self, access: Access) -> None:
         name = self._rng.choice(list(SCHEDULED))
@@ -233,7 +291,7 @@ class Traffic(Invariant):
         while True:
             is_calm = self.observer.healed_at < inf
             await trio.sleep(self._rng.uniform(0.2, 1.0) * (1 if is_calm else 3))
-            for run in self._unfinished_runs():
+            for run in self._tables.unfinished():
                 self._look_after(run, is_calm=is_calm)
             for subject in sorted(self._duties.keys() - self._busy):
                 self._busy.add(subject)
@@ -248,15 +306,33 @@ class Traffic(Invariant):
             self._busy.discard(subject)
 
     def _look_after(self, run: Run, *, is_calm: bool) -> None:
-        """Resume a paused workflow, mostly after a repair. End one that waits for a deleted child."""
-        assert run.job is not None  # it has a queue
-        cls = CLASSES[run.kind]
-        if any(("Chore", f"child {each}") in self._deleted for each in run.job.children):
-            self._duties[run.run_id] = lambda access: _if_current(run, access.workflow(cls, run.id).cancel, force=True)
-        elif run.status == "paused" and (is_calm or self._rng.random() < 0.2):
-            if is_calm or self._rng.random() < 0.7:
-                self._oracles.repaired.add(run.job.number)
-            self._duties[run.run_id] = lambda access: _if_current(run, access.workflow(cls, run.id).resume, force=False)
+        subject = f"{run.kind}/{run.id}"
+        if needs_operator(run) and (self._repairs_all if is_calm else self._rng.random() < 0.2):
+            self._duties.setdefault(subject, partial(self._repair, run))
+        elif run.script == "message" and run.row.entries > 1 and not run.is_signed:
+            self._duties.setdefault(subject, partial(self._sign, run))
+
+    async def _repair(self, run: Run, access: Access) -> None:
+        """Resume a paused workflow, mostly after a repair. End one that can never run."""
+        if run.is_over or not needs_operator(run):
+            return
+        classes: dict[str, type[Workflow[Any, None]]] = {**CLASSES, "Collection": Collection, "Round": Round}
+        handle = access.workflow(classes[run.kind], run.id)
+        if run.script == "wrong argument":
+            await handle.cancel(force=run.kind != "Telegram")
+            return
+        if run.job is not None and (self._repairs_all or self._rng.random() < 0.7):
+            self._oracles.repaired.add(run.job.number)
+        run.resumes += 1
+        await handle.resume()
+
+    async def _sign(self, run: Run, access: Access) -> None:
+        """Send the message at the moment at which the node releases the waiting run."""
+        await trio.sleep_until(run.changed + SHORT_WAIT - LATENCY * self._rng.random())
+        if not run.is_over:
+            await access.workflow(CLASSES[run.kind], run.id).send(Signature())
+            run.is_signed = True
+            self._figures["messages"] += 1
 
     # --- The end ------------------------------------------------------------------------------------------------------
 
@@ -264,17 +340,17 @@ class Traffic(Invariant):
         deadline = trio.current_time() + RECOVERY
         await self._wait(deadline, self._stopped_schedules)
         await self._wait(deadline, self._unfinished)
-        leaky = {QUEUES[kind] for kind, _ in self._deleted}
-        for queue in sorted(leaky.intersection(self._queues_with_tickets())):
-            await self._wake_review(queue, deadline)
+        self._repairs_all = True
         await self._wait(deadline, self._unfinished)
-        await self._wait(deadline, self._left_over)
+        for queue in await self._server.runs.queues():
+            if queue.queued or queue.running or queue.paused or queue.retrying:
+                self.fail(f"{queue} still counts workflows")
 
     async def _wait(self, deadline: float, problems: Callable[[], Iterator[str]]) -> None:
         while any(problems()) and trio.current_time() < deadline:  # noqa: ASYNC110
             await trio.sleep(0.25)
         if found := list(problems()):
-            queues = {queue: self._tables.states[QUEUE_TYPE, queue] for queue in DECLARED}
+            queues = {queue: self._tables.rules(queue) for queue in DECLARED}
             self.fail(f"{'; '.join(found)}. The queues: {queues}")
 
     def _resume_queues(self) -> None:
@@ -287,54 +363,30 @@ class Traffic(Invariant):
         self._resume_queues()
         for name in SCHEDULED:
             if not self._oracles.times.has_passed(name, self.observer.healed_at):
-                if self._tables.states[SCHEDULE_TYPE, name].get("is_paused"):
+                if self._tables.schedules[name].get("is_paused"):
                     self._duties.setdefault(name, partial(_resume_schedule, name))
                 yield f"the schedule {name} does not continue"
 
     def _unfinished(self) -> Iterator[str]:
         self._resume_queues()
         for name in SCHEDULED:
-            if not self._tables.states[SCHEDULE_TYPE, name].get("is_paused"):
+            if not self._tables.schedules[name].get("is_paused"):
                 self._duties.setdefault(name, partial(_pause_schedule, name))
                 yield f"the schedule {name} cannot be paused"
-        yield from (f"{run} has not ended" for run in self._tables.runs if not run.is_over)
-        yield from (f"{each} has not started" for each in self._accepted - self._deleted - self._tables.latest.keys())
-        for recipient in self._tables.select("SELECT DISTINCT kind, id FROM casty_message WHERE name = ''"):
-            yield f"a message waits for {recipient}"
-
-    async def _wake_review(self, queue: str, deadline: float) -> None:
-        """A queue looks for the places of deleted workflows only while another one waits. With a limit of 1, one does."""
-        job = Job(len(self._oracles.jobs), "Letter" if queue == "mail" else "Chore", "probe", "ann", script="nothing")
-        self._oracles.jobs.append(job)
-        self._oracles.order.called[job.number] = trio.current_time()
-        self._figures["probes"] += 1
-
-        async def probe(access: Access) -> None:
-            await access.queues.set_limits(queue, limit=1)
-            await self._start_job(access, job)
-
-        self._duties[job.kind] = probe
-        await self._wait(deadline, lambda: (f"{each} cannot start" for each in {job.kind} & self._duties.keys()))
-
-    def _queues_with_tickets(self) -> list[str]:
-        return [name for (name,) in self._tables.select(f"SELECT DISTINCT id FROM casty_item WHERE kind = '{QUEUE_TYPE}'")]
-
-    def _left_over(self) -> Iterator[str]:
-        yield from (f"{queue} still has tickets" for queue in self._queues_with_tickets())
-        for (kind, name), state in self._tables.states.items():
-            if kind == QUEUE_TYPE and any(state.get(count) for count in ("queued", "running", "paused")):
-                yield f"{name} still counts workflows"
+        for run in self._tables.unfinished():
+            expects_message = run.script == "message" and run.row.place
+            if self._repairs_all or expects_message or not self._oracles.progress.is_held_up(run):
+                yield f"{run} has not ended"
+        yield from (f"{queue} is paused" for queue in DECLARED if self._tables.rules(queue).is_paused)
+        yield from (f"{each} has not started" for each in self._accepted - self._tables.latest.keys())
+        waiting = "SELECT kind, id FROM casty_message WHERE name = '' UNION SELECT kind, id FROM casty_outbox"
+        yield from (f"a message waits for {recipient}" for recipient in self._tables.select(waiting))
 
     def report(self) -> Mapping[str, float]:
-        endings = Counter(run.status for run in self._tables.runs if run.job is not None)
-        children = sum(run.id.startswith("child") for run in self._tables.runs)
+        endings = Counter(run.status for run in self._tables.runs.values() if run.job is not None)
+        children = sum(run.id.startswith("child") for run in self._tables.runs.values())
         more = {"told starts": len(self._tables.told), "children": children, "store failures": self._server.failures}
         return {**self._figures, **endings, **more}
-
-
-async def _if_current(run: Run, call: Callable[..., Awaitable[None]], *, force: bool) -> None:
-    if not run.is_over:
-        await call(force=force)
 
 
 async def _resume_schedule(name: str, access: Access) -> None:
@@ -354,10 +406,12 @@ def jobs(bench: Bench, *, rate: float = 0.3) -> NodeProgram:
     server = StoreServer(bench)
     oracles = Oracles(bench, server)
     traffic = bench.observer.add(Traffic(bench, server, oracles, rate))
+    releases = bench.sim.rng("releases")
 
     def serve(system: ClusteredActorSystem, host: str) -> None:
-        for cls in CLASSES.values():
-            system.serve(cls, oracles)
+        is_new_release = host == bench.names[0] or releases.random() < 0.5
+        for kind in ("Letter", "Parcel", "Chore"):
+            system.serve(CLASSES[kind], oracles, host, is_new_release=is_new_release)
         system.serve(Collection, oracles)
         system.serve(Round, oracles)
         system.serve(Clerk, oracles)

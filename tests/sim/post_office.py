@@ -1,7 +1,7 @@
 """The program of `tests.sim.jobs`: workflows in two queues, an entity that starts them, and workflows of schedules.
 
 Letters and parcels share the queue ``mail``, which has both limits. Chores have a queue without a limit per key, so some of
-them have no key. They are also the children of letters and parcels.
+them have no key. They are also the children of letters and parcels. No node serves telegrams.
 """
 
 from __future__ import annotations
@@ -23,8 +23,31 @@ INTERVAL: Final = 4
 """Seconds between two planned times of each schedule."""
 
 Script: TypeAlias = Literal[
-    "step", "sleep", "nothing", "failure", "bug", "bug beside a step", "stuck step", "stuck branch", "children"
+    "step",
+    "sleep",
+    "nothing",
+    "failure",
+    "children",
+    "message",  # waits for a signature without a timeout
+    "narrow step",  # has a limit on each node
+    "payment",  # has only one attempt
+    "outage",  # fails until the faults end
+    "hanging step",  # exceeds its timeout until the faults end
+    "poison",  # kills its node until the faults end
+    "fixed bug",  # raises in the old release
+    "new step",  # the old release cannot replay it
+    "wrong argument",
+    "bug",  # this and the following ones fail until an operator repairs them
+    "bug beside a step",
+    "stuck step",
+    "stuck branch",
 ]
+
+NEED_REPAIR: Final[tuple[Script, ...]] = ("bug", "bug beside a step", "stuck step", "stuck branch")
+NEED_NEW_RELEASE: Final[tuple[Script, ...]] = ("fixed bug", "new step")
+
+LONG_SLEEP: Final = 6.0
+"""Seconds for which no node keeps a run, so that any node continues it."""
 
 
 class Job(NamedTuple):
@@ -54,8 +77,15 @@ class Witness(Protocol):
     jobs: list[Job]
     repaired: set[int]
 
-    def working(self, job: Job) -> AbstractContextManager[None]: ...
+    def has_faults(self) -> bool: ...
+    def kill(self, host: str) -> None: ...
+    def working(self, host: str, job: Job, name: str) -> AbstractContextManager[None]: ...
     def planned(self, workflow_id: str, planned_time: datetime | None) -> None: ...
+
+
+@dataclass(frozen=True)
+class Signature:
+    pass
 
 
 class UndeliverableError(ApplicationError):
@@ -65,8 +95,10 @@ class UndeliverableError(ApplicationError):
 class Scripted(Workflow[int, None]):
     """Follows the script of its job, and cleans up after a cancellation."""
 
-    def __init__(self, witness: Witness) -> None:
+    def __init__(self, witness: Witness, host: str, *, is_new_release: bool) -> None:
         self._witness = witness
+        self._host = host
+        self._is_new_release = is_new_release
 
     async def run(self, number: int) -> None:
         try:
@@ -102,6 +134,28 @@ class Scripted(Workflow[int, None]):
                     )
                 )
             case _:
+                await self._follow_rare(job)
+
+    async def _follow_rare(self, job: Job) -> None:
+        match job.script:
+            case "message":
+                await self.ctx.receive(Signature)
+            case "narrow step":
+                await self.ctx.gather(self.weigh(job.number), self.weigh(job.number))
+            case "payment":
+                await self.pay(job.number)
+            case "outage" | "hanging step" | "poison":
+                await self.misbehave(job.number)
+            case "fixed bug":
+                if not self._is_new_release:
+                    raise PlannedBugError(f"job {job.number}")
+                await self.work(job.number)
+            case "new step":
+                if self._is_new_release and self.ctx.patched("weighing"):
+                    await self.weigh(job.number)
+                await self.ctx.sleep(LONG_SLEEP)
+                await self.work(job.number)
+            case _:
                 pass
 
     async def _hit_bug(self, number: int) -> None:
@@ -113,16 +167,40 @@ class Scripted(Workflow[int, None]):
         if number not in self._witness.repaired:
             raise PlannedBugError(f"job {number}")
 
+    def _working(self, number: int, name: str) -> AbstractContextManager[None]:
+        return self._witness.working(self._host, self._witness.jobs[number], name)
+
     @step
     async def work(self, number: int, times: int = 1) -> None:
-        job = self._witness.jobs[number]
-        with self._witness.working(job):
-            await trio.sleep(job.seconds * times)
+        with self._working(number, "work"):
+            await trio.sleep(self._witness.jobs[number].seconds * times)
+
+    @step(limit_per_node=1)
+    async def weigh(self, number: int) -> None:
+        with self._working(number, "weigh"):
+            await trio.sleep(0.5)
+
+    @step(attempts=1)
+    async def pay(self, number: int) -> None:
+        with self._working(number, "pay"):
+            await trio.sleep(2.0)
 
     @step(attempts=2, backoff=Backoff(0.2, 1))
     async def jam(self, number: int) -> None:
-        with self._witness.working(self._witness.jobs[number]):
+        with self._working(number, "jam"):
             self._fail_until_repaired(number)
+
+    @step(timeout=1.0, backoff=Backoff(0.5, 1.5))
+    async def misbehave(self, number: int) -> None:
+        script = self._witness.jobs[number].script
+        with self._working(number, "misbehave"):
+            if not self._witness.has_faults():
+                return
+            if script == "outage":
+                raise ConnectionError(script)
+            if script == "poison":
+                self._witness.kill(self._host)
+            await trio.sleep_forever()
 
 
 class Letter(Scripted, queue=MAIL):
@@ -137,8 +215,12 @@ class Chore(Scripted, queue=CHORES):
     pass
 
 
-CLASSES: Final[dict[str, type[Scripted]]] = {"Letter": Letter, "Parcel": Parcel, "Chore": Chore}
-QUEUES: Final = {"Letter": "mail", "Parcel": "mail", "Chore": "chores"}
+class Telegram(Scripted, queue=CHORES):
+    pass
+
+
+CLASSES: Final[dict[str, type[Scripted]]] = {"Letter": Letter, "Parcel": Parcel, "Chore": Chore, "Telegram": Telegram}
+QUEUES: Final = {"Letter": "mail", "Parcel": "mail", "Chore": "chores", "Telegram": "chores"}
 
 
 @dataclass

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from casty_trio import ClusteredActorSystem
 from casty_trio._durable.engine.inbox import RETRY_DELAYS
 from casty_trio._stores.records import FailedMessage, StateCommit
+from casty_trio._stores.sqlite.runs import SqliteRuns
 from casty_trio._stores.sqlite.store import Database, SqliteTables
 from casty_trio.testing._network import Undo, do_nothing
 from tests.fault_plans.faults import Stage, Step
@@ -152,6 +153,7 @@ class StoreConnection(SqliteTables):
     def __init__(self, server: StoreServer, node: str) -> None:
         self._server = server
         self._node = node
+        self.runs = SqliteRuns(self)
 
     def __repr__(self) -> str:
         return "the store"

@@ -52,24 +52,28 @@ class Tables:
 
     Attributes:
         statuses: the status of each trip.
+        entries: the length of its journal.
         bookings: the places that each desk has booked, in order.
     """
 
     def __init__(self, server: StoreServer) -> None:
         self.statuses: dict[str, str] = {}
+        self.entries: dict[str, int] = {}
         self.bookings: dict[str, list[str]] = {}
         self._server = server
-        self._revisions: dict[tuple[str, str], int] = {}
 
     def read(self) -> None:
-        rows: list[Any] = self._server.select("SELECT kind, id, revision, state FROM casty_entity WHERE state IS NOT NULL")
-        for kind, entity_id, revision, state in rows:
-            if self._revisions.get((kind, entity_id)) != revision:
-                self._revisions[kind, entity_id] = revision
-                if kind == "Trip":
-                    self.statuses[entity_id] = decode(state, dict).get("status", "running")
-                elif kind == "Desk":
-                    self.bookings[entity_id] = decode(state, Bookings).places
+        trips: list[Any] = self._server.select("SELECT id, status, entries FROM casty_run")
+        desks: list[Any] = self._server.select(
+            "SELECT id, state FROM casty_entity WHERE kind = 'Desk' AND state IS NOT NULL"
+        )
+        self.statuses = {trip: status for trip, status, _ in trips}
+        self.entries = {trip: entries for trip, _, entries in trips}
+        self.bookings = {desk: decode(state, Bookings).places for desk, state in desks}
+
+    def has_run(self, trip: str) -> bool:
+        """Whether the journal has more than the start."""
+        return self.entries[trip] > 1
 
     def has_operation(self, place: str) -> bool:
         """Whether the journal has an operation with this place among its arguments."""
@@ -79,7 +83,7 @@ class Tables:
         return self._journal_has(trip_of(place), start.encode())
 
     def _journal_has(self, trip: str, part: bytes) -> bool:
-        query = f"SELECT 1 FROM casty_event WHERE kind = 'Trip' AND id = '{trip}' AND instr(event, x'{part.hex()}')"
+        query = f"SELECT 1 FROM casty_run, casty_journal j WHERE id = '{trip}' AND run = number AND instr(j.entries, x'{part.hex()}')"
         return bool(self._server.select(query))
 
 
@@ -229,7 +233,8 @@ class Endings(Invariant):
     def _may_end(self, trip: str, status: str) -> bool:
         outcome = self._replays.outcomes.get(f"{trip}:")
         if status == CANCELLED:
-            return outcome == CANCELLED or self._cancellations.is_interrupted(trip)
+            is_unstarted = not self._tables.has_run(trip) and self._cancellations.may_cancel(f"{trip}:")
+            return outcome == CANCELLED or is_unstarted or self._cancellations.is_interrupted(trip)
         return outcome == FAILED if status == FAILED else outcome not in (None, CANCELLED, FAILED)
 
     def result_returned(self, host: str, trip: str, status: str, result: str | None = None) -> None:

@@ -194,7 +194,7 @@ class Checkout(Workflow[Order, str]):
         return couriers[0]
 
 
-class UnpatchedCheckout(Checkout, name="Checkout", num_shards=12):
+class UnpatchedCheckout(Checkout, name="Checkout"):
     """The second release, without `patched`. It is only checked, and never rolled out."""
 
     @step()
@@ -205,7 +205,7 @@ class UnpatchedCheckout(Checkout, name="Checkout", num_shards=12):
         await self.screen()
 
 
-class PatchedCheckout(UnpatchedCheckout, name="Checkout", num_shards=12):
+class PatchedCheckout(UnpatchedCheckout, name="Checkout"):
     """The second release."""
 
     async def before_quotes(self) -> None:

@@ -1,7 +1,7 @@
 """A node of tests/workflows/test_depot_processes.py: deliveries in one keyed queue, whose children are in another one.
 
-Parents start and cancel their children while these send messages to their parents and to each other. So concurrent transactions
-need the same rows and queues in opposite orders.
+Parents start and cancel their children while these send messages to their parents and to each other. So concurrent
+transactions need the same rows and queues in opposite orders.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ import pytest
 import trio
 
 from casty_trio import ClusterClient
-from casty_trio._wire.serialization.stored.state_codec import decode_row
+from casty_trio._workflows.records import JournalEntry, decode_record
 from casty_trio.errors import WorkflowEndedError
 from tests.stores.postgres import postgres_server, query
 from tests.workflows import checkout_node
@@ -115,16 +115,14 @@ async def open_shop(folder: Path) -> AsyncGenerator[Shop]:
 
 def unfinished_checkouts(store: str) -> dict[str, set[str]]:
     """The names of the stored operations of each checkout that has not ended. This needs no node, and no replay."""
-    states = query(store, "SELECT id, state FROM casty_entity WHERE kind = 'Checkout' AND state IS NOT NULL")
-    names = {order_id: set[str]() for order_id, state in states if fields_of(state)["phase"] != "ended"}
-    for order_id, entry in query(store, "SELECT id, event FROM casty_event WHERE kind = 'Checkout'"):
-        if order_id in names:
-            names[order_id].update(operation["name"] for operation in fields_of(entry).get("opened", ()))
+    unfinished = "kind = 'Checkout' AND state IS NOT NULL AND outcome IS NULL"
+    names = defaultdict[str, set[str]](set)
+    for order_id, entries in query(
+        store, f"SELECT id, j.entries FROM casty_run JOIN casty_journal j ON run = number WHERE {unfinished}"
+    ):
+        for entry in msgspec.msgpack.decode(entries, type=list[bytes]):
+            names[order_id].update(operation.name for operation in decode_record(JournalEntry, entry).opened)
     return names
-
-
-def fields_of(row: bytes) -> dict[str, Any]:
-    return msgspec.msgpack.decode(decode_row(row)[2], type=dict[str, Any])
 
 
 async def follow_up(client: ClusterClient, order_id: str, order: Order, may_approve: trio.Event | None) -> None:
@@ -199,8 +197,8 @@ def expected_statuses(orders: dict[str, Order], found: dict[str, str]) -> dict[s
 
 def check_steps(attempts: list[Attempt], store: str, orders: dict[str, Order]) -> int:
     """Check that the journal has the outcome of each step's last attempt, and of no earlier one. Returns the steps."""
-    events = b"".join(event for (event,) in query(store, "SELECT event FROM casty_event"))
-    finished = {token.decode() for token in re.findall(rb"token-[0-9a-f]{32}", events)}
+    journals = b"".join(entries for (entries,) in query(store, "SELECT entries FROM casty_journal"))
+    finished = {token.decode() for token in re.findall(rb"token-[0-9a-f]{32}", journals)}
     steps: defaultdict[tuple[str, str], list[Attempt]] = defaultdict(list)
     for attempt in attempts:
         steps[attempt.workflow_id, attempt.step].append(attempt)

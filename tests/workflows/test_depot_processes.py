@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -38,6 +39,9 @@ from tests.workflows.fleet import Fleet, until_replied
 CUSTOMERS: Final = ("ann", "bob", "cem", "dan", "eva", "fay", "gus", "hal")
 OPEN_PER_CUSTOMER: Final = 2
 SECONDS_TO_END: Final = 180
+
+FAULT_SECONDS: Final = float(os.environ.get("CASTY_FAULT_SECONDS", "0"))
+"""`nox -s faults -- workflows` sets it to five minutes."""
 
 
 class Depot(Fleet):
@@ -134,15 +138,9 @@ async def check_store(client: ClusterClient, receipts: Mapping[str, Receipt | No
         assert (queue.queued, queue.running, queue.paused) == (0, 0, 0)
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(800)
-@pytest.mark.parametrize(
-    "seconds",
-    [pytest.param(0, marks=pytest.mark.servers, id="short"), pytest.param(300, marks=pytest.mark.long, id="five minutes")],
-)
-async def test_competing_nodes_lose_and_double_nothing_keep_limits_and_never_deadlock(
-    tmp_path: Path, seconds: float
-) -> None:
+@pytest.mark.servers
+@pytest.mark.timeout(FAULT_SECONDS + 2 * SECONDS_TO_END)
+async def test_competing_nodes_lose_and_double_nothing_keep_limits_and_never_deadlock(tmp_path: Path) -> None:
     """F1, F2, F3, F10, J1, J2, J3."""
     with postgres_server(fsync=False) as server, pgbouncer(server.get_uri(), size=6) as pooled:
         query(server.get_uri(), "ALTER ROLE postgres SET deadlock_timeout = '50ms'")  # before any timeout can hide one
@@ -150,7 +148,7 @@ async def test_competing_nodes_lose_and_double_nothing_keep_limits_and_never_dea
             Depot(server, tmp_path, pooled).running() as depot,
             ClusterClient(system_name="depot", store=depot.pooled, connect_timeout=60) as client,
         ):
-            await depot.operate(client, seconds)
+            await depot.operate(client, FAULT_SECONDS)
             await until_replied(partial(check_store, client, depot.receipts))
         log: str = server.log.read_text(encoding="utf-8")
     assert log.count("ready to accept connections") > depot.faults["restarts of the database"], "the log is not complete"
