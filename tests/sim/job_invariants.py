@@ -57,7 +57,7 @@ class Limits(Invariant):
 
 
 class Claims(Invariant):
-    """Each start and each commit takes effect once. Only the owner of a run commits, and starts steps while it is a member."""
+    """Each start and each commit takes effect once. Only a member that owns a run commits, and starts its steps."""
 
     name = "F1 only its owner continues a workflow"
 

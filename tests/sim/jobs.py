@@ -138,6 +138,7 @@ class Traffic(Invariant):
         self._rng = bench.sim.rng("calls")
         self._figures = Counter[str]()
         self._accepted: set[tuple[str, str]] = set()  # the workflows that a call has promised
+        self._in_doubt: set[Job | None] = set()  # their starts may still be repeated
         self._repairs_all = False
         self._duties: dict[str, Action] = {}  # by their subject; any host repeats them until they succeed
         self._busy: set[str] = set()
@@ -213,7 +214,11 @@ class Traffic(Invariant):
 
     async def _start_job(self, access: Access, job: Job) -> None:
         handle = access.workflow(CLASSES[job.kind], job.id)
+        failures = self._server.failures
+        self._in_doubt.add(job)
         is_new = await handle.start(job.number, key=job.key, priority=job.priority, delay=job.delay, reuse_id=job.reuse_id)
+        if self._server.failures == failures:
+            self._in_doubt.remove(job)
         self._figures["direct starts" if is_new else "duplicate starts"] += 1
         self._accepted.add((job.kind, job.id))
 
@@ -252,7 +257,9 @@ class Traffic(Invariant):
             await access.workflow(CLASSES[run.kind], run.id).cancel(force=force)
 
     async def _delete(self, access: Access) -> None:
-        if runs := [run for run in self._unfinished_runs() if run.status != "queued" or self._rng.random() < 0.4]:
+        """Delete a workflow whose start is over. Only the row of a workflow makes a repetition of its start harmless."""
+        runs = [run for run in self._unfinished_runs() if run.job not in self._in_doubt]
+        if runs := [run for run in runs if run.status != "queued" or self._rng.random() < 0.4]:
             run = self._rng.choice(runs)
             self._figures[f"deletions while {run.status}"] += 1
             self.observer.note("", f"{run} is deleted")

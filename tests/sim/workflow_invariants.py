@@ -83,7 +83,8 @@ class Tables:
         return self._journal_has(trip_of(place), start.encode())
 
     def _journal_has(self, trip: str, part: bytes) -> bool:
-        query = f"SELECT 1 FROM casty_run, casty_journal j WHERE id = '{trip}' AND run = number AND instr(j.entries, x'{part.hex()}')"
+        run = f"SELECT number FROM casty_run WHERE kind = 'Trip' AND id = '{trip}'"
+        query = f"SELECT 1 FROM casty_journal WHERE run = ({run}) AND instr(entries, x'{part.hex()}')"
         return bool(self._server.select(query))
 
 
