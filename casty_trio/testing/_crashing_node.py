@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 import anyio
 from anyio.lowlevel import checkpoint
@@ -28,7 +28,7 @@ from casty_trio._durable.entities.running_method import current_method
 from casty_trio._stores.records import StateCommit
 from casty_trio._stores.runs.records import ExchangeResult, RunCommit, Take
 from casty_trio._stores.sqlite.runs import SqliteRuns
-from casty_trio._stores.sqlite.store import MemoryClock, MemoryStore, reach_memory_store
+from casty_trio._stores.sqlite.store import Database, MemoryClock, MemoryStore
 from casty_trio._workflows.handles.requests import RunGateway
 from casty_trio._workflows.records import JournalEntry, Phase, RunStart, WorkflowState, decode_record
 from casty_trio._workflows.steps.attempts import Attempt, Failed, current_step
@@ -37,6 +37,8 @@ from casty_trio.testing._event_loops import wait_all_tasks_blocked
 from casty_trio.testing._mistake_finder import MistakeFinder
 from casty_trio.testing._step_order import SLOW_AFTER, RunningAttempts, StepOrder, TrackedAttempt
 from casty_trio.testing._system import OfflineEnv, TestSystem
+
+T = TypeVar("T")
 
 NEXT_TIMER: Final = "SELECT min(due) FROM casty_message WHERE set_aside = 0 AND due > now()"
 
@@ -157,6 +159,7 @@ class CrashingRuns(SqliteRuns):
     """Calls ``on_commit`` before each exchange with its commits, and afterwards with those that were accepted."""
 
     on_commit: Callable[[str, Sequence[RunCommit]], None]
+    reach: Callable[[], Awaitable[None]]
 
     async def exchange(
         self, uid: int, commits: Sequence[RunCommit], take: Take | None, held: Sequence[int] | None = None
@@ -166,7 +169,7 @@ class CrashingRuns(SqliteRuns):
         self.on_commit(
             "after", [each for each, verdict in zip(commits, result.verdicts, strict=True) if verdict == "accepted"]
         )
-        await reach_memory_store.get()()  # a crashed node does not learn the result
+        await self.reach()  # a crashed node does not learn the result
         return result
 
 
@@ -175,6 +178,8 @@ class CrashingStore(MemoryStore):
 
     clock: StandingClock
     on_commit: Callable[[str, Sequence[StateCommit]], None]
+    reach: Callable[[], Awaitable[None]]
+    """Awaited before each access. It fails after a crash, whichever task makes the call."""
 
     def __init__(self, started: float) -> None:
         super().__init__()
@@ -186,11 +191,15 @@ class CrashingStore(MemoryStore):
         self.clock = StandingClock()
         return self.clock
 
+    async def _run(self, work: Callable[[Database], T]) -> T:
+        await self.reach()
+        return work(self._database)
+
     async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
         self.on_commit("before", commits)
         accepted = await super().commit(commits)
         self.on_commit("after", commits)
-        await reach_memory_store.get()()  # a crashed node does not learn the result
+        await self.reach()  # a crashed node does not learn the result
         return accepted
 
 
@@ -209,6 +218,7 @@ class CrashingNode(TestSystem):
         self.gateway: EntityGateway = self._entities
         self.runs: RunGateway = self._runs
         self._cluster.workflows.limits.waits_for_rates = False
+        store.reach = store.crashing_runs.reach = self._reach_store
         store.on_commit = self._on_entity_commit
         store.crashing_runs.on_commit = self._on_run_commit
         self._database.execute("DELETE FROM casty_member")  # otherwise, it would wait for the crashed node
@@ -229,7 +239,6 @@ class CrashingNode(TestSystem):
 
     async def run(self, on_start: Callable[[], None], on_end: Callable[[], None]) -> None:
         """Run the node until it crashes. The callbacks are called after its start, and before it stops."""
-        reach_memory_store.set(self._reach_store)
         try:
             with self._scope:
                 async with self:
@@ -244,6 +253,8 @@ class CrashingNode(TestSystem):
 
     def crash(self) -> None:
         self._scope.cancel()
+        if self._worker is not None:
+            self._worker.abandon_runs()  # a node that only stops would let its steps finish
 
     @property
     def has_crashed(self) -> bool:
