@@ -15,7 +15,7 @@ import anyio
 from msgspec.structs import replace
 
 from casty_trio._actors.tracing.switch import untraced
-from casty_trio._base.failures import describe_error
+from casty_trio._base.failures import ClosedDuringAskError, describe_error
 from casty_trio._base.refs.address import ActorAddress
 from casty_trio._client.refs import PAUSE, ClientRefs, ClusterRef
 from casty_trio._client.runtime import ClientRuntime, log
@@ -57,6 +57,7 @@ class ClientRuns:
         self._directory = directory
         self._stored: StoredRuns | None = None
         self._waiting_for_contact: dict[anyio.CancelScope, None] = {}
+        self._is_closed = False
         if directory is not None:
             connection = _StoreConnection(self._runtime, self._contact, directory)
             self._stored = StoredRuns(gateway, connection, self._send_hint)
@@ -68,6 +69,7 @@ class ClientRuns:
             async with nullcontext() if self._stored is None else self._stored.open():
                 yield
         finally:
+            self._is_closed = True
             self.on_connect()  # the waiting requests find that the client has ended
             if self._directory is not None:
                 await self._directory.disconnect()
@@ -83,7 +85,8 @@ class ClientRuns:
         deadline = clock() + timeout
         error_class: type[AskTimeoutError] = NotConnectedError
         while clock() < deadline:
-            self._runtime.check_usable()
+            if self._is_closed:
+                raise ClosedDuringAskError(self._runtime.failure or "the client has left its block")
             if self._stored is not None and not isinstance(request, AwaitEnd):
                 with suppress(_AskContactError):
                     return await self._stored.request(request, deadline - clock())

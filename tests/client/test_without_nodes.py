@@ -3,104 +3,26 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager
-from dataclasses import replace
-from functools import partial, wraps
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 import anyio
 import pytest
 import trio
 
-from casty_trio import ClusterClient, ClusteredActorSystem, Entity, MemoryStore, Queue, SyncClient, Workflow, step
+from casty_trio import ClusterClient, ClusteredActorSystem, SyncClient
 from casty_trio._base.errors import WrongStoreError
-from casty_trio.errors import AskTimeoutError, ConnectError, NotConnectedError, StoreUnavailableError, UnknownActorError
-from casty_trio.testing import Simulation, simulate
+from casty_trio.errors import (
+    AwaitedWorkflowCancelledError,
+    ConnectError,
+    NotConnectedError,
+    StoreUnavailableError,
+)
 from casty_trio.testing._simulation import SimulatedEnv
+from tests.client.import_shop import Counting, Import, Queued, Shop, runs, simulated
 from tests.stores.postgres import new_database
 
 pytestmark = pytest.mark.extended
-
-runs: list[str] = []
-
-
-class Import(Workflow[str, str]):
-    @step
-    async def load(self, name: str) -> None:
-        runs.append(name)
-
-    async def run(self, name: str) -> str:
-        await self.load(name)
-        return name
-
-
-class Queued(Import, queue=Queue(limit=1)):
-    pass
-
-
-class Brief(Import, retention=0.1):
-    pass
-
-
-class Counting(Entity[list[int]], num_shards=7):
-    async def add(self) -> int:
-        self.state.append(1)
-        return len(self.state)
-
-
-class Shop:
-    """A store, and a host on which a node can run."""
-
-    def __init__(self, sim: Simulation, nursery: trio.Nursery) -> None:
-        self.sim, self.host, self.store = sim, sim.host("node"), MemoryStore()
-        self._nursery = nursery
-
-    async def start_node(self, *, serves_after: float = 0.0, **options: Any) -> None:
-        async def program(env: SimulatedEnv, _: str) -> None:
-            async with ClusteredActorSystem("shop", store=self.store, env=env, **options) as node:
-                await trio.sleep(serves_after)
-                for cls in (Import, Queued, Brief, Counting):
-                    node.serve(cls)
-                await node.wait_for(1, timeout=60)
-                has_joined.set()
-                await self.host.wait_terminated()
-
-        has_joined = trio.Event()
-        self._nursery.start_soon(self.host.run, program)
-        await has_joined.wait()
-
-    async def stop_node(self, how: str = "terminate") -> None:
-        self.host.terminate() if how == "terminate" else self.host.crash(reset=how == "kill")
-        await self.host.wait_ended()
-
-    async def leave_traces(self, how: str = "terminate") -> None:
-        await self.start_node()
-        await self.stop_node(how)
-
-    def client(self, name: str = "shop", **options: Any) -> ClusterClient:
-        return ClusterClient(system_name=name, store=self.store, env=self.sim.env("web"), **options)
-
-
-def simulated(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    @wraps(test)
-    def run(shop: int, **arguments: Any) -> None:
-        async def scenario(sim: Simulation) -> None:
-            async with trio.open_nursery() as nursery:
-                await test(Shop(sim, nursery), **arguments)
-                nursery.cancel_scope.cancel()
-
-        simulate(scenario, seed=shop)
-
-    return run
-
-
-@pytest.fixture
-def shop() -> int:
-    """The seed, which `simulated` replaces by a `Shop`."""
-    runs.clear()
-    return 1
 
 
 @pytest.mark.parametrize("how", ["terminate", "kill", "power off"])
@@ -110,14 +32,14 @@ async def test_start_without_nodes_runs_once_when_a_node_appears(shop: Shop, how
     await shop.leave_traces(how)
     async with shop.client() as client:
         assert (client.members, await client.workflow(Import, "1").start("a")) == ((), True)
-        await client.workflow(Import, "1").start("b")
+        assert not await client.workflow(Import, "1").start("b")
         await shop.start_node()
         assert await client.workflow(Import, "1").result() == "a"
-        assert (runs, client.statistics().stored_starts) == (["a"], 2)
+        assert runs == ["a"]
 
 
 @simulated
-async def test_stored_starts_keep_their_order_in_a_queue(shop: Shop) -> None:
+async def test_starts_without_nodes_keep_their_order_in_a_queue(shop: Shop) -> None:
     await shop.leave_traces()
     async with shop.client() as client:
         for name in "fedcba":
@@ -168,45 +90,16 @@ async def test_no_start_fails_or_doubles_while_the_only_node_is_replaced(shop: S
             await trio.sleep(3)
             is_over = True
         assert [await client.workflow(Import, name).result() for name in names] == names
-        assert 0 < client.statistics().stored_starts < len(names)
     assert Counter(runs) == Counter(names)
 
 
-@asynccontextmanager
-async def client_that_gets_no_replies(shop: Shop) -> AsyncGenerator[ClusterClient]:
-    await shop.start_node()
-    async with shop.client() as client:
-        shop.sim.network.disturb(lambda way: way == ("node", "web"), lambda usual: replace(usual, stalled=True))
-        yield client
-
-
 @simulated
-async def test_start_whose_reply_is_lost_returns_true_and_runs_once(shop: Shop) -> None:
-    """J12."""
-    async with client_that_gets_no_replies(shop) as client:
-        assert await client.workflow(Import, "1").start("a")
-        await trio.sleep(5)
-    assert runs == ["a"]
-
-
-@pytest.mark.parametrize(("cls", "reuse_id"), [(Import, True), (Brief, False)])
-@simulated
-async def test_start_whose_reply_is_lost_is_not_stored_if_it_could_run_twice(shop: Shop, cls: Any, reuse_id: bool) -> None:
-    """J12."""
-    async with client_that_gets_no_replies(shop) as client:
-        with pytest.raises(AskTimeoutError):
-            await client.workflow(cls, "1").start("a", reuse_id=reuse_id)
-        await trio.sleep(5)
-    assert runs == ["a"]
-
-
-@simulated
-async def test_start_fails_immediately_if_the_store_is_away_too(shop: Shop) -> None:
+async def test_start_fails_at_its_timeout_if_the_store_is_away_too(shop: Shop) -> None:
     async def web(env: SimulatedEnv, _: str) -> None:
         async with shop.client() as client:
             host.lose_store()
-            with trio.fail_after(1), pytest.raises(StoreUnavailableError, match="no node can start Import/1, and storing"):
-                await client.workflow(Import, "1").start("a")
+            with trio.fail_after(3), pytest.raises(StoreUnavailableError, match=r"start of Import/1.* after 2 s: .*Error"):
+                await client.workflow(Import, "1", timeout=2).start("a")
 
     await shop.leave_traces()
     await (host := shop.sim.host("web")).run(web)
@@ -243,20 +136,30 @@ async def test_wrong_name_or_store_is_refused_without_nodes(shop: Shop) -> None:
             await shop.client("shopp", **options).__aenter__()
 
 
-@simulated
-async def test_class_that_a_running_cluster_has_never_served_is_refused(shop: Shop) -> None:
-    class Forgotten(Import):
-        pass
-
-    await shop.start_node()
-    async with shop.client() as client:
-        with pytest.raises(UnknownActorError, match=r"call system\.serve\(Forgotten\)"):
-            await client.workflow(Forgotten, "1").start("a")
+@pytest.mark.anyio
+@pytest.mark.slow
+@pytest.mark.parametrize("database", ["sqlite", "postgres"])
+async def test_client_starts_reads_and_cancels_workflows_while_all_nodes_are_down(tmp_path: Path, database: str) -> None:
+    """J12."""
+    store = new_database() if database == "postgres" else str(tmp_path / "shop.db")
+    async with ClusteredActorSystem("shop", store=store) as node:
+        node.serve(Queued)
+        await node.workflow(Queued, "old").start("a")
+        await node.workflow(Queued, "old").result()
+    async with ClusterClient(system_name="shop", store=store) as client:
+        assert await client.workflow(Queued, "old").result() == "a"
+        new = client.workflow(Queued, "new")
+        assert [await new.start("b"), await new.start("c")] == [True, False]
+        assert (await new.status(), (await client.queues.info(Queued)).queued) == ("queued", 1)
+        await new.cancel()
+        with pytest.raises(AwaitedWorkflowCancelledError):
+            await new.result()
+        assert {key: info.status async for key, info in client.find(Queued)} == {"new": "cancelled", "old": "completed"}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("database", ["sqlite", "postgres"])
-def test_sync_client_stores_a_start_and_reports_the_missing_node_otherwise(tmp_path: Path, database: str) -> None:
+def test_sync_client_uses_workflows_and_reports_the_missing_node_otherwise(tmp_path: Path, database: str) -> None:
     """J12."""
 
     async def run_node(*ids: str) -> list[str]:
@@ -269,6 +172,8 @@ def test_sync_client_stores_a_start_and_reports_the_missing_node_otherwise(tmp_p
     anyio.run(run_node)
     with SyncClient(system_name="shop", store=store, connect_timeout=2) as client:
         assert client.workflow(Import, "1").start("a")
+        assert client.workflow(Import, "1").status() == "queued"
+        assert ([key for key, _ in client.find(Import)], client.queues.list()) == (["1"], [])
         with pytest.raises(ConnectError, match="no node of 'shop' is running"):
-            client.workflow(Import, "1").info()
+            client.entity(Counting, "a").call(Counting.add)
     assert anyio.run(partial(run_node, "1")) == ["a"]

@@ -20,11 +20,13 @@ from casty_trio._cluster.receptionist import registry
 from casty_trio._cluster.sharding import messages as shards
 from casty_trio._cluster.singletons import placement as singleton
 from casty_trio._durable.shared_data import crdt_replica
+from casty_trio._stores.runs.records import QueueChange, RunCommand, RunQuery
 from casty_trio._wire.transport import messages as wire
 from casty_trio._wire.transport.authentication import SharedSecret
 from casty_trio._wire.transport.frames import HEADER_SIZE, FrameKind, encode_frame
 from casty_trio._wire.transport.session import Dial, HandshakeRefusal, Identity, Session
 from casty_trio._wire.transport.timeout_reason import Delay
+from casty_trio._workflows.handles import hints, requests
 from casty_trio.settings import LinkSettings
 from tests.compatibility.shop import RECORDINGS
 
@@ -195,6 +197,19 @@ add("FOLLOW", FOLLOW, wire.Unfollow(number=1), decode=wire.unpack_follow_request
 FOLLOWING = wire.Following(number=1, missed=2, in_gap=True)
 add("FOLLOWING", FOLLOWING, wire.FollowRefused(NACK), wire.PublisherStopped(), decode=wire.unpack_follow_report)
 add("PUBLISHED", wire.PublishedFrame(number=1, missed=2, publication=3, name="shop.Add", body=BODY))
+
+# --- Workflows
+
+RUN_REQUESTS = (
+    requests.Apply(RunCommand("send", "Checkout", "17", b"\x05", token="ab")),
+    requests.Describe("Checkout", "17"),
+    requests.AwaitEnd("Checkout", "17"),
+    requests.Find(RunQuery("Checkout", ("paused",), prefix="1", after="16")),
+    requests.ListQueues("mail"),
+    requests.ChangeQueue(QueueChange("mail", is_paused=True)),
+)
+add("RUN_REQUEST", *(wire.RunFrame(1, 2.5, wire.pack(each)) for each in RUN_REQUESTS))
+add("RUN_HINT", hints.Hint(True, owners=[11], changed=[("Checkout", "17")], awaited=["Checkout"], missed=["Report"]))
 
 # --- Shared data
 

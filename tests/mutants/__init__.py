@@ -401,9 +401,15 @@ MUTANTS = [
     ),
     _mutant(
         "J12",
-        "a start whose reply was lost is stored, although it runs the workflow again",
-        "client/test_without_nodes.py::test_start_whose_reply_is_lost_is_not_stored_if_it_could_run_twice",
-        ("StoringHandle.start", "not reuses_id and ...", "True"),
+        "a client without nodes does not use its store",
+        "client/test_without_nodes.py::test_start_without_nodes_runs_once_when_a_node_appears",
+        ("ClientRuns.__init__", "directory is not None", "False"),
+    ),
+    _mutant(
+        "F2-repeated",
+        "a call of a handle whose reply was lost takes effect again",
+        "client/test_workflows.py::test_message_whose_confirmation_is_lost_arrives_once",
+        ("RunHandle._apply", "command.action != 'start'", "False"),
     ),
     _mutant(
         "J12-store",

@@ -22,6 +22,7 @@ from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import Link
 from casty_trio._workflows.handles.requests import RunKey
+from casty_trio._workflows.outbox_delivery import MAX_COMMANDS
 from casty_trio.errors import MessageTooLargeError
 
 HINT_INTERVAL: Final = 0.002
@@ -30,7 +31,7 @@ HINT_INTERVAL: Final = 0.002
 INTEREST_TIME: Final = 5.0
 """Seconds for which a node gets the ends of the types in its `Hint.awaited`."""
 
-MAX_CLIENT_HINT: Final = 256 * 1024
+MAX_CLIENT_HINT: Final = 2 * 1024 * MAX_COMMANDS
 """The maximum size of a client's hint in bytes. It is enough for one batch of commands."""
 
 
@@ -132,7 +133,7 @@ class RunHints:
             raise ProtocolError(f"a hint has {len(body)} bytes")
         hint = messages.unpack(Hint, body)
         if connection.peer is None:
-            self.spread(Hint(hint.has_work, hint.owners, hint.changed))
+            self.spread(Hint(hint.has_work, hint.owners[:MAX_COMMANDS], hint.changed[:MAX_COMMANDS]))
             return
         if hint.has_work:
             self.on_hint()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from typing import Any, Final, Protocol, TypeAlias, TypeVar, cast
 
 import anyio
@@ -12,6 +12,7 @@ import msgspec
 from casty_trio._actors.service_nursery import ServiceNursery
 from casty_trio._base.failures import ClosedDuringAskError
 from casty_trio._base.logs import ThrottledLogger
+from casty_trio._durable.engine.store_calls import RefusalError
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._stores.runs.records import CommandResult, RunCommand, RunLookup, RunRow, Verdict
 from casty_trio._stores.state_store import StateStore
@@ -217,8 +218,14 @@ class StoredRuns:
             self._send_hint(Hint(awaited=sorted(self._awaited_kinds)))
             keys = list(self._waiters)
             for start in range(0, len(keys), BATCH):
-                with suppress(CastyError):  # the next poll tries again
-                    await self._poll_batch(keys[start : start + BATCH])
+                batch = keys[start : start + BATCH]
+                try:
+                    await self._poll_batch(batch)
+                except RefusalError:  # the reads of the callers find the damaged row
+                    for key in batch:
+                        self.wake(key)
+                except CastyError:
+                    break  # the next poll tries again
 
     async def _poll_batch(self, keys: list[RunKey]) -> None:
         untaken = set[str]()
