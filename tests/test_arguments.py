@@ -157,7 +157,6 @@ def workflows() -> Iterator[Row]:
     """Keywords of workflow classes and of steps."""
     yield "retention", keyword(workflow_class, "retention"), *POSITIVE
     yield "journal_limit", keyword(workflow_class, "journal_limit"), *whole_number(1)
-    yield "num_shards", keyword(workflow_class, "num_shards"), *whole_number(1, 65_536)
     yield "attempts", keyword(step, "attempts"), "a whole number, 1 or more, or math.inf", whole_number(1)[1]
     yield "timeout", keyword(step, "timeout"), *POSITIVE
     yield "shield", keyword(step, "shield"), *FLAG

@@ -17,7 +17,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from casty_trio import ClusterClient, ClusteredActorSystem, PostgresStore
 from casty_trio._stores.runs.records import CommandResult, QueueChange, RunCommand, RunQuery
 from casty_trio._workflows.handles.hints import Hint
-from casty_trio._workflows.handles.requests import Apply, ChangeQueue, Describe, Find, RunRequest
+from casty_trio._workflows.handles.requests import Apply, ChangeQueue, Describe, FindRuns, RunRequest
 from casty_trio._workflows.records import Parent, RunStart, encode_record
 from casty_trio.errors import NotConnectedError, RequestRefusedError, SystemClosedError
 from casty_trio.settings import ClientSettings
@@ -215,7 +215,7 @@ async def test_node_refuses_requests_that_no_handle_makes(shop: Shop) -> None:
         Apply(start(priority=2**40)),
         Apply(start(body=encode_record(RunStart(parent=Parent("Import", "2"))))),
         Describe("Import", "\0"),
-        Find(RunQuery("Import", after="", limit=10**9)),
+        FindRuns(RunQuery("Import", after="", limit=10**9)),
         ChangeQueue(QueueChange("Queued", overrides={"limit": 0})),
         ChangeQueue(QueueChange("Queued", overrides={"name": 1})),
     ]

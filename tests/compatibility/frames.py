@@ -204,7 +204,7 @@ RUN_REQUESTS = (
     requests.Apply(RunCommand("send", "Checkout", "17", b"\x05", token="ab")),
     requests.Describe("Checkout", "17"),
     requests.AwaitEnd("Checkout", "17"),
-    requests.Find(RunQuery("Checkout", ("paused",), prefix="1", after="16")),
+    requests.FindRuns(RunQuery("Checkout", ("paused",), prefix="1", after="16")),
     requests.ListQueues("mail"),
     requests.ChangeQueue(QueueChange("mail", is_paused=True)),
 )

@@ -43,7 +43,7 @@ from casty_trio._node.monitoring.stored_workflows import UNFINISHED
 from casty_trio._node.runtime.runtime import ClusterRuntime
 from casty_trio._stores.runs.records import Action, QueueChange, RunCommand, RunQuery
 from casty_trio._stores.state_store import is_storable
-from casty_trio._workflows.handles.requests import Apply, ChangeQueue, Describe, Find
+from casty_trio._workflows.handles.requests import Apply, ChangeQueue, Describe, FindRuns
 from casty_trio._workflows.records import Order, encode_record
 from casty_trio.errors import AskError, AskTimeoutError, RequestRefusedError, StoreUnavailableError
 
@@ -384,7 +384,7 @@ class ClusterView:
         for each in (each for part in parts.of.values() for each in part.report.types):
             if each.workflows is not None and each.workflows.queue == name:
                 raise RequestRefusedError(f"{each.name} declares the queue {name!r}: deploy a version without it first")
-        if (await self._runs.request(Find(RunQuery(statuses=UNFINISHED, queue=name, limit=1)), WORKFLOW_TIMEOUT)).found:
+        if (await self._runs.request(FindRuns(RunQuery(statuses=UNFINISHED, queue=name, limit=1)), WORKFLOW_TIMEOUT)).found:
             raise RequestRefusedError(f"the queue {name!r} has unfinished workflows: let them end, or cancel them")
         change = QueueChange(name, is_paused=False, resets=True, hides=True)
         if (await self._runs.request(ChangeQueue(change), WORKFLOW_TIMEOUT)).verdict == "unknown":

@@ -17,7 +17,7 @@ from casty_trio._durable.entities.entity import Entity
 from casty_trio._durable.entities.find import FoundEntities, check_id_range
 from casty_trio._stores.runs.records import RunQuery
 from casty_trio._workflows.handles.handle import RunHandle
-from casty_trio._workflows.handles.requests import Find, RunGateway
+from casty_trio._workflows.handles.requests import FindRuns, RunGateway
 from casty_trio._workflows.queues.access import Queues
 from casty_trio._workflows.workflow import Workflow, is_workflow, options_of
 from casty_trio.errors import UsageError
@@ -116,7 +116,7 @@ class _FoundWorkflows(AsyncIterator[tuple[str, WorkflowInfo]]):
         while not self._page:
             if (query := self._query) is None:
                 raise StopAsyncIteration
-            found = (await self._runs.request(Find(query))).found
+            found = (await self._runs.request(FindRuns(query))).found
             if self._query is query:  # otherwise, another task has got this page meanwhile
                 self._page.extend(found)
                 self._query = replace(query, after=found[-1][0]) if found else None

@@ -23,7 +23,7 @@ from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._workflows.commands import MAX_PRIORITY
 from casty_trio._workflows.handles.hints import RunHints
-from casty_trio._workflows.handles.requests import Apply, AwaitEnd, ChangeQueue, Describe, Find, ListQueues, RunRequest
+from casty_trio._workflows.handles.requests import Apply, AwaitEnd, ChangeQueue, Describe, FindRuns, ListQueues, RunRequest
 from casty_trio._workflows.handles.stored_runs import StoreCall, StoredRuns
 from casty_trio._workflows.queues.queue_options import check_limit
 from casty_trio._workflows.records import Order, RunStart, decode_record
@@ -91,7 +91,7 @@ def _check_request(request: RunRequest, limit: MemoryLimit) -> None:
             _check_command(command, limit)
         case Describe() | AwaitEnd():
             _check_strings([request.kind, request.id])
-        case Find(query):
+        case FindRuns(query):
             _check_strings([query.kind, query.prefix, query.after or ""])
             if query != RunQuery(query.kind, query.statuses[:1], prefix=query.prefix, after=query.after or ""):
                 raise RequestRefusedError("a client searches workflows by their type, a status and a prefix")

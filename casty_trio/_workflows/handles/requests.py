@@ -42,7 +42,7 @@ class AwaitEnd(msgspec.Struct, frozen=True, array_like=True, tag=3):
     id: str
 
 
-class Find(msgspec.Struct, frozen=True, array_like=True, tag=4):
+class FindRuns(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """Requests the next workflows that are ``found``."""
 
     query: RunQuery
@@ -69,7 +69,7 @@ class ChangeQueue(msgspec.Struct, frozen=True, array_like=True, tag=6):
         return f"the change of the queue {self.change.name}, which may still take effect,"
 
 
-RunRequest: TypeAlias = Apply | Describe | AwaitEnd | Find | ListQueues | ChangeQueue
+RunRequest: TypeAlias = Apply | Describe | AwaitEnd | FindRuns | ListQueues | ChangeQueue
 
 
 class RunReply(msgspec.Struct, frozen=True, omit_defaults=True):

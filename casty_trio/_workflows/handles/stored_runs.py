@@ -24,7 +24,7 @@ from casty_trio._workflows.handles.requests import (
     AwaitEnd,
     ChangeQueue,
     Describe,
-    Find,
+    FindRuns,
     ListQueues,
     RunKey,
     RunReply,
@@ -130,7 +130,7 @@ class StoredRuns:
                 if row is None:
                     return RunReply("unknown")
                 return RunReply(outcome=row.outcome, pause=row.reason if row.status == "paused" else None)
-            case Find(query):
+            case FindRuns(query):
                 rows = await self._call(lambda store: store.runs.find(query))
                 now = await self._call(lambda store: store.runs.current_time()) if rows else 0.0
                 return RunReply(found=tuple((row.id, info_of(row, now)) for row in rows))
