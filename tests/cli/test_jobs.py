@@ -177,15 +177,24 @@ async def test_check_decodes_the_argument_of_a_workflow_that_has_not_run(run: Ru
     assert (code, "Scan/1" in text, "its argument cannot be read" in text) == (1, True, True)
 
 
+class JammedScan(Scan, name="Scan"):
+    @step(attempts=1)
+    async def feed(self) -> None:
+        raise OSError("paper jam")
+
+    async def run(self, page: str) -> None:
+        await self.feed()
+
+
 async def test_check_replays_a_resumed_workflow_in_its_queue_but_not_one_that_has_not_run(run: Run, store: str) -> None:
-    async with office(store, Scan) as system:
-        broken = system.workflow(Scan, "resumed")
+    async with office(store, JammedScan) as system:
+        broken = system.workflow(JammedScan, "resumed")
         await broken.start("broken", key="acme")
         with pytest.raises(WorkflowPausedError):
             await broken.result()
         await system.queues.pause(Scan)
         await broken.resume()
-        await system.workflow(Scan, "new").start("broken", key="acme")
+        await system.workflow(JammedScan, "new").start("broken", key="acme")
         await wait_for_counts(system, queued=2, running=0)
     code, text = await run("workflows", "check", "tests.node.monitoring.jobs:Scan", "--json")
     assert (code, json.loads(text)["checked"], [each["id"] for each in json.loads(text)["workflows"]]) == (

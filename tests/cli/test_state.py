@@ -191,7 +191,12 @@ def test_shared_data_is_listed_by_name(tmp_path: Path, capsys: pytest.CaptureFix
     path = tmp_path / "shop.db"
     trio.run(store_shared_data, path)
     values = {"added": [{"item": "tea"}], "limits": {"tea": 5}, "open": True, "visits": 7}
-    assert json.loads(run(capsys, "ls", str(path), "--json")) == {"states": [], "set_aside": [], "shared_data": values}
+    assert json.loads(run(capsys, "ls", str(path), "--json")) == {
+        "states": [],
+        "workflows": [],
+        "set_aside": [],
+        "shared_data": values,
+    }
     assert re.search(r'^limits +\{"tea": 5\}$', run(capsys, "ls", str(path)), re.MULTILINE)
 
 

@@ -20,7 +20,7 @@ from casty_trio._cli.output import printable_json
 from casty_trio._client.client import ClusterClient
 from casty_trio._durable.entities.messages import Call, Raised, Refused, Returned
 from casty_trio._durable.entities.proxy import user_key
-from casty_trio._durable.entities.serving.json_calls import ArgumentsFromJson, EncodedArguments, ReplyToJson
+from casty_trio._durable.entities.serving.json_calls import ArgumentsFromJson, EncodedArguments, ReplyToJson, error_to_json
 from casty_trio._node.monitoring.json_starts import EncodedStart
 from casty_trio._node.monitoring.metrics.reports import is_internal_type
 from casty_trio._node.monitoring.requests import EncodeStart, unpack
@@ -30,7 +30,14 @@ from casty_trio._wire.serialization.json_values import to_json
 from casty_trio._workflows.commands import error_of, unknown_workflow
 from casty_trio._workflows.handles.requests import Apply, Describe
 from casty_trio._workflows.records import Order, encode_record
-from casty_trio.errors import CastyError, InvalidCallError, KeyReusedError, RequestRefusedError, SettingsError
+from casty_trio.errors import (
+    ApplicationError,
+    CastyError,
+    InvalidCallError,
+    KeyReusedError,
+    RequestRefusedError,
+    SettingsError,
+)
 
 MESSAGES = (Call, ArgumentsFromJson, EncodedArguments, ReplyToJson)
 
@@ -51,7 +58,11 @@ async def call_method(client: ClusterClient, type_name: str, entity_id: str, opt
     if options.idempotency_key is not None:
         check_text("--idempotency-key", options.idempotency_key)
     if type_name not in dict(client.topology.shard_homes):
-        result = await _call_workflow(client, type_name, entity_id, options, env)
+        try:
+            result = await _call_workflow(client, type_name, entity_id, options, env)
+        except ApplicationError as error:
+            sys.stdout.write(printable_json(error_to_json(error)) + "\n")
+            return 1
         sys.stdout.write(printable_json(to_json(result)) + "\n")
         return 0
     ask = partial(client.ask, client.entity_ref(type_name, entity_id), timeout=options.timeout)
@@ -84,7 +95,8 @@ async def _call_workflow(
     reply = await client._inspect(EncodeStart(kind, options.fields))  # pyright: ignore[reportPrivateUsage] - the same
     start = unpack(reply, EncodedStart)
     if kind not in start.types:
-        own = ", ".join(name for name in (*dict(client.topology.shard_homes), *start.types) if not is_internal_type(name))
+        types = sorted([*dict(client.topology.shard_homes), *start.types])
+        own = ", ".join(name for name in types if not is_internal_type(name))
         raise SettingsError(f"no node serves the type {kind!r}: the cluster has {own or 'no types'}")
     check_key(kind, "the id", workflow_id, UnstorableIdError)
     name = f"{kind}/{workflow_id}"

@@ -172,10 +172,10 @@ def _records_of(row: RunRow) -> tuple[RunStart, WorkflowState]:
     return start, state
 
 
-def _reason_and_remedy(row: RunRow) -> tuple[str, str]:
+def _reason_and_remedy(row: RunRow, state: WorkflowState) -> tuple[str, str]:
     if row.status != "paused":
         return row.reason, ""
-    if row.tried_by:
+    if row.tried_by and not state.set_aside:
         return split_remedy(row.reason)
     return _without(STEP_REMEDY, row.reason), f"{STEP_REMEDY}. Finished steps do not run again"
 
@@ -186,7 +186,7 @@ def _without(remedy: str, reason: str) -> str:
 
 def _summary(row: RunRow, now: float) -> WorkflowRow:
     start, state = _records_of(row)
-    reason, remedy = _reason_and_remedy(row)
+    reason, remedy = _reason_and_remedy(row, state)
     is_cancelled = bool(state.cancels) or any(each.action == "cancel" for each in row.mail)
     return WorkflowRow(
         row.id,

@@ -8,6 +8,7 @@ import msgspec
 
 from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
 from casty_trio._stores.records import StoredMessage
+from casty_trio._wire.serialization.types.secret_values import WithEncodedValues
 
 MAX_UNREAD: Final = 1_000
 """The maximum number of messages that one run has not received."""
@@ -48,7 +49,7 @@ Verdict: TypeAlias = Literal["done", "exists", "unknown", "ended", "full", "bloc
 """
 
 
-class RunCommand(msgspec.Struct, frozen=True, omit_defaults=True):
+class RunCommand(WithEncodedValues, frozen=True, omit_defaults=True):
     """A request of a handle, an entity, the outbox or another run.
 
     Attributes:
@@ -98,7 +99,7 @@ class CommandResult(msgspec.Struct, frozen=True):
     owner: int = 0
 
 
-class Mail(msgspec.Struct, frozen=True):
+class Mail(WithEncodedValues, frozen=True):
     """A message, a cancellation, a resume or a reply that waits for the worker of a run.
 
     Attributes:

@@ -18,9 +18,10 @@ from pydantic import BaseModel, Secret, SecretBytes, SecretStr
 
 from casty_trio import ActorFailedError, ApplicationError, ClusteredActorSystem, Entity, Workflow, step, web
 from casty_trio._cli.commands import main
-from casty_trio._durable.entities.messages import Call, Raised, Returned, stored_reply
+from casty_trio._durable.entities.messages import Call, Raised, Returned
 from casty_trio._node.monitoring.actor_activity import message_text
 from casty_trio._node.monitoring.stored_values import plain_value
+from casty_trio._stores.runs.records import RunCommand
 from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.json_values import from_json, to_json
 from casty_trio._wire.serialization.stored.state_codec import StateCodec, encode
@@ -148,7 +149,12 @@ def test_json_of_the_command_line_needs_no_mark() -> None:
 
 def test_messages_with_encoded_values_do_not_print_their_secrets() -> None:
     value = new_codec(Keys).encode(KEYS)
-    messages = [Call("put", {"keys": value}), Returned(value), Raised((), "", value, {}), stored_reply("1", value)]
+    messages = [
+        Call("put", {"keys": value}),
+        Returned(value),
+        Raised((), "", value, {}),
+        RunCommand("reply", "Signup", "s", value),
+    ]
     assert not reveals(messages)
     assert not reveals([message_text(each) for each in (*messages, value, msgspec.defstruct("Any", ["value"])(value))])
 
@@ -160,6 +166,8 @@ async def test_dashboard_api_logs_and_traces_reveal_no_secret(caplog: pytest.Log
     traces = Traces()
     async with TestSystem(settings=traces.settings) as system, anyio.create_task_group() as calls:
         await sign_up(system)
+        await system.workflow(Signup, "queued").start(Login(password=PASSWORD), delay=3_600)
+        await system.workflow(Signup, "queued").send(Login(password=PASSWORD))
         with pytest.raises(ActorFailedError) as failure:
             await system.entity(Vault, "v").crash(PASSWORD)
         await system.entity(Vault, "w").crash_later(PASSWORD)
@@ -167,7 +175,7 @@ async def test_dashboard_api_logs_and_traces_reveal_no_secret(caplog: pytest.Log
             calls.start_soon(system.entity(Vault, "v").hang, PASSWORD)
         await anyio.sleep(0.5)
         http = httpx.AsyncClient(transport=httpx.ASGITransport(web.admin_app(system, protected=True)), base_url="http://a")
-        for entity in ("Vault&id=v", "Vault&id=w", "Signup&id=s"):
+        for entity in ("Vault&id=v", "Vault&id=w", "Signup&id=s", "Signup&id=queued"):
             for path in ("/entity", "/api/entity"):
                 page = (await http.get(f"{path}?type={entity}")).raise_for_status().text
                 assert (reveals(page), MASK in page) == (False, True), page
@@ -185,7 +193,15 @@ def test_commands_on_a_bare_store_reveal_no_secret(tmp_path: Path, capsys: pytes
             await sign_up(system)
 
     anyio.run(fill)
-    for command in ("show Vault/v", "show Signup/s", "events", "events --json", "timers", "timers --json"):
+    for command in (
+        "show Vault/v",
+        "show Signup/s",
+        "show Signup/s --json",
+        "events",
+        "events --json",
+        "timers",
+        "timers --json",
+    ):
         name, *arguments = command.split()
         assert main(["state", name, store, *arguments]) == 0
         output = capsys.readouterr().out

@@ -65,5 +65,8 @@ async def format_reply(entity_type: EntityType, errors: ErrorCodec, entity_id: s
     """Decode the result or the error of a method, and return it as JSON."""
     if isinstance(query.reply, Returned):
         return to_json(entity_type.method(query.method).result.decode(query.reply.value))
-    error = errors.decode(query.reply)
+    return error_to_json(errors.decode(query.reply))
+
+
+def error_to_json(error: Exception) -> str:
     return to_json({"error": type(error).__name__, "text": str(error), "args": error.args, "fields": fields_of(error)})
