@@ -368,7 +368,7 @@ class Letter(Workflow[str, str], name="letter"):
         return text
 
 
-class NewParameter(Letter, name="letter", num_shards=1):
+class NewParameter(Letter, name="letter"):
     @step
     async def write(self, name: str, greeting: str = "new") -> str:
         return f"{greeting} {name}"
@@ -377,19 +377,19 @@ class NewParameter(Letter, name="letter", num_shards=1):
         return await self.write(name=name)
 
 
-class Renamed(Letter, name="letter", num_shards=1):
+class Renamed(Letter, name="letter"):
     @step
     async def start_letter(self, name: str) -> str:
         return f"new {name}"
 
 
-class KeptName(Letter, name="letter", num_shards=1):
+class KeptName(Letter, name="letter"):
     @step(name="write")
     async def start_letter(self, name: str) -> str:
         return f"new {name}"
 
 
-class Retired(Letter, name="letter", num_shards=1, retired=["write"]):
+class Retired(Letter, name="letter", retired=["write"]):
     pass
 
 
@@ -437,7 +437,7 @@ class Address:
     name: str
 
 
-class WithFax(Letter, name="letter", num_shards=1):
+class WithFax(Letter, name="letter"):
     @step
     async def write(self, address: AddressWithFax) -> str:
         return "with fax"
@@ -446,7 +446,7 @@ class WithFax(Letter, name="letter", num_shards=1):
         return await self.write(AddressWithFax(name, "123"))
 
 
-class WithoutFax(Letter, name="letter", num_shards=1):
+class WithoutFax(Letter, name="letter"):
     @step
     async def write(self, address: Address) -> str:
         return "without fax"

@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 from casty_trio import RetryAfter, StepFailedError, WorkflowInfo
-from casty_trio._workflows.transaction import WorkflowTransaction
+from casty_trio._workflows.worker.transaction import WorkflowTransaction
 from casty_trio.testing import ActorFailures
 from tests.event_loops import long_on_asyncio
 from tests.workflows.jobs import DeclinedError, Job, Office, Script, wait_for_approval
