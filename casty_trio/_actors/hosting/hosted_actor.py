@@ -207,12 +207,6 @@ class HostedActor(ActorPolicy):
     def is_moving(self) -> bool:
         return self.deferred is not None
 
-    @property
-    def may_start_work(self) -> bool:
-        """Whether new background work would not delay a stop or a move."""
-        is_stopping = self.cell.stopping or self.planned_stop is not None
-        return not is_stopping and (self.deferred is None or self.deferred.allows_new_work)
-
     def is_suspended(self) -> bool:
         return self._host.is_unconfirmed() and not self.cell.life.is_stopping
 

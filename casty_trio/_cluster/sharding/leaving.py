@@ -60,8 +60,6 @@ class ShardHandOver:
         if late := [repr(region.shard_type) for region in self._running() if region.must_hand_off]:
             text = "the shards of %s have not moved in time, so messages to them may be lost: raise %s"
             self._node.cluster_log.warning(text, ", ".join(late), "ShardingSettings.leave_timeout")
-        for region in self._running():  # a step that started now would be cancelled in a moment
-            region.entities.is_ending = True
         async with open_nursery() as nursery:
             nursery.start_soon(self._fail_abandoned_asks)
             await self._wait_for_tasks(started, until - _reserve(until - started))

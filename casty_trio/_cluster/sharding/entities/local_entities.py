@@ -232,10 +232,6 @@ class HostedEntity(HostedActor):
         return waits or self.paused is None  # `use_again` sets it to None if the actor continues with these messages
 
     @property
-    def may_start_work(self) -> bool:
-        return super().may_start_work and not self.entities.is_ending
-
-    @property
     def stop_setting(self) -> str:
         is_passivated = self.paused is not None and self.paused.can_continue
         return "EntitySettings.stop_timeout" if is_passivated else "ShardingSettings.leave_timeout"
@@ -452,7 +448,6 @@ class EntityChildren(Children[ActorCell[Any]]):
         by_shard: the actors, by shard and entity id.
         find: returns the target of an entity if messages may go to it without the router; otherwise None.
         remembering: stores the ids, if the entities are remembered.
-        is_ending: whether the node leaves, and no other member takes the remaining entities.
         has_durable: whether a durable entity has started here.
         preparations: the shards that are to move, until their entities have stopped.
         draining: the shards that leave, each with the entities that stop only because of the move.
@@ -481,7 +476,6 @@ class EntityChildren(Children[ActorCell[Any]]):
         self.on_shard_stopped: Callable[[int], None] = on_shard_stopped
         self.router: ShardRouter = ShardRouter(node, self, cell.name, behavior)
         self.outgoing: OutgoingHandOff = OutgoingHandOff(node.cluster, cell.name, self.lose)
-        self.is_ending: bool = False
         self.targets: dict[str, EntityTarget] = {}
         self.direct: dict[str, EntityTarget] = {}
         self._unstored: dict[str, list[EntityMessage]] = {}  # for entities that may start when their ids are stored
