@@ -55,13 +55,13 @@ async def test_deleted_workflow_gives_its_place_back(autojump_clock: MockClock, 
         assert (shop.started[-1], await shop.counts()) == ("c", (0, 1, 0))
 
 
-async def test_empty_queue_leaves_no_rows(autojump_clock: MockClock) -> None:
+async def test_empty_queue_counts_nothing(autojump_clock: MockClock) -> None:
     store = MemoryStore()
     async with open_workshop(store, Queue(limit=1), Records()) as shop:
         await shop.start("a", "b", key="key")
         await shop.start("c")
         await shop.finish_all()
-        assert await store.items(QUEUE_TYPE, "Task", [b""], 1) == [[]]
+        assert (await shop.counts(), (await shop.info()).oldest) == ((0, 0, 0), None)
 
 
 # --- Pauses -----------------------------------------------------------------------------------------------------------

@@ -106,7 +106,7 @@ async def test_scheduled_run_pauses_after_16_attempts_and_its_schedule_continues
     """J4"""
     attempts = Counter[str]()
 
-    class Report(Workflow[None, None], schedule=Every(HOUR)):
+    class Report(Workflow[None, None], schedule=Every(seconds=HOUR)):
         @step
         async def send(self) -> None:
             attempts[self.ctx.id] += 1

@@ -142,7 +142,7 @@ async def test_hung_thread_is_no_overlap_for_its_schedule() -> None:
     """J4"""
     downloads = Downloads()
 
-    class Sync(Workflow[None, None], schedule=Every(1)):
+    class Sync(Workflow[None, None], schedule=Every(seconds=1)):
         @step(timeout=SHORT)
         def fetch(self) -> None:
             downloads.block(self.ctx)

@@ -170,7 +170,7 @@ def test_corrected_clock_stops_no_schedule(skew: float) -> None:
     """F16"""
     ticks: list[str] = []
 
-    class Tick(Workflow[None, None], schedule=Every(5)):
+    class Tick(Workflow[None, None], schedule=Every(seconds=5)):
         @step
         async def tick(self) -> None:
             ticks.append(self.ctx.id)
