@@ -28,7 +28,7 @@ from anyio.lowlevel import checkpoint, current_token
 from casty_trio._actors.actor_task import running_task
 from casty_trio._base.env import LOOPBACK, Env, RealEnv
 from casty_trio._base.interfaces.workflow_handle import UNDER_WAY, WorkflowHandle, WorkflowShape
-from casty_trio._base.settings import Settings, SettingsSection
+from casty_trio._base.settings import Settings, SettingsSection, WorkflowSettings, merge_settings
 from casty_trio._base.validation import check_callable, check_instance, check_seconds, refuse
 from casty_trio._durable.engine.inbox import MAX_MESSAGES, RECURRING
 from casty_trio._durable.engine.service import PersistenceService
@@ -65,6 +65,9 @@ MAX_ROUNDS: Final = 10_000
 STALL_TIMEOUT: Final = 120.0
 """Seconds for which `TestSystem.settle` waits for the next handled message."""
 
+STOP_TIMEOUT: Final = 20.0
+"""Seconds for which the end of a test waits for steps. A failed test may have left one that never ends."""
+
 TURNS: Final = 10
 """Turns of the event loop between two polls of the store."""
 
@@ -95,7 +98,7 @@ class TestSystem(ClusteredActorSystem):
         store: by default, a new one. With the store of an earlier `TestSystem`, its entities, timers and time continue.
         messages: see `ClusteredActorSystem`.
         converter: see `ClusteredActorSystem`.
-        settings: see `ClusteredActorSystem`.
+        settings: see `ClusteredActorSystem`. Without `WorkflowSettings`, the end of the block waits only 20 s for steps.
 
     Attributes:
         store: the store.
@@ -134,6 +137,8 @@ class TestSystem(ClusteredActorSystem):
         self._checks: list[EndCheck] = []
         self._outboxes: list[Outbox] = []
         self._reading_outbox = anyio.Lock()  # while rows are taken, neither database has them
+        if not isinstance(settings, Settings | WorkflowSettings):
+            settings = merge_settings(settings, workflows=WorkflowSettings(stop_timeout=STOP_TIMEOUT))
         env = self._new_env()
         super().__init__(
             name, LOOPBACK, PORT, name, messages=messages, converter=converter, settings=settings, env=env, store=self.store

@@ -128,15 +128,6 @@ class DeferredMessages:
         return self._last_admitted is not None or any(type(item) is PipedResult for item in self._mailbox.items)
 
     @property
-    def allows_new_work(self) -> bool:
-        """Whether the entity may start background work although its shard is about to move.
-
-        It may only in `Mode.SERVING`, in which the shard still handles messages. It may not once any work of this entity has
-        lasted `LONG_WORK` seconds.
-        """
-        return self._rules.mode is Mode.SERVING and not (self._has_worked_long or self._has_long_work)
-
-    @property
     def _has_long_work(self) -> bool:
         return current_time() - self._work_started_at >= LONG_WORK
 

@@ -73,10 +73,10 @@ class Downloads:
     async def run(self, node: ClusteredActorSystem, name: str, kind: str) -> None:
         """Start a workflow, and wait for its thread."""
         await node.workflow(self.cls, name).start(kind)
-        await eventually(lambda: name in self.started, 25)
+        await eventually(lambda: name in self.started, 20)
 
     async def wait_for(self, node: ClusteredActorSystem, name: str, text: str) -> None:
-        with anyio.fail_after(25):
+        with anyio.fail_after(20):
             while text not in (await node.workflow(self.cls, name).info()).waits_for:  # noqa: ASYNC110 - there is no event
                 await anyio.sleep(0.02)
 
