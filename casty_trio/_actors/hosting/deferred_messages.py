@@ -127,10 +127,6 @@ class DeferredMessages:
         """
         return self._last_admitted is not None or any(type(item) is PipedResult for item in self._mailbox.items)
 
-    @property
-    def _has_long_work(self) -> bool:
-        return current_time() - self._work_started_at >= LONG_WORK
-
     def admit_queued(self) -> None:
         """Exempt the items that are in the mailbox now from deferral, so that the entity handles them before it moves."""
         if self._mailbox.items:

@@ -10,7 +10,6 @@ import pytest
 from trio.testing import MockClock
 
 from casty_trio import ClusterClient, ClusteredActorSystem, Entity, MemoryStore, Queue, Workflow
-from casty_trio.errors import UnknownActorError
 from casty_trio.testing import CrashingSystem, Simulation, TestSystem, check_workflow, simulate
 from tests.event_loops import long_on_asyncio
 from tests.workflows.queues.workshop import Finish, Records, Workshop, open_workshop, task_class
@@ -225,9 +224,8 @@ def test_client_uses_a_queue_whose_class_only_one_node_serves() -> None:
     simulate(scenario, 1)
 
 
-async def test_queue_that_no_node_serves_asks_for_a_workflow_class(entity_system: TestSystem) -> None:
-    with pytest.raises(UnknownActorError, match=r"call system\.serve\(YourWorkflow\)"):
-        await entity_system.queues.info(Nap)
+async def test_queue_that_no_node_serves_has_the_limit_of_its_class(entity_system: TestSystem) -> None:
+    assert (await entity_system.queues.info(Nap)).limit == 1
 
 
 async def test_advance_skips_a_year_in_a_queue(entity_system: TestSystem) -> None:

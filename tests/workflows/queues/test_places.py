@@ -88,6 +88,7 @@ async def test_paused_workflows_do_not_stop_their_queue(node: TestSystem, cause:
     getattr(shop.records, cause).clear()
     for name in names:
         await shop.task(name).resume()
+        await settle()
     assert await shop.finish_all() == names
 
 
@@ -212,7 +213,7 @@ async def test_waiting_for_the_own_queue_pauses_with_the_remedy(node: TestSystem
     info = await (node.workflow(Middle, "middle") if way == "grandchild" else node.workflow(Top, "top")).info()
     assert info.status == "paused"
     assert "give Task or the waiting class another queue" in info.reason
-    assert (await shop.info()).queued == (way == "result")
+    assert shop.started == (["a"] if way == "result" else [])
 
 
 async def test_refused_child_starts_after_a_deploy_has_moved_it(

@@ -100,7 +100,7 @@ def test_number_of_crashes_that_a_workflow_causes_depends_on_its_neighbours(neig
             bad = await chores.start(client, "bad", 2)
             others = [await chores.start(client, str(number), 4) for number in range(neighbours)]
             with anyio.fail_after(400):
-                with pytest.raises(WorkflowPausedError, match="crash"):
+                with pytest.raises(WorkflowPausedError, match="its node has ended"):
                     await bad.result()
                 for each in others:
                     await each.result()
