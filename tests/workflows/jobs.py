@@ -245,6 +245,7 @@ class Office:
         runs = self.plan.runs
         self.plan.scripts["main"] = script or self.plan.scripts["main"]
         await self.job.send(Approval())
+        await self.job.info()  # waits until a node has seen the message
         if self.plan.runs == runs:  # a message wakes only a workflow that waits for one
             await self.job.resume()
         await anyio.sleep(0.5)

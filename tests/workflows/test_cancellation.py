@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 import anyio
@@ -228,21 +227,18 @@ async def test_paused_workflow_keeps_only_one_cancellation(office: Office) -> No
     assert office.plan.attempts == ["undo"]
 
 
-async def test_step_does_not_start_if_one_commit_opens_it_and_ends_its_workflow_by_force(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("force", [False, True])
+async def test_step_does_not_start_if_a_cancellation_overtakes_the_commit_that_opens_it(
+    office: Office, monkeypatch: pytest.MonkeyPatch, force: bool
 ) -> None:
-    commit = office.node.store.commit
+    exchange = office.node.store.runs.exchange
 
-    async def slow_commit(commits: Any) -> list[bool]:
-        await anyio.sleep(1)
-        return await commit(commits)
+    async def slow_exchange(uid: int, commits: Any, *rest: Any) -> Any:
+        await anyio.sleep(1 if commits else 0)
+        return await exchange(uid, commits, *rest)
 
-    monkeypatch.setattr(office.node.store, "commit", slow_commit)
-    office.plan.scripts["main"] = lambda job: job.act("charge")
-    async with anyio.create_task_group() as group:
-        for call in (partial(office.ledger.add, "keeps the store busy"), partial(office.job.start, "main")):
-            group.start_soon(call)
-            await anyio.sleep(0.2)
-        await office.job.cancel(force=True)
-    await anyio.sleep(1)
-    assert office.plan.attempts == []
+    monkeypatch.setattr(office.node.store.runs, "exchange", slow_exchange)
+    await office.start(lambda job: job.act("charge"))
+    await office.job.cancel(force=force)
+    await office.wait_until_cancelled()
+    assert (office.plan.runs, office.plan.attempts) == (1, [])

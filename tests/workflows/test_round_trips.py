@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
+from functools import partial
+from typing import Any
 
 import anyio
 import pytest
 
 from casty_trio import ClusteredActorSystem, MemoryStore
-from casty_trio._stores.records import StateClaim, StateCommit, StoredMessage, StoredState
 from tests.workflows.jobs import Job, Plan
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
@@ -22,25 +23,20 @@ class RecordingStore(MemoryStore):
         super().__init__()
         self.trips: list[str] = []
 
-    async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
-        self.trips += ["claim" for claim in claims if claim.entity_id == "job"]
-        return await super().claim(claims)
+        runs: Any = self.runs
+        runs.exchange = partial(self._record_exchange, runs.exchange)
+        runs.read = partial(self._record, "read", runs.read)
+        runs.apply = partial(self._record, "start", runs.apply)
+        runs.journal = partial(self._record, "journal", runs.journal)
 
-    async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
-        self.trips += ["commit" for commit in commits if commit.claim.entity_id == "job"]
-        return await super().commit(commits)
+    async def _record(self, name: str, method: Any, *arguments: object) -> object:
+        self.trips.append(name)
+        return await method(*arguments)
 
-    async def read_with_mail(self, kind: str, entity_id: str) -> tuple[StoredState | None, bool]:
-        self.trips.append("read")
-        return await super().read_with_mail(kind, entity_id)
-
-    async def messages(self, keys: Sequence[tuple[str, str]], limit: int) -> list[StoredMessage]:
-        self.trips += ["messages" for _, entity_id in keys if entity_id == "job"]
-        return await super().messages(keys, limit)
-
-    async def replies(self, ask_ids: Sequence[str]) -> list[bytes | None]:
-        self.trips.append("replies")
-        return await super().replies(ask_ids)
+    async def _record_exchange(self, exchange: Any, *arguments: object) -> object:
+        result = await exchange(*arguments)
+        self.trips += ["commit"] * len(result.verdicts) + ["take"] * len(result.taken)
+        return result
 
 
 @asynccontextmanager
@@ -59,20 +55,20 @@ async def open_node(store: RecordingStore, seconds: float) -> AsyncGenerator[Clu
         yield node
 
 
-async def test_three_steps_and_their_result_take_a_claim_and_four_commits() -> None:
+async def test_three_steps_and_their_result_need_one_take_and_four_commits() -> None:
     store = RecordingStore()
     async with open_node(store, 0.01) as node:
         await node.workflow(Job, "job").start("main")
         assert await node.workflow(Job, "job").result() == ["A", "B", "C"]
-        assert store.trips == ["claim", "commit", "commit", "commit", "commit"]
+        assert [each for each in store.trips if each != "read"] == ["start", "take", "commit", "commit", "commit", "commit"]
 
 
-async def test_result_of_a_slow_workflow_in_memory_needs_no_read() -> None:
+async def test_result_of_a_slow_workflow_needs_one_read_a_second() -> None:
     store = RecordingStore()
     async with open_node(store, 10) as node:
         await node.workflow(Job, "job").start("main")
         assert await node.workflow(Job, "job").result() == ["A", "B", "C"]
-        assert "read" not in store.trips
+        assert store.trips.count("read") <= 11
 
 
 async def test_result_of_an_ended_workflow_takes_one_read() -> None:

@@ -52,7 +52,7 @@ async def test_so_many_attempts_run_and_the_others_wait_in_order(limit_per_node:
         ids = await start_all(system, 12)
         assert (service.max_running, await statuses(system, ids)) == (limit, ["completed"] * 12)
         assert all(abs(int(each) - place) < limit for place, each in enumerate(service.callers))
-        assert step_report(system).waiting == {label: 0}
+        assert not step_report(system).waiting.get(label)
 
 
 @on_virtual_time

@@ -146,13 +146,13 @@ async def test_step_that_exceeds_its_timeout_is_tried_again(office: Office) -> N
     assert anyio.current_time() - start == pytest.approx(TIME_LIMIT + 1, abs=1)
 
 
-async def test_attempts_last_about_ten_minutes_by_default(office: Office) -> None:
+async def test_attempts_last_about_a_day_by_default(office: Office) -> None:
     """F9."""
     await office.start(lambda job: job.pay("a"), a=fail)
-    await office.node.advance(5 * 60)
+    await office.node.advance(23 * HOUR)
     assert await office.job.status() == "running"
-    await office.node.advance(10 * 60)
-    assert (await office.job.status(), len(office.plan.attempts)) == ("paused", 16)
+    await office.node.advance(3 * HOUR)
+    assert (await office.job.status(), len(office.plan.attempts)) == ("paused", 154)
 
 
 async def test_delay_and_number_of_attempts_are_stored(office: Office) -> None:
@@ -256,15 +256,15 @@ async def test_resume_ends_the_delay_between_attempts(office: Office) -> None:
 
 
 @pytest.mark.usefixtures("autojump_clock")
-async def test_paused_step_gets_new_attempts_after_a_deploy() -> None:
-    """F9: the same process does not try it again."""
+async def test_paused_step_gets_no_new_attempts_after_a_deploy() -> None:
+    """F9."""
     async with open_office() as old:
         await old.start(lambda job: job.act("a"), a=fail)
         await old.node.advance(HOUR)
     assert len(old.plan.attempts) == 3
     async with open_office(Plan(old.plan.scripts), old.node.store) as new:
         await new.node.advance(601)
-        assert await new.job.status() == "completed"
+        assert (await new.job.status(), new.plan.attempts) == ("paused", [])
 
 
 async def test_other_tasks_continue_beside_a_paused_step(office: Office) -> None:

@@ -9,8 +9,6 @@ import anyio
 import pytest
 
 from casty_trio import RetryAfter, StepFailedError, WorkflowInfo
-from casty_trio._workflows.worker.transaction import WorkflowTransaction
-from casty_trio.testing import ActorFailures
 from tests.event_loops import long_on_asyncio
 from tests.workflows.jobs import DeclinedError, Job, Office, Script, wait_for_approval
 
@@ -113,17 +111,14 @@ async def test_info_with_usage_is_hashable(office: Office) -> None:
     assert len(infos) == 1
 
 
-async def test_transaction_that_is_rolled_back_does_not_count(
-    office: Office, actor_failures: ActorFailures, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    summarize, failures = WorkflowTransaction.summarize, [ZeroDivisionError()]
+async def test_transaction_that_is_rolled_back_does_not_count(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+    exchange = office.node.store.runs.exchange
 
-    def fail_once(transaction: WorkflowTransaction) -> None:
-        if transaction.state.usage and failures:
-            raise failures.pop()
-        summarize(transaction)
+    async def overtake_the_first_end(uid: int, commits: Any, *rest: Any) -> Any:
+        if office.plan.runs == 1 and any(each.outcome for each in commits):
+            await office.job.resume()
+        return await exchange(uid, commits, *rest)
 
-    monkeypatch.setattr(WorkflowTransaction, "summarize", fail_once)
-    actor_failures.allow(ZeroDivisionError)
+    monkeypatch.setattr(office.node.store.runs, "exchange", overtake_the_first_end)
     await office.run(lambda job: job.act("a"), a=using(tokens=5))
-    assert (failures, office.plan.attempts, (await office.job.info()).usage) == ([], ["a"], {"tokens": 5})
+    assert (office.plan.runs, office.plan.attempts, (await office.job.info()).usage) == (2, ["a"], {"tokens": 5})

@@ -122,7 +122,12 @@ class StoredRuns:
     async def _perform(self, request: RunRequest, timeout: float) -> RunReply:
         match request:
             case Apply(command):
-                return RunReply(await self._apply(command))
+                verdict = await self._apply(command)
+                if (command.action, verdict) == ("cancel", "done"):  # for example, the caller may start it anew next
+                    left = anyio.current_effective_deadline() - anyio.current_time()
+                    with anyio.move_on_after(max(0.0, left / 2)):
+                        await self._describe((command.kind, command.id), REACTION_TIME)
+                return RunReply(verdict)
             case Describe():
                 return await self._describe((request.kind, request.id), min(REACTION_TIME, timeout / 2))
             case AwaitEnd():
