@@ -58,6 +58,7 @@ from casty_trio._node.monitoring.service import InspectionService
 from casty_trio._node.runtime.life_cycle import Health
 from casty_trio._node.runtime.runtime import ClusterRuntime
 from casty_trio._node.shutdown_signals import SignalScope, termination_signals
+from casty_trio._stores.runs.records import QueueLimits
 from casty_trio._stores.state_store import StateStore
 from casty_trio._stores.store_urls import parse_store
 from casty_trio._wire.discovery.lookups import Addresses
@@ -694,6 +695,10 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
     @property
     def _runs(self) -> RunGateway:
         return self._cluster.runs
+
+    @property
+    def _declared_queues(self) -> dict[str, QueueLimits]:
+        return self._cluster.workflows.queues
 
     @property
     def node_id(self) -> str:

@@ -30,7 +30,7 @@ class JobActions:
     """Pauses, resumes and changes queues and schedules on behalf of an `Inspector`."""
 
     def __init__(self, cluster: ClusterRuntime) -> None:
-        self._queues = Queues(cluster.runs, lambda _: None)
+        self._queues = Queues(cluster.runs, lambda _: None, cluster.workflows.queues)
         self._schedules = Schedules(cluster.entities.gateway, cluster.schedules.wait_declared)
         self._log = cluster.node.cluster_log
 

@@ -15,7 +15,7 @@ from casty_trio._base.validation import check_choice
 from casty_trio._durable.entities.access import EntityAccess
 from casty_trio._durable.entities.entity import Entity
 from casty_trio._durable.entities.find import FoundEntities, check_id_range
-from casty_trio._stores.runs.records import RunQuery
+from casty_trio._stores.runs.records import QueueLimits, RunQuery
 from casty_trio._workflows.handles.handle import RunHandle
 from casty_trio._workflows.handles.requests import FindRuns, RunGateway
 from casty_trio._workflows.queues.access import Queues
@@ -35,6 +35,10 @@ class WorkflowAccess(EntityAccess):
     @property
     @abstractmethod
     def _runs(self) -> RunGateway: ...
+
+    @property
+    def _declared_queues(self) -> dict[str, QueueLimits]:
+        return {}
 
     def workflow(self, cls: type[WorkflowShape[A, R]], id: str, /, *, timeout: float | None = None) -> WorkflowHandle[A, R]:  # noqa: A002 - the usual name
         """Return the handle of a workflow on any node. This sends nothing, and the workflow need not exist.
@@ -58,7 +62,7 @@ class WorkflowAccess(EntityAccess):
     @property
     def queues(self) -> Queues:
         """Shows, pauses and changes the queues of the cluster."""
-        return Queues(self._runs, lambda cls: options_of(cls).queue)
+        return Queues(self._runs, lambda cls: options_of(cls).queue, self._declared_queues)
 
     @overload
     def find(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from types import EllipsisType
 from typing import Any
@@ -27,9 +27,12 @@ class Queues:
         1990
     """
 
-    __slots__ = ("_queue_of", "_runs")
+    __slots__ = ("_declared", "_queue_of", "_runs")
 
-    def __init__(self, runs: RunGateway, queue_of: Callable[[Any], Queue | None]) -> None:
+    def __init__(
+        self, runs: RunGateway, queue_of: Callable[[Any], Queue | None], declared: Mapping[str, QueueLimits]
+    ) -> None:
+        self._declared = declared  # by this node; directly after `serve`, the store does not have them yet
         self._runs = runs
         self._queue_of = queue_of
 
@@ -98,7 +101,7 @@ class Queues:
     def _name_and_limits(self, queue: str | type[WorkflowShape[Any, Any]]) -> tuple[str, QueueLimits | None]:
         if isinstance(queue, str):
             check_stored_text("the name of a queue", queue)
-            return queue, None
+            return queue, self._declared.get(queue)
         if (declared := self._queue_of(queue)) is None or declared.name is None:
             raise UsageError(f"{queue.__name__} has no queue: add queue=Queue(limit=...) to the keywords of its class")
         return declared.name, QueueLimits(declared.limit, declared.limit_per_key)

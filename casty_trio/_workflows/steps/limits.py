@@ -50,6 +50,9 @@ MAX_SLOT_NAMES: Final = 1_000
 
 THREAD: Final = "thread"
 
+TURN: Final = "crashes/"
+"""Starts the names of the slots for workflows that are suspected of crashing nodes. The size of their group follows."""
+
 
 @dataclass(order=True)
 class _Waiter:
@@ -171,7 +174,11 @@ class NodeLimits:
         return self._slots[name]
 
     def free_slots(self) -> dict[str, int]:
-        return {name: each.free for name, each in self._slots.items()}
+        """The number of free slots with each name. Groups of suspects exclude each other, or none would get smaller."""
+        turns = {name: each for name, each in self._slots.items() if name.startswith(TURN)}
+        has_group = any(each.taken for each in turns.values())
+        closed = {name: 0 for name, each in turns.items() if has_group and not each.taken}
+        return {name: each.free for name, each in self._slots.items()} | closed
 
     def free_steps(self) -> int:
         """The number of further steps that the node would start. If no step ends, the limit grows for them."""

@@ -21,6 +21,7 @@ from casty_trio._stores.runs.records import CommitVerdict, Mail, RunCommit, RunR
 from casty_trio._workflows.records import Phase, RunOutcome, WorkflowState, encode_record, short_text
 from casty_trio._workflows.replay.execution import PauseReason
 from casty_trio._workflows.steps.attempts import StepAttempts, StepNode, StepOwner
+from casty_trio._workflows.steps.limits import TURN
 from casty_trio._workflows.worker.failure_reports import WorkflowFailureReporter
 from casty_trio._workflows.worker.inputs import MAX_LONE_CRASHES, RunInputs, forced_end, is_cancelled_by_force
 from casty_trio._workflows.worker.loading import RunLoader
@@ -272,7 +273,7 @@ class HostedRun:
             if row.crashes < 2 or row.lone_crashes >= MAX_LONE_CRASHES:
                 return True
             size = max(1, row.crowd // 4)
-            if self._take_turn(name := f"crashes/{size}", size):
+            if self._take_turn(name := f"{TURN}{size}", size):
                 commit.is_busy = True  # this commit waits until the other suspects are released
                 return await self._commit(commit) == "accepted"
             commit.needs = name
@@ -288,8 +289,9 @@ class HostedRun:
         return options.queue_name, self.row.key or (self._loader.start.schedule if needs_key else "")
 
     def _take_turn(self, name: str, size: int) -> bool:
-        turns = self._node.steps.limits.slots_of(name, size)
-        if not turns.take_if_free():
+        limits = self._node.steps.limits
+        turns = limits.slots_of(name, size)
+        if not (limits.free_slots()[name] and turns.take_if_free()):
             return False
         self._turn.callback(turns.release)
         self._turn.callback(self._runtime.call_later(MAX_TURN, self._turn.close).close)
