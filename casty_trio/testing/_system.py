@@ -413,7 +413,7 @@ class TestSystem(ClusteredActorSystem):
         return self._has_busy_steps() or any(line.is_busy for line in self._rate_lines)
 
     def _has_busy_steps(self) -> bool:
-        runs = () if self._worker is None else self._worker.runs.values()
+        runs = () if self._worker is None else self._worker.tasks.values()
         return any(self._is_busy(attempt) for run in runs for attempt in run.attempts.active.values())
 
     def _is_busy(self, attempt: Attempt) -> bool:

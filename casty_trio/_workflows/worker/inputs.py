@@ -103,7 +103,7 @@ class RunInputs:
         state.set_aside = False
         self._check_calls_at = transaction.store_time + FIRST_CALL_CHECK
         execution = transaction.run.execution
-        if execution is None or execution.pause is not None:
+        if execution is None or (execution.pause is not None and (order.force or order.accept_stored)):
             is_paused = state.phase is Phase.PAUSED or execution is not None
             await self._loader.replay(
                 transaction, force=order.force and is_paused, accept_stored=order.accept_stored and is_paused

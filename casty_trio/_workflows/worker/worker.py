@@ -67,6 +67,7 @@ class Worker:
 
     Attributes:
         runs: the runs that this node has taken, by their numbers.
+        tasks: the same, with those that have left it, until their last threads have ended.
         standing_clock: returns the time of a store whose clock moves only in jumps; None except in ``check_workflow``.
     """
 
@@ -80,6 +81,7 @@ class Worker:
         queues: Mapping[str, QueueLimits],
     ) -> None:
         self.runs: dict[int, HostedRun] = {}
+        self.tasks: dict[int, HostedRun] = {}
         self.standing_clock: Callable[[], float] | None = None
         self._cluster = cluster
         self._runtime = cluster.runtime
@@ -90,7 +92,6 @@ class Worker:
         self._queues = queues
         self._types: dict[str, ServedType] = {}
         self._starting: list[HostedRun] = []  # their steps have not reached the limits yet
-        self._tasks: dict[int, HostedRun] = {}  # also the runs that are gone, until their last threads have ended
         self._commits = BatchQueue[_PendingCommit](lambda pending: pending.commit.number)
         self._registered: object = None
         self._is_stopping = False
@@ -187,7 +188,7 @@ class Worker:
     def is_settled(self) -> bool:
         """Whether no exchange and no transaction is under way. Steps may run."""
         is_busy = self._is_woken or self._is_exchanging or self._commits
-        return not is_busy and all(run.is_idle for run in self._tasks.values())
+        return not is_busy and all(run.is_idle for run in self.tasks.values())
 
     @property
     def next_due(self) -> float:
@@ -349,13 +350,13 @@ class Worker:
 
     def _start_run(self, row: RunRow, journal: list[bytes]) -> None:
         run = HostedRun(row, journal, self._types[row.kind], self._node)
-        self._start_task(partial(self._host, run, self._tasks.get(row.number)), f"{row.kind}/{row.id}")
-        self.runs[row.number] = self._tasks[row.number] = run
+        self._start_task(partial(self._host, run, self.tasks.get(row.number)), f"{row.kind}/{row.id}")
+        self.runs[row.number] = self.tasks[row.number] = run
         self._starting.append(run)
 
     async def _host(self, run: HostedRun, previous: HostedRun | None) -> None:
         await run.run(previous)
-        for runs in (self.runs, self._tasks):
+        for runs in (self.runs, self.tasks):
             if runs.get(run.row.number) is run:
                 del runs[run.row.number]
         self._changed.unpark_all()
