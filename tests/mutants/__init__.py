@@ -293,9 +293,9 @@ MUTANTS = [
         "a replay sends an open call again",
         "workflows/test_calls.py::test_call_that_was_sent_takes_effect_once_after_an_outage",
         (
-            "RunLoader._replay",
+            "RunLoader.replay",
             "transaction.track(request)",
-            "self._effects.messenger.send(transaction.state, execution.journal.operations[request.number], request, "
+            "transaction.messenger.send(execution.journal.operations[request.number], request.work, "
             "execution.journal.call_id(request.number)) if request.kind == 'call' else transaction.track(request)",
         ),
     ),
@@ -309,7 +309,7 @@ MUTANTS = [
         "F5",
         "a node that leaves starts new steps",
         "workflows/test_clusters.py::test_workflow_continues_on_the_next_node",
-        ("PhaseTransitions._start_steps", "policy.may_start_work", "True"),
+        ("Worker.__init__", "lambda: self._is_stopping", "lambda: False"),
     ),
     _mutant(
         "F6-shield",
@@ -369,7 +369,7 @@ MUTANTS = [
         "F9",
         "run gets the failure of a step without having asked for it",
         "workflows/test_steps.py::test_step_pauses_after_its_last_attempt_and_resume_gives_it_new_ones",
-        ("retry_or_give_up", "options.on_failure == 'raise'", "True"),
+        ("StepRetries.on_failure", "attempt.work.options.on_failure == 'raise'", "True"),
     ),
     _mutant(
         "F12",
@@ -381,7 +381,7 @@ MUTANTS = [
         "F11",
         "a workflow that crashes its node is never paused",
         "workflows/test_clusters.py::test_workflow_that_ends_its_node_again_and_again_waits_for_resume",
-        ("RunLoader._read_journal", "state.crashes + 1", "0"),
+        ("RunInputs._load", "row.lone_crashes >= MAX_LONE_CRASHES", "False"),
     ),
     _mutant(
         "J10",
@@ -421,7 +421,7 @@ MUTANTS = [
         "J10-unknown",
         "a workflow whose start is in the outbox counts as unknown",
         "sql/test_moving_rows.py::test_workflow_in_the_outbox_is_not_unknown",
-        ("WorkflowResults._wait", "state is None and not has_mail", "state is None"),
+        ("StoredRuns._look_up", "found.has_commands", "False"),
     ),
     _mutant(
         "J5",
@@ -1109,7 +1109,7 @@ MUTANTS = [
         "E7",
         "an attribute outlives its call, and changes an old state",
         "durable/entities/test_programs.py::test_generated_programs_agree_with_the_model",
-        ("MethodRunner._renew_instance", "if self._is_instance_used", "if False"),
+        ("MethodRunner._renew_instance", "if self._is_instance_used: ...", "pass"),
     ),
     _mutant(
         "E7-shared",
@@ -1395,7 +1395,11 @@ MUTANTS += [
         "F1-early-simulated",
         "a step starts before its commit",
         SIMULATED_WORKFLOWS,
-        ("WorkflowTransaction.start_steps", "hold(self.attempts.start, attempts)", "self.attempts.start(attempts)"),
+        (
+            "WorkflowTransaction.start_steps",
+            "self.attempts.plan(attempt)",
+            "self.attempts.plan(attempt), self.attempts.start_planned()",
+        ),
     ),
     _mutant(
         "F1-again-simulated",
@@ -1411,11 +1415,7 @@ MUTANTS += [
         "F2-crash-simulated",
         "after a crash, only a message continues a workflow",
         SIMULATED_WORKFLOWS,
-        (
-            "WorkflowEntity.review",
-            "state.phase is Phase.WORKING",
-            "state.phase is Phase.WORKING and self._loader.run is not None",
-        ),
+        ("_concerns_run", "state.phase is Phase.WORKING", "False"),
     ),
     _mutant(
         "F4-order-simulated",
@@ -1438,7 +1438,7 @@ MUTANTS += [
         "F10-simulated",
         "a cancelled parent does not wait for its child, which outlives it",
         SIMULATED_WORKFLOWS,
-        ("WorkflowTransaction._cancel", "self._effects.messenger.cancel_child(...)", "self.end_operation(number, None)"),
+        ("WorkflowTransaction._cancel", "self.messenger.cancel_child(...)", "self.end_operation(number, None)"),
     ),
 ]
 
@@ -1474,61 +1474,65 @@ QUEUE_MUTANTS = [
         "J1",
         "a queue admits one workflow too many",
         "workflows/queues/test_limits.py::test_workflows_over_the_limit_are_queued",
-        ("DequeueOrder.admit", "state.running >= limit", "state.running > limit"),
+        ("RunTaker._has_room", "self._queue(run.queue).room > 0", "self._queue(run.queue).room >= 0"),
     ),
     _mutant(
         "J1-key",
         "a key gets one place too many",
         "workflows/queues/test_limits.py::test_full_key_holds_up_no_other_key",
-        ("DequeueOrder._next_of", "lane.holding >= limit", "lane.holding > limit"),
+        ("QueueKey.__init__", "self._limit: int | None = limit", "self._limit = limit and limit + 1"),
     ),
     _mutant(
         "J1-paused",
         "a paused queue admits workflows",
         "workflows/queues/test_limits.py::test_paused_queue_accepts_starts_and_admits_nobody",
-        ("DequeueOrder.admit", "state.is_paused", "False"),
+        ("RunTaker._queue", "0 if is_paused else room", "room"),
     ),
     _mutant(
         "J1-resumed",
         "a resumed workflow does not wait for its place",
         "workflows/queues/test_places.py::test_resumed_workflow_waits_for_a_place_and_goes_first",
-        ("QueuePlaces.come_back", "PlaceStatus.REQUESTED", "PlaceStatus.HELD"),
+        ("RunTaker._has_room", "run.needs_place", "run.is_new"),
     ),
     _mutant(
         "J1-beside",
         "a paused workflow gives up its place while another step runs",
         "workflows/queues/test_places.py::test_steps_beside_a_paused_step_need_a_place",
-        ("QueuePlaces.update", "is_idle", "True"),
+        ("_set_status", "is_working or ...", "has_work or not (reason or only_backs_off or commit.is_hung)"),
     ),
     _mutant(
         "J2",
         "the last start of a key goes first",
         "workflows/queues/test_limits.py::test_priority_overtakes_nothing_within_a_key",
-        ("DequeueOrder._join_lane", "self._next_number()", "2**40 - self._next_number()"),
+        ("RunChanges._arrive", "self._value(...) or self._now", "self._value('SELECT -count(*) FROM casty_run')"),
     ),
     _mutant(
         "J2-told",
-        "told starts enter the queue in the order in which they reach their workflows",
+        "told starts leave the outbox in the wrong order",
         "workflows/queues/test_limits.py::test_starts_that_one_method_tells_keep_their_order",
-        ("ProxyHandle._stored_start", "queue is None", "True"),
+        ("deliver_commands", "commands.append(...)", "commands.insert(0, replace(command, position=position))"),
     ),
     _mutant(
         "J2-priority",
         "the lowest priority goes first",
         "workflows/queues/test_limits.py::test_workflows_without_a_key_go_by_priority",
-        ("DequeueOrder._store_lane", "MAX_PRIORITY - first.priority", "MAX_PRIORITY + first.priority"),
+        ("RunChanges._start", "-command.priority", "command.priority"),
     ),
     _mutant(
         "J3",
-        "a cancelled workflow keeps its place",
+        "an ended workflow keeps its place",
         "workflows/queues/test_places.py::test_each_end_gives_the_place_back",
-        ("QueuePlaces.update", "self.send('leave', place.ticket)", "state.cancels or self.send('leave', place.ticket)"),
+        (
+            "RunChanges._end",
+            "self._execute(...)",
+            "self._execute(update.replace('place = NULL,', ''), outcome, self._now + retention, run.number)",
+        ),
     ),
     _mutant(
         "J3-deleted",
-        "a queue does not find the place of a deleted workflow",
-        "workflows/queues/test_places.py::test_place_of_a_deleted_workflow_is_found",
-        ("QueueEntity.review", "self._admit(entry.ticket)", "None"),
+        "the workflows that wait for a deleted one do not continue",
+        "workflows/queues/test_places.py::test_deleted_workflow_gives_its_place_back",
+        ("RunChanges._change", "self._leave(...)", "None"),
     ),
     _mutant(
         "J4",
@@ -1553,6 +1557,24 @@ MUTANTS += [
     if mutant.name != "J4"  # other seeds find it
 ]
 MUTANTS += [
+    _mutant(
+        "F2-wake-up-simulated",
+        "a message that arrives during a release wakes nobody",
+        "sim/test_jobs.py::test_queues_and_schedules_keep_their_guarantees_under_faults",
+        ("RunChanges._next_stage", "run.mail_count > max(...)", "False"),
+    ),
+    _mutant(
+        "F1-claim-simulated",
+        "the store accepts a commit without its claim",
+        "sim/test_jobs.py::test_queues_and_schedules_keep_their_guarantees_under_faults",
+        ("RunChanges.commit", "(run.owner, run.last_commit) != (uid, commit.last_commit)", "False"),
+    ),
+    _mutant(
+        "F1-removed-simulated",
+        "a step starts on a removed node",
+        "sim/test_jobs.py::test_queues_and_schedules_keep_their_guarantees_under_faults",
+        ("StepAttempts._admit", "await self._node.wait_confirmed()", "None"),
+    ),
     _mutant(
         "J7-twice-simulated",
         "a node that joins makes a schedule start its last planned time again",

@@ -2,6 +2,8 @@
 
 Code is compared as syntax trees, so line breaks, comments and the file of the function do not matter. In a pattern, `...`
 stands for any expression. As the only item of a list, for example of arguments or of a body, it stands for any items.
+
+SQL is in constants, so a change can also name a constant. Then its text is compared.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ class Change(NamedTuple):
     """One edit in a function of the package.
 
     Attributes:
-        function: the qualified name, such as ``ActorCell.stop``.
+        function: the qualified name, such as ``ActorCell.stop``; or the name of a constant.
         old: an expression or a statement that occurs in it exactly once.
         new: the replacement.
     """
@@ -60,6 +62,8 @@ def find(package: Path, change: Change) -> Edit:
     if len(functions) != 1:
         raise MismatchError(f"{len(functions)} functions are called {change.function}")
     [(path, function)] = functions
+    if isinstance(function, ast.AnnAssign):
+        return _find_text(path, function, change)
     pattern = _parse(change.old)
     places = [node for node in ast.walk(function) if _matches(pattern, node)]
     if len(places) != 1:
@@ -75,12 +79,22 @@ def find(package: Path, change: Change) -> Edit:
     return Edit(path, start, end, new)
 
 
+def _find_text(path: Path, constant: ast.AnnAssign, change: Change) -> Edit:
+    lines = path.read_bytes().splitlines(keepends=True)
+    text = b"".join(lines[constant.lineno - 1 : constant.end_lineno])
+    old = change.old.encode()
+    if text.count(old) != 1:
+        raise MismatchError(f"{change.function} contains {text.count(old)} times: {change.old}")
+    start = sum(map(len, lines[: constant.lineno - 1])) + text.index(old)
+    return Edit(path, start, start + len(old), change.new)
+
+
 @cache
 def _files_by_name(package: Path) -> dict[str, set[Path]]:
-    """The files that define each top-level class or function. Mutants change no such names."""
+    """The files that define each top-level class, function or constant. Mutants change no such names."""
     files: dict[str, set[Path]] = {}
     for path in package.rglob("*.py"):
-        for name in re.findall(r"^(?:class|def|async def) (\w+)", path.read_text(), re.MULTILINE):
+        for name in re.findall(r"^(?:class |def |async def |(?=\w+: Final))(\w+)", path.read_text(), re.MULTILINE):
             files.setdefault(name, set()).add(path)
     return files
 
@@ -89,8 +103,12 @@ def _functions(path: Path, name: str) -> Iterator[tuple[Path, ast.AST]]:
     """The definitions of a qualified name in a file."""
     nodes: list[ast.AST] = [_parse_file(path.read_text())]
     for part in name.split("."):
-        nodes = [child for node in nodes for child in ast.iter_child_nodes(node) if getattr(child, "name", None) == part]
+        nodes = [child for node in nodes for child in ast.iter_child_nodes(node) if _name_of(child) == part]
     yield from ((path, node) for node in nodes)
+
+
+def _name_of(node: ast.AST) -> object:
+    return ast.unparse(node.target) if isinstance(node, ast.AnnAssign) else getattr(node, "name", None)
 
 
 @lru_cache(maxsize=10)  # more trees would slow down the garbage collections of all later tests

@@ -174,6 +174,8 @@ class Pauses(Invariant):
             self._paused.add((run, cause_of_pause(run)))
             if not cause_of_pause(run):
                 self.fail(f"{run} has lost {run.losses} nodes, and has the reason: {run.row.reason}")
+        if run.status == "paused" and run.row.place and not run.row.owner and run.job and not run.losses:
+            self.fail(f"{run} has kept its place")
         if run.status == "failed" and run.script not in ("failure", "children"):
             self.fail(f"{run} has the reason: {run.row.reason}")
 

@@ -56,10 +56,10 @@ SWARM: Final = WorkflowSwarm(
 RECOVERY: Final = 115.0
 """Seconds after the calm in which all workflows have to end, and the queues have to become empty."""
 
-SCRIPTS: Final[tuple[Script, ...]] = ("step", "step", "step", "step", "sleep", "nothing", "failure")
+SCRIPTS: Final[tuple[Script, ...]] = ("step", "step", "step", "message", "sleep", "nothing", "failure")
 
 HARD_SCRIPTS: Final[tuple[Script, ...]] = (
-    *("message", "narrow step", "payment", "outage", "hanging step", "poison"),
+    *("narrow step", "payment", "outage", "hanging step", "poison"),
     *NEED_REPAIR,
     *NEED_NEW_RELEASE,
 )

@@ -11,12 +11,13 @@ pytestmark = pytest.mark.extended
 
 FIGURES = (
     *("admissions up to the limit", "admissions up to the limit_per_key", "ordered pairs", "told starts", "children"),
-    *("paused", "returns", "cancelled", "deleted", "changes of limits", "planned times"),
+    *("paused by a bug", "paused by old code", "paused by crashes", "runs of lost nodes", "messages", "checks of progress"),
+    *("returns", "cancelled", "deleted", "changes of limits", "planned times"),
 )
 
 
 def test_queues_and_schedules_keep_their_guarantees_under_faults() -> None:
-    """J1, J2, J3, J4, J7."""
+    """F1, F2, J1, J2, J3, J4, J7."""
     # In 10, nodes only leave and join. In 225, an operator deletes workflows that have a place.
     reports = [run_plan(jobs, SWARM.plan(seed)) for seed in (4, 10, 225)]
     assert [name for name in FIGURES if not any(report.figures.get(name) for report in reports)] == []
@@ -25,5 +26,5 @@ def test_queues_and_schedules_keep_their_guarantees_under_faults() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(300))
 def test_queues_and_schedules_keep_their_guarantees_in_many_seeds(seed: int) -> None:
-    """J1, J2, J3, J4, J7."""
+    """F1, F2, J1, J2, J3, J4, J7."""
     assert run_plan(jobs, SWARM.plan(seed)).figures["planned times"] > 0

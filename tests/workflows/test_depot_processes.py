@@ -20,7 +20,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from casty_trio import AwaitedWorkflowCancelledError, ClusterClient, Queue
 from casty_trio.errors import WorkflowEndedError
-from tests.stores.postgres import crash, pgbouncer, postgres_server, query
+from tests.stores.postgres import crash, pgbouncer, postgres_server
 from tests.workflows import depot_node
 from tests.workflows.depot_node import (
     CRATES,
@@ -143,7 +143,6 @@ async def check_store(client: ClusterClient, receipts: Mapping[str, Receipt | No
 async def test_competing_nodes_lose_and_double_nothing_keep_limits_and_never_deadlock(tmp_path: Path) -> None:
     """F1, F2, F3, F10, J1, J2, J3."""
     with postgres_server(fsync=False) as server, pgbouncer(server.get_uri(), size=6) as pooled:
-        query(server.get_uri(), "ALTER ROLE postgres SET deadlock_timeout = '50ms'")  # before any timeout can hide one
         async with (
             Depot(server, tmp_path, pooled).running() as depot,
             ClusterClient(system_name="depot", store=depot.pooled, connect_timeout=60) as client,

@@ -42,7 +42,7 @@ def complete(
     transaction.state.tried_by = (
         tuple(filter(is_member, dict.fromkeys(transaction.state.tried_by))) or transaction.state.tried_by[-1:]
     )
-    _describe(transaction, has_work)
+    _set_status(transaction, has_work)
 
 
 def _plan_steps(transaction: WorkflowTransaction, may_start: bool) -> bool:
@@ -57,7 +57,7 @@ def _plan_steps(transaction: WorkflowTransaction, may_start: bool) -> bool:
     return has_work
 
 
-def _describe(transaction: WorkflowTransaction, has_work: bool) -> None:
+def _set_status(transaction: WorkflowTransaction, has_work: bool) -> None:
     """Write the status of a workflow that has not ended into its commit, and decide whether it keeps its place."""
     state = transaction.state
     commit = transaction.commit
