@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeAlias, cast
 
 from casty_trio._stores.postgres.store import MIGRATIONS, PostgresStore
+from casty_trio._stores.runs.tables import LAST_NUMBER
 from casty_trio._stores.sqlite.store import Database, SqliteStore, read_layout
 from casty_trio._stores.state_store import StateStore
 from casty_trio.errors import SettingsError
@@ -30,7 +31,7 @@ SET LOCAL statement_timeout = 0; SET LOCAL idle_in_transaction_session_timeout =
 """
 
 LAST_POSITION: Final = """
-SELECT greatest(max(position), -min(position), CASE WHEN has_sequence_privilege('casty_event_position', 'SELECT, USAGE')
+SELECT greatest(max(position), CASE WHEN has_sequence_privilege('casty_event_position', 'SELECT, USAGE')
     THEN pg_sequence_last_value('casty_event_position') END, 0)
 FROM casty_event
 """
@@ -65,11 +66,7 @@ class BulkAccess(ABC):
 
     @abstractmethod
     def last_position(self) -> int:
-        """Return the highest position that was ever given to an event, including deleted events.
-
-        The entries of workflow journals have negative positions. Those that are still stored count with their absolute
-        value.
-        """
+        """Return the highest position that was ever given to an event, including deleted events."""
 
     @abstractmethod
     def write_alone(self, tables: Sequence[str], work: Callable[[], None]) -> None:
@@ -83,7 +80,7 @@ class BulkAccess(ABC):
     def set_last_position(self, position: int) -> None:
         """Set the sequences, so that new events get positions after ``position``.
 
-        New messages get positions after the last stored message.
+        New messages and runs continue after the stored ones.
         """
 
 
@@ -137,7 +134,8 @@ class SqliteAccess(BulkAccess):
         self._database.connection.executemany(f"INSERT INTO {table} ({', '.join(columns)}) VALUES ({marks})", rows)
 
     def set_last_position(self, position: int) -> None:
-        self.execute("DELETE FROM sqlite_sequence WHERE name = 'casty_event'")
+        self.execute("DELETE FROM sqlite_sequence WHERE name IN ('casty_event', 'casty_run')")
+        self.execute(f"INSERT INTO sqlite_sequence (name, seq) VALUES ('casty_run', coalesce(({LAST_NUMBER}), 0))")
         self.execute(f"INSERT INTO sqlite_sequence (name, seq) VALUES ('casty_event', {position:d})")
 
 
@@ -196,7 +194,8 @@ class PostgresAccess(BulkAccess):
                 copy.write_row(values)
 
     def set_last_position(self, position: int) -> None:
-        self.execute(f"SELECT setval('casty_event_position', {position:d}), setval('casty_private_position', {position:d})")
+        self.execute(f"SELECT setval('casty_event_position', {position:d})")
+        self.execute(f"SELECT setval('casty_run_number_seq', ({LAST_NUMBER}))")
         self.execute("SELECT setval('casty_message_position_seq', max(position)) FROM casty_message")
         self.execute("SELECT setval('casty_outbox_position_seq', max(position)) FROM casty_outbox")
 

@@ -25,7 +25,7 @@ from casty_trio.errors import SettingsError
 Progress: TypeAlias = Callable[[str, int, int], None]
 """Gets the name of a table, the number of its rows that are copied, and the number of all its rows."""
 
-NOT_COPIED: Final = frozenset({"casty_store", "casty_cluster", "casty_member", "casty_deletion"})
+NOT_COPIED: Final = frozenset({"casty_store", "casty_cluster", "casty_member", "casty_worker", "casty_deletion"})
 """The tables that are not copied: the store's id, the cluster's secret, its members, and the notices of deletions.
 
 So nodes of the source cannot mix with nodes of the copy. Of ``casty_cluster``, only the name of the system is copied.
@@ -39,6 +39,9 @@ HAS_COMMIT: Final = "(revision, last_commit) <> (origin, 0) OR state IS NOT NULL
 
 ACTIVITY: Final = frozenset({"casty_message", "casty_outbox", "casty_running"})
 """The tables that make nodes act by themselves: messages, timers, the outbox and remembered entities."""
+
+DORMANT_RUN: Final = {"stage": "CASE stage WHEN 'ended' THEN stage ELSE 'sleeping' END", "owner": "0", "due": "NULL"}
+"""The columns of ``casty_run`` in a copy without `ACTIVITY`. Only new mail wakes such a run."""
 
 COUNTERS: Final = frozenset({"casty_age", "casty_removed"})
 """The tables that may have rows in an empty store."""
@@ -57,15 +60,20 @@ class Table:
     name: str
     columns: tuple[str, ...]
 
-    def select(self) -> str:
+    def select(self, *, messages: bool) -> str:
         """The ``SELECT`` statement that reads this table from the source.
 
         For the table of actors, it clears the claims, and leaves out the rows that have had no commit.
         """
-        if self.name != "casty_entity":
-            return f"SELECT {', '.join(self.columns)} FROM {self.name}"
-        values = (f"0 AS {column}" if column in CLAIM_COLUMNS else column for column in self.columns)
-        return f"SELECT {', '.join(values)} FROM {self.name} WHERE {HAS_COMMIT}"
+        changed: dict[str, str] = {}
+        condition = "true"
+        if self.name == "casty_entity":
+            changed = dict.fromkeys(CLAIM_COLUMNS, "0")
+            condition = HAS_COMMIT
+        elif self.name == "casty_run":  # the first worker frees the runs that have an owner, which must count as no crash
+            changed = {"is_busy": "false", **({} if messages else DORMANT_RUN)}
+        values = (f"{changed.get(column, column)} AS {column}" for column in self.columns)
+        return f"SELECT {', '.join(values)} FROM {self.name} WHERE {condition}"
 
 
 def copied_tables() -> list[Table]:
@@ -88,6 +96,7 @@ def copy_store(source: StateStore, target: StateStore, *, messages: bool, now: f
         source: a `SqliteStore` or `PostgresStore`. It is only read.
         target: a second such store that is missing, empty, or an incomplete copy.
         messages: whether to copy what makes nodes act by themselves: messages, timers, the outbox and remembered entities.
+            Without them, workflows do not continue either.
         now: the time in seconds since 1970. New events of the copy get positions above this time in microseconds. So
             readers miss none of them, even if they have seen events that a restored backup lacks.
         progress: called before the first batch of each table, and after each batch.
@@ -106,7 +115,7 @@ def copy_store(source: StateStore, target: StateStore, *, messages: bool, now: f
         writer.insert("casty_cluster", ("system", "version", "id", "secrets"), system)
         for table in tables:
             if messages or table.name not in ACTIVITY:
-                _copy_table(table, reader, writer, progress)
+                _copy_table(table, table.select(messages=messages), reader, writer, progress)
         writer.set_last_position(max(reader.last_position(), int(now * 1e6)))
         writer.execute(f"UPDATE casty_store SET layout = {LAYOUT}, id = {writer.RANDOM_ID}")
 
@@ -134,11 +143,11 @@ def _check_empty(writer: BulkAccess, tables: Iterable[Table]) -> None:
             raise SettingsError(f"the target is not empty ({name} has rows): copy into a new file, database or schema")
 
 
-def _copy_table(table: Table, reader: BulkAccess, writer: BulkAccess, progress: Progress) -> None:
-    [(total,)] = reader.execute(f"SELECT count(*) FROM ({table.select()}) AS copied")
+def _copy_table(table: Table, query: str, reader: BulkAccess, writer: BulkAccess, progress: Progress) -> None:
+    [(total,)] = reader.execute(f"SELECT count(*) FROM ({query}) AS copied")
     copied = 0
     progress(table.name, copied, total)
-    with closing(reader.read(table.select())) as rows:
+    with closing(reader.read(query)) as rows:
         for batch in _batches(rows):
             writer.insert(table.name, table.columns, batch)
             copied += len(batch)

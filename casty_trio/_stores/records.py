@@ -225,10 +225,6 @@ class StateCommit(msgspec.Struct, frozen=True):
             `StateStore.remove_empty` then deletes the others. The state, events and messages of the same commit are kept.
         index: names and values of the fields by which `StateStore.find` finds ``state``. They replace all previous ones,
             unless ``state_revision`` is -1. A name contains no white space, and a value has at most 16 bytes.
-        has_private_events: whether ``events`` are *private*, as the journal of a workflow is. Private events have no tags
-            and no place in the order of all events, so their commit need not wait for the commits of other actors.
-            `StateStore.events` and `StateStore.last_position` ignore them. All other methods treat them like any event.
-        items: the keys of items, each at most once, with their new values; None deletes an item. See `StateStore.items`.
     """
 
     claim: StateClaim
@@ -250,8 +246,6 @@ class StateCommit(msgspec.Struct, frozen=True):
     cancels_timers: bool = False
     erases_until: int = 0
     index: IndexValues = ()
-    has_private_events: bool = False
-    items: tuple[tuple[bytes, bytes | None], ...] = ()
 
     @property
     def index_fields(self) -> str | None:
@@ -266,7 +260,6 @@ class StoredEvent(msgspec.Struct, frozen=True):
 
     Attributes:
         position: number of the event among all events of the store, in the order of the commits. There may be gaps.
-            A private event has a negative number, which is unique but has no order; see `StateCommit.has_private_events`.
         kind: name of the actor's sharded type; empty for an actor that is no entity.
         entity_id: id of the actor.
         revision: number of the event among those of its actor, from 1. A deletion of the state leaves a gap.

@@ -302,7 +302,7 @@ class SqlStore(StateStore):
                 "SELECT position, kind, id, revision, at, event FROM casty_event "
                 "WHERE position > ? ORDER BY position LIMIT ?"
             )
-            rows = await self._execute(query, max(0, after), limit)  # private events have negative positions
+            rows = await self._execute(query, after, limit)
         else:
             query = (
                 "SELECT t.position, kind, id, revision, at, event FROM casty_tag t JOIN casty_event USING (position) "
@@ -312,7 +312,7 @@ class SqlStore(StateStore):
         return [StoredEvent(*row) for row in rows]
 
     async def last_position(self) -> int:
-        [(position,)] = await self._execute("SELECT coalesce(max(position), 0) FROM casty_event WHERE position > 0")
+        [(position,)] = await self._execute("SELECT coalesce(max(position), 0) FROM casty_event")
         return int(position)
 
     async def register_system(self, system: str) -> str:
@@ -469,15 +469,6 @@ class SqlStore(StateStore):
         )
         rows = await self._execute(query, kind, entity_id)
         return StoredState(*rows[0]) if rows else None
-
-    async def read_with_mail(self, kind: str, entity_id: str) -> tuple[StoredState | None, bool]:
-        query = f"""SELECT revision, last_commit, state, state_revision, coalesce(
-            (SELECT 1 FROM casty_outbox WHERE kind = ? AND id = ? LIMIT 1),
-            (SELECT 1 FROM casty_message m WHERE kind = ? AND id = ? AND name = '' AND set_aside = 0
-                AND NOT {is_held(self._DELAY)} LIMIT 1)
-        ) FROM (SELECT 1) AS one LEFT JOIN casty_entity ON kind = ? AND id = ? AND {WAS_CHANGED}"""
-        [(*row, has_mail)] = await self._execute(query, *(kind, entity_id) * 3)
-        return None if row[0] is None else StoredState(*row), bool(has_mail)
 
     async def find(self, query: StateQuery) -> StatePage | None:
         return await find_states(self._execute, query)

@@ -5,7 +5,7 @@
 - one row for each actor,
 - one row for each event of an event-sourced actor,
 - one row for each indexed field of a state,
-- one row for each *item* of an actor: a key with a value, for data that is too large for its state, such as a queue,
+- one row for each run of a workflow, with its journal and its mail; see `RunStore`,
 - one row for each message that waits for an actor: from another durable actor, or from its own timer.
 
 A *claim* keeps out previous owners, such as a node that was paused. Each load of an actor writes a new random number into
@@ -231,7 +231,7 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def events(self, tag: str | None, after: int, limit: int) -> list[StoredEvent]:
-        """Return the next events of all actors after a position, at most ``limit``. Private events are left out.
+        """Return the next events of all actors after a position, at most ``limit``.
 
         Positions are in the order of the commits: no event appears before one that a reader has already seen.
 
@@ -243,7 +243,7 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def last_position(self) -> int:
-        """Return the highest position of an event that is not private; 0 if there is none."""
+        """Return the highest position of an event; 0 if there is none."""
 
     @abstractmethod
     async def covered_events(self, kind: str, ids: Sequence[str], limit: int) -> list[CoveredEvent]:
@@ -437,25 +437,6 @@ class StateStore(MemberStore):
     @abstractmethod
     async def read(self, kind: str, entity_id: str) -> StoredState | None:
         """Return the row of an actor without claiming it; None if there is none."""
-
-    @abstractmethod
-    async def items(self, kind: str, entity_id: str, starts: Sequence[bytes], limit: int) -> list[list[tuple[bytes, bytes]]]:
-        """Read ranges of an actor's *items*: the pairs of key and value that it stores beside its state.
-
-        For each key in ``starts``, return the items from this key on, in the order of the keys' bytes.
-
-        An actor may have millions, so do not read more than ``limit`` for each key. Only `StateCommit.items` and `delete`
-        remove items. A key has at most 1 100 bytes.
-        """
-
-    async def read_with_mail(self, kind: str, entity_id: str) -> tuple[StoredState | None, bool]:
-        """Return the row of an actor as `read` does, and whether a message waits for it in the store or in the outbox.
-
-        Timers do not count as waiting. Neither do the set-aside and postponed messages that `messages` leaves out. Apart
-        from these, False guarantees that the row contains the effect of every message that was stored before this call.
-        """
-        has_mail = any(not message.name for message in await self.messages([(kind, entity_id)], 100))
-        return await self.read(kind, entity_id), has_mail  # in this order, a commit between the two calls hides nothing
 
     @abstractmethod
     async def find(self, query: StateQuery) -> StatePage | None:

@@ -92,7 +92,6 @@ async def test_order_holds_when_a_batch_ends_inside_a_transaction(database: str)
         for contents in ((b"e", b"d", b"c"), (b"b", b"a")):
             with session(database) as connection:
                 insert(connection, letters(*contents))
-        assert [await store.read_with_mail("letters", name) for name in ("ann", "bob")] == [(None, True), (None, False)]
         assert [await store.move_outbox(2) for _ in range(4)] == [True, True, False, False]
         assert await moved(store) == [b"e", b"d", b"c", b"b", b"a"]
         assert not await has_rows(store)

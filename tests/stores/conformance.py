@@ -250,14 +250,10 @@ async def _check_posts(one: StateStore, other: StateStore) -> None:
     _expect([(each.message, each.delay) for each in found], [(text, 0) for text in contents], "post() keeps the order")
     _require(found[0].position in [each.position for each in await other.waiting(None, 1_000)], "posted messages are due")
     await one.claim([claim])
-    _expect(await other.read_with_mail(*key), (None, True), "read_with_mail() finds messages")
-    expected = StoredState(1, 1, b"state", 1), True
-    _expect(await other.read_with_mail(*NEIGHBOURS[0]), expected, "read_with_mail() returns the row")
     for number in range(MAX_BLOCKING_FAILURES + 1):
         await _commit(one, StateCommit(claim, 0, number + 1, failed=(FailedMessage(found[0].position, 100.0),)))
     _expect(await other.messages([key], 100), [], "posted messages wait for a postponed one, as those of one sender do")
     await _commit(one, StateCommit(claim, 0, 8, messages=(StoredMessage(*key, b"timer", "soon", 1e6),)))
-    _expect(await other.read_with_mail(*key), (None, False), "read_with_mail() ignores timers and held messages")
     await _commit(one, StateCommit(claim, 0, 9, cancels_timers=True, handled=tuple(each.position for each in found)))
     _require(not await one.move_outbox(10), "move_outbox() returns False if the outbox is empty")
 
@@ -300,9 +296,9 @@ async def _check_long_histories(one: StateStore, other: StateStore) -> None:
 
 
 async def _check_erasure_with_new_state(one: StateStore, other: StateStore) -> None:
-    """Check a commit that erases an actor's history and stores a new state, as when the id of a workflow is reused."""
-    for count, are_private in ((2, False), (2, True), (1_001, False), (1_001, True)):
-        claim = _claim(f"{count} {are_private}", 1, kind="reused")
+    """Check a commit that erases an actor's history and stores a new state."""
+    for count in (2, 1_001):
+        claim = _claim(str(count), 1, kind="reused")
         key = claim.kind, claim.entity_id
         await one.claim([claim])
         old = StoredMessage(*key, b"letter"), *(StoredMessage(*key, b"old", name, 1e6) for name in ("soon", "late"))
@@ -310,7 +306,7 @@ async def _check_erasure_with_new_state(one: StateStore, other: StateStore) -> N
         second = StateCommit(claim, count + 2, 2, b"new", count + 2, (b"a", b"b"), ((), ()), erases_until=NO_MESSAGES)
         second = replace(second, messages=(StoredMessage(*key, b"new", "soon", 1e6),), cancelled=("soon",))
         for commit in (first, second):
-            await _commit(one, replace(commit, has_private_events=are_private))
+            await _commit(one, commit)
         new = (count + 1, b"a"), (count + 2, b"b")
         for _ in range(2):  # before and after `remove_empty`
             history = await other.history(*key, 0, 9, 99)
@@ -540,61 +536,6 @@ async def _check_old_events(one: StateStore, other: StateStore) -> None:
     await one.delete_events([a3.position])
     await _commit(one, StateCommit(ann, 4, 2, events=(b"a4",), tags=((),)))
     _require(await other.last_position() > a3.position, "the position of a deleted event is not used again")
-
-
-async def _check_items(one: StateStore, other: StateStore) -> None:
-    ann = _claim("ann", 1, kind="items")
-    bob = _claim("bob", 1, kind="items")
-    await one.claim([ann, bob])
-
-    def change(claim: StateClaim, revision: int, *items: tuple[bytes, bytes | None]) -> StateCommit:
-        return replace(_state(claim, revision, b"s"), items=items)
-
-    first = [(b"a", b"1"), (b"a\0", b"2"), (b"b", b"3"), (b"\xf0" * 1_100, b"4")]
-    await _commit(one, change(ann, 1, *first[::-1]), change(bob, 1, (b"a", b"other")))
-    _expect(await other.items("items", "ann", [b""], 9), [first], "items() sorts by the bytes of the keys")
-    found = await other.items("items", "ann", [b"b", b"\xff", b"a\0"], 2)
-    _expect(found, [first[2:], [], first[1:3]], "items() starts at each key, and has a limit for each")
-    refused = change(replace(ann, number=2), 2, (b"a", None), (b"c", b"5"))
-    _require(await one.commit([refused]) == [False], "a commit needs its claim")
-    _expect(await other.items("items", "ann", [b""], 9), [first], "a refused commit changes no items")
-    await _commit(one, change(ann, 2, (b"a", None), (b"a\0", b"new"), (b"missing", None)))
-    _expect(await other.items("items", "ann", [b""], 9), [[(b"a\0", b"new"), *first[2:]]], "a commit sets and deletes items")
-    await one.delete("items", "ann")
-    _require(await other.items("items", "ann", [b""], 9) == [[]], "delete() deletes the items")
-    _expect(await other.items("items", "bob", [b""], 9), [[(b"a", b"other")]], "each actor has its own items")
-
-
-async def _check_private_events(one: StateStore, other: StateStore) -> None:
-    ann, bob, eve = (_claim(name, 1, kind="private") for name in ("ann", "bob", "eve"))
-    await one.claim([ann, bob, eve])
-
-    def private(claim: StateClaim, revision: int, *events: bytes) -> StateCommit:
-        return StateCommit(claim, revision, 1, b"s", revision, events, ((),) * len(events), 1.5, has_private_events=True)
-
-    start = await other.last_position()
-    await _commit(one, private(ann, 2, b"a1", b"a2"))
-    _expect(await other.last_position(), start, "last_position() ignores private events")
-    batch = private(ann, 3, b"a3"), StateCommit(bob, 1, 1, events=(b"b1",), tags=((),)), private(eve, 1, b"e1")
-    await _commit(other, *batch)
-    _require(await one.commit([private(replace(ann, number=2), 4, b"a4")]) == [False], "a commit needs its claim")
-    found = [each.event for each in await other.events(None, -LAST_POSITION, 1_000) if each.kind == "private"]
-    _expect(found, [b"b1"], "events() leaves out private events, but not the others of their batch")
-    events = await other.replay("private", "ann", 0, 9)
-    expected = (1, b"a1"), (2, b"a2"), (3, b"a3")
-    _expect(tuple((each.revision, each.event) for each in events), expected, "replay() returns private events")
-    _expect({each.at for each in events}, {1.5}, "a private event keeps its time")
-    _expect((await other.history("private", "ann", 0, 9, 99)).events, expected, "history() returns private events")
-    _expect(await other.last_events("private", "ann", 9), events[::-1], "last_events() returns private events")
-    positions = {each.position for each in (*events, *await other.replay("private", "eve", 0, 9))}
-    _require(len(positions) == 4 and max(positions) < 0, "private events have different, negative positions")
-    await one.delete("private", "eve")
-    _expect(await other.replay("private", "eve", 0, 9), [], "delete() deletes private events")
-    await one.delete_events([events[0].position])
-    await _commit(one, private(ann, 4, b"a4"))
-    *kept, new = await other.replay("private", "ann", 0, 9)
-    _expect(kept, events[1:], "delete_events() deletes private events")
-    _require(new.position not in positions, "the position of a deleted private event is not used again")
 
 
 async def _check_lists(one: StateStore, other: StateStore) -> None:
@@ -1069,8 +1010,6 @@ CHECKS: Final = (
     _check_deletion,
     _check_events,
     _check_old_events,
-    _check_private_events,
-    _check_items,
     _check_lists,
     _check_replies,
     _check_kept_replies,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import subprocess
 import sys
 import time
@@ -10,7 +11,8 @@ from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
+from unittest.mock import ANY
 
 import anyio
 import psycopg
@@ -26,12 +28,14 @@ from casty_trio._stores import copying
 from casty_trio._stores.bulk_access import open_bulk_access
 from casty_trio._stores.copying import CLAIM_COLUMNS, NOT_COPIED, Progress, copied_tables, copy_store
 from casty_trio._stores.records import FailedMessage, StateClaim, StateCommit, StoredMessage, StoredReply
+from casty_trio._stores.runs.records import QueueChange, QueueLimits, RunCommand, RunRow, WorkerRow
 from casty_trio._stores.sql_store import MAX_ERASED, SqlStore
 from casty_trio._stores.state_index import StateQuery
 from casty_trio._stores.state_store import MAX_ATTEMPTS, StateStore
 from casty_trio._stores.store_urls import parse_store
 from casty_trio.errors import SettingsError
 from tests.stores.postgres import new_database
+from tests.stores.runs.rows import TAKE, add_member, commit, end, start
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
@@ -123,11 +127,27 @@ async def fill(store: StateStore) -> None:
     shard = StateClaim("cart/running", "0/1", 7)
     await store.claim([shard])
     assert await store.commit([StateCommit(shard, 0, 1, started=("ann",))]) == [True]
-    assert await store.commit([StateCommit(claim_of("ann"), 9, 1, items=((b"key", b"value"),))]) == [True]
     assert isinstance(store, SqlStore)
     await store._execute("INSERT INTO casty_outbox (kind, id, message, channel) VALUES ('cart', 'bob', ?, 1)", b"add")
     member = MemberRow(9, "127.0.0.1", 25520, "n1")
     assert await store.change_members("shop", MemberChange(0, 3, ("secret",), row=member))
+    await add_runs(store)
+
+
+async def add_runs(store: SqlStore) -> None:
+    """Leave a run that has ended, one with an owner, and one behind it."""
+    await store.runs.register(WorkerRow(9, ("job",)), {"jobs": QueueLimits(5, 1)})
+    keyed = (start(name, key="acme", priority=1, retention=math.inf) for name in ("held", "behind"))
+    await store.runs.apply([start("ended"), *keyed, *[RunCommand("send", "job", "held", b"note")] * 2])
+    held, ended = (await store.runs.exchange(9, [], TAKE)).taken
+    watches = [RunCommand("watch", "job", name, call_id=name) for name in ("ended", "behind")]
+    await store.runs.exchange(9, [end(ended), commit(held, entries=[b"entry"], mail_seen=1, commands=watches)], None)
+    await store.runs.change_queue(QueueChange("other", QueueLimits(), True, {"limit": 1, "limit_per_key": 1}))
+    await store._execute("UPDATE casty_queue SET is_hidden = is_paused")
+    await store._execute(
+        "UPDATE casty_run SET unread = 1, unread_bytes = 1, crashes = 1, crowd = 1, lone_crashes = 1, is_hung = true, "
+        "needs = 'x', needs_until = 1, due = 1, failing_since = 1, tried_by = ' 1 ', reason = 'x' WHERE id = 'ended'"
+    )
 
 
 def content(name: str) -> dict[str, list[dict[str, Any]]]:
@@ -185,11 +205,11 @@ def test_each_table_and_column_is_copied_or_left_out_on_purpose(tmp_path: Path) 
     assert columns == {(table.name, column) for table in copied_tables() for column in table.columns}
     copied_sequences = {name for name in sequences if not name.startswith(tuple(NOT_COPIED))}
     # See `BulkAccess.set_last_position`.
-    assert copied_sequences == {"casty_event_position", "casty_private_position"} | {
+    assert copied_sequences == {"casty_event_position", "casty_run_number_seq"} | {
         f"casty_{table}_position_seq" for table in ("message", "outbox")
     }
     used = {(table, column) for table, rows in content(path).items() for row in rows for column in row if row[column]}
-    assert columns - used == {("casty_entity", column) for column in CLAIM_COLUMNS}
+    assert columns - used == {("casty_entity", column) for column in CLAIM_COLUMNS} | {("casty_run", "is_busy")}
 
 
 def test_shared_data_is_copied_if_its_revision_is_that_of_a_removed_row(tmp_path: Path) -> None:
@@ -249,22 +269,30 @@ def test_positions_of_deleted_events_are_not_used_again_even_if_the_clock_is_beh
     assert [each.entity_id for each in use(target, lambda store: store.events(None, seen, 10))] == ["new"]
 
 
-def test_private_events_continue_in_a_copy_even_if_the_clock_is_behind(target: str) -> None:
-    async def add_event(revision: int, store: StateStore) -> list[int]:
-        await store.claim([claim := claim_of("journal")])
-        await store.commit([StateCommit(claim, revision, 1, events=(b"",), tags=((),), has_private_events=True)])
-        assert await store.events(None, 0, 10) == []
-        return [each.position for each in await store.replay("cart", "journal", 0, 10)]
+async def finish_runs(store: StateStore) -> list[tuple[str, int]]:
+    """Start one more run, and end all that a new worker gets. Returns their ids and their crashes."""
+    await add_member(store, 1)
+    await store.runs.apply([start("new")])
+    taken: list[RunRow] = []
+    rows: list[RunRow] = []
+    while rows := (await store.runs.exchange(1, [end(row) for row in rows], TAKE, [])).taken:
+        taken += rows
+    return [(row.id, row.crashes) for row in sorted(taken, key=lambda row: row.number)]
 
-    source = new_database()
-    [old] = use(source, lambda store: add_event(1, store))
-    copy_store(parse_store(source), parse_store(target), messages=True, now=0, progress=lambda *_: None)
-    assert use(target, lambda store: add_event(2, store)) == [old, old - 1]
+
+def test_runs_continue_in_a_copy_without_a_crash(source: str, target: str) -> None:
+    use(source, lambda store: cast("SqlStore", store)._execute("UPDATE casty_run SET is_busy = true"))
+    copy(source, target)
+    assert use(target, finish_runs) == [("held", 0), ("behind", 0), ("new", 0)]
 
 
 def test_copy_without_messages_starts_nothing_by_itself(source: str, target: str) -> None:
     assert main(["state", "copy", source, target, "--without-messages"]) == 0
-    assert content(target) == content(source) | {"casty_message": [], "casty_outbox": [], "casty_running": []}
+    expected = content(source) | {"casty_message": [], "casty_outbox": [], "casty_running": []}
+    for row in expected["casty_run"]:
+        row |= dict.fromkeys(copying.DORMANT_RUN, ANY)
+    assert content(target) == expected
+    assert use(target, finish_runs) == [("new", 0)]
 
 
 def ledger() -> Behavior[ActorRef[int]]:

@@ -14,13 +14,13 @@ import anyio
 import psycopg
 import pytest
 from anyio.abc import SocketStream, TaskStatus
-from msgspec.structs import replace
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from casty_trio import ClusteredActorSystem, PostgresStore, Workflow, step
 from casty_trio._cluster.membership.member_table import MemberChange, MemberRow
 from casty_trio._stores.postgres.statements import MAX_PREPARED
 from casty_trio._stores.records import StateClaim, StateCommit, StoredMessage, StoredReply, StoredState
+from casty_trio._stores.runs.records import CommandResult, RunCommand
 from casty_trio.leases import PostgresLease
 from tests.cluster.remote.nodes import until
 from tests.event_loops import long_on_asyncio
@@ -245,13 +245,12 @@ async def test_store_continues_after_its_rows_were_copied_without_the_sequences(
         assert len(await store.messages([("ledger", "bob")], 10)) == 2
 
 
-async def test_private_events_continue_after_their_rows_were_copied_without_the_sequence() -> None:
+async def test_runs_continue_after_their_rows_were_copied_without_the_sequence() -> None:
     database = new_database()
-    for revision in (1, 2):
+    for name in ("ann", "bob"):
         async with opened(database) as store:
-            await store.claim([ANN])
-            assert await store.commit([replace(event(ANN, revision), has_private_events=True)]) == [True]
-        query(database, "ALTER SEQUENCE casty_private_position RESTART")
+            assert await store.runs.apply([RunCommand("start", "trip", name, run_id=name)]) == [CommandResult("done")]
+        query(database, "ALTER SEQUENCE casty_run_number_seq RESTART")
 
 
 class Doubling(Workflow[int, int]):

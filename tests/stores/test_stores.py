@@ -50,16 +50,6 @@ async def test_store_that_never_waits_can_be_checked() -> None:
     await check_state_store(lambda: store)
 
 
-async def test_first_event_after_a_private_one_is_found_by_readers() -> None:
-    """SQLite continues after the highest position in the table, which is negative here."""
-    store, ann, bob = MemoryStore(), StateClaim("trip", "ann", 1), StateClaim("ledger", "bob", 2)
-    await store.claim([ann, bob])
-    await store.commit([StateCommit(ann, 1, 1, events=(b"private",), tags=((),), has_private_events=True)])
-    assert await store.last_position() == 0
-    await store.commit([StateCommit(bob, 1, 1, events=(b"public",), tags=((),))])
-    assert [each.event for each in await store.events(None, 0, 10)] == [b"public"]
-
-
 @pytest.mark.extended
 async def test_sqlite_store_fulfils_the_contract(tmp_path: Path) -> None:
     await check_state_store(lambda: SqliteStore(tmp_path / "state.db"))
@@ -225,7 +215,6 @@ MISTAKES = {
         "WHERE has_rest = 1 ORDER",
         "WHERE has_rest = 1 AND (kind, id) NOT IN (SELECT kind, id FROM casty_entity WHERE state IS NOT NULL) ORDER",
     ),
-    "shows private events to readers": ("SET position = -position", "SET position = position"),
     "erases later messages": ("OR position <= ?", "OR ? > 0"),
     "removes rows of actors with events": ("kind LIKE '%/%' OR EXISTS", "kind LIKE '%/%' OR 0 AND EXISTS"),
     "removes rows of shards": ("kind LIKE '%/%' OR", ""),
@@ -570,7 +559,8 @@ async def test_postgres_store_does_not_create_its_tables_again() -> None:
         connection.execute(
             "DROP TABLE casty_writer, casty_cluster, casty_member, casty_store, casty_entity, casty_event, casty_tag, "
             "casty_message, casty_reply, casty_age, casty_running, casty_head, casty_removed, casty_deletion, "
-            "casty_outbox, casty_erasure, casty_index, casty_item"
+            "casty_outbox, casty_erasure, casty_index, casty_run, casty_journal, casty_mail, casty_waiter, casty_queue, "
+            "casty_worker"
         )
         with pytest.raises(StoreLayoutError, match="tables are missing or empty"):
             await store.open()
@@ -680,8 +670,6 @@ CALLS: dict[str, Callable[[PostgresStore, list[StateClaim]], Awaitable[object]]]
     "find by prefix": lambda store, claims: store.find(StateQuery("account", prefix="1", limit=5)),
     "unindexed": lambda store, claims: store.unindexed("account", ["status"], "", 5),
     "extend_index": lambda store, claims: store.extend_index("account", [(UnindexedState("7", 0, (), b""), OPEN)]),
-    "items": lambda store, claims: store.items("account", "ann", [b"2", b"5"], 5),
-    "change items": committing(items=((b"7", None), (b"new", b"value"))),
     "claim": PostgresStore.claim,
     "messages": lambda store, claims: store.messages([(claim.kind, claim.entity_id) for claim in claims], 10),
     "take_messages": lambda store, claims: store.take_messages("account", "ann", 10),
@@ -692,7 +680,6 @@ MANY_ROWS = """
 INSERT INTO casty_entity SELECT 'account', n::text, 0, 0, 0, 1 FROM generate_series(1, 3000) n;
 UPDATE casty_entity SET state = '', index_fields = '' WHERE id < 'a';
 INSERT INTO casty_index SELECT kind, id, 'status', {term} || id::bytea FROM casty_entity WHERE id < 'a';
-INSERT INTO casty_item SELECT 'account', 'ann', n::text::bytea, '' FROM generate_series(1, 3000) n;
 INSERT INTO casty_running SELECT 'account', n::text, n FROM generate_series(1, 3000) n;
 INSERT INTO casty_message (kind, id, message, name, due)
 SELECT 'account', n::text, '', 'timer', now() + n % 2 * interval '1 day' FROM generate_series(1, 3000) n;

@@ -55,12 +55,12 @@ END $$;
 -- Whether the key has room for a run, and no other run has to start before it.
 CREATE OR REPLACE FUNCTION casty_key_admits(_gate casty_gate, _run casty_waiting, _kinds text[]) RETURNS boolean
 LANGUAGE plpgsql AS $$
-DECLARE _head casty_waiting;
+DECLARE _head casty_waiting; _now float8 := date_part('epoch', clock_timestamp()); -- the run may be newer than now()
 BEGIN
     IF NOT casty_key_has_room(_gate, _run.key, _run.stage = 'first') THEN RETURN false; END IF;
     IF _run.stage = 'returning' THEN RETURN true; END IF;
     FOREACH _head IN ARRAY casty_heads(_run.queue, _run.key) LOOP
-        CONTINUE WHEN _head.stage = 'blocked' OR (_head.stage = 'delayed' AND _head.arrival > {NOW});
+        CONTINUE WHEN _head.stage = 'blocked' OR (_head.stage = 'delayed' AND _head.arrival > _now);
         IF (_head.arrival, _head.number) < (_run.arrival, _run.number) AND (_gate.per_key = 1 OR _head.kind = ANY(_kinds))
         THEN RETURN false; END IF;
     END LOOP;
@@ -72,6 +72,7 @@ CREATE OR REPLACE FUNCTION casty_review(_gate casty_gate, _key text, _ends_turn 
 LANGUAGE plpgsql AS $$
 DECLARE _head casty_waiting; _moved casty_waiting[] := '{{}}';
 BEGIN
+    IF _ends_turn AND _gate.per_key = 1 THEN RETURN _moved; END IF; -- the key is full
     FOREACH _head IN ARRAY casty_heads(_gate.name, _key) LOOP
         CONTINUE WHEN NOT CASE _head.stage WHEN 'delayed' THEN false WHEN 'first' THEN _ends_turn
             ELSE casty_key_has_room(_gate, _key, _head.stage = 'behind') END;

@@ -35,6 +35,7 @@ from casty_trio._stores.records import (
     StoredMessage,
     StoredState,
 )
+from casty_trio._stores.runs.tables import LAST_NUMBER
 from casty_trio._stores.sql_store import (
     COUNT_FAILURE,
     FIRST_DUE,
@@ -84,7 +85,6 @@ CREATE INDEX IF NOT EXISTS casty_entity_empty ON casty_entity (empty_since) WHER
 CREATE INDEX IF NOT EXISTS casty_entity_fields ON casty_entity (kind, index_fields, id) WHERE index_fields IS NOT NULL;
 CREATE TABLE IF NOT EXISTS casty_index (kind text, id text, field text, entry bytea NOT NULL, PRIMARY KEY (kind, id, field));
 CREATE INDEX IF NOT EXISTS casty_index_entry ON casty_index (entry);
-CREATE TABLE IF NOT EXISTS casty_item (kind text, id text, key bytea, value bytea NOT NULL, PRIMARY KEY (kind, id, key));
 CREATE TABLE IF NOT EXISTS casty_removed (id integer PRIMARY KEY, revision bigint NOT NULL);
 CREATE TABLE IF NOT EXISTS casty_deletion (
     position bigserial PRIMARY KEY, kind text NOT NULL, id text NOT NULL, revision bigint NOT NULL, at bigint NOT NULL
@@ -142,7 +142,6 @@ CREATE TABLE IF NOT EXISTS casty_running ( -- the ids of remembered entities
 );
 CREATE TABLE IF NOT EXISTS casty_head (one boolean PRIMARY KEY DEFAULT true CHECK (one));
 CREATE SEQUENCE IF NOT EXISTS casty_event_position;
-CREATE SEQUENCE IF NOT EXISTS casty_private_position;
 INSERT INTO casty_head DEFAULT VALUES ON CONFLICT DO NOTHING;
 """
 
@@ -377,17 +376,6 @@ ADD_EVENTS: Final = """
 A new position is above all stored positions, and is at least the current time in microseconds.
 """
 
-# No lock is needed: readers of all events start after 0, so they never see a negative position. The sequence is separate,
-# because the `setval` of `ADD_EVENTS` could undo a concurrent `nextval`.
-ADD_PRIVATE_EVENTS: Final = """
-, added_private AS (
-    INSERT INTO casty_event (position, kind, id, revision, at, event)
-    SELECT -nextval('casty_private_position'), kind, id, revision, at, event
-    FROM unnest(?::int[], ?::bigint[], ?::float8[], ?::bytea[]) AS w(n, revision, at, event) JOIN accepted USING (n)
-)
-"""
-"""Inserts private events, such as the journals of workflows. They get negative positions."""
-
 NOW: Final = "extract(epoch FROM now())::float8"
 
 DELAY: Final = "extract(epoch FROM due - now())::float8"
@@ -480,21 +468,6 @@ CHANGE_RUNNING: Final = """
 )
 """
 
-# No join with `casty_item`: if the server plans a join while the table is empty, each later commit may read all its rows.
-CHANGE_ITEMS: Final = """
-, set_items AS (
-    INSERT INTO casty_item (kind, id, key, value)
-    SELECT kind, id, key, value FROM unnest(?::int[], ?::bytea[], ?::bytea[]) AS w(n, key, value) JOIN accepted USING (n)
-    ON CONFLICT (kind, id, key) DO UPDATE SET value = excluded.value
-), removed_items AS (
-    DELETE FROM casty_item WHERE ctid = ANY(ARRAY(
-        SELECT (SELECT ctid FROM casty_item i WHERE (i.kind, i.id, i.key) = (a.kind, a.id, w.key))
-        FROM unnest(?::int[], ?::bytea[]) AS w(n, key) JOIN accepted a USING (n)
-    ))
-)
-"""
-"""Sets and deletes items: the pairs of key and value that an actor stores beside its state."""
-
 LIST_DELETED: Final = """
 , deleted AS MATERIALIZED (
     SELECT kind, id, until FROM unnest(?::int[], ?::bigint[]) AS w(n, until) JOIN accepted USING (n)
@@ -542,8 +515,6 @@ WITH deleted AS (SELECT %(kind)s::text AS kind, %(id)s::text AS id, {LAST_POSITI
     DELETE FROM casty_running WHERE (kind, id) = (%(kind)s || '/running', %(id)s) RETURNING 1
 ), unindexed AS (
     DELETE FROM casty_index WHERE (kind, id) = (%(kind)s, %(id)s)
-), removed_items AS (
-    DELETE FROM casty_item WHERE (kind, id) = (%(kind)s, %(id)s)
 ), previous AS (
     SELECT claim, revision, empty_since FROM casty_entity WHERE (kind, id) = (%(kind)s, %(id)s)
 ), found AS (
@@ -601,12 +572,6 @@ SELECT v.* FROM (SELECT ?::text AS kind, unnest(?::text[]) AS id) AS w CROSS JOI
 ) AS v
 """
 
-ITEMS: Final = """
-SELECT w.n - 1, i.key, i.value FROM unnest(?::bytea[]) WITH ORDINALITY AS w(start, n) CROSS JOIN LATERAL (
-    SELECT key, value FROM casty_item WHERE kind = ? AND id = ? AND key >= w.start ORDER BY key LIMIT ?
-) AS i ORDER BY 1, 2
-"""
-
 DELETE_EVENTS: Final = """
 WITH removed AS (
     DELETE FROM casty_event
@@ -640,8 +605,7 @@ SEQUENCES: Final = {
     "casty_message_position_seq": "SELECT max(position) FROM casty_message",
     "casty_outbox_position_seq": "SELECT max(position) FROM casty_outbox",
     "casty_deletion_position_seq": "SELECT max(position) FROM casty_deletion",
-    "casty_run_number_seq": "SELECT max(number) FROM casty_run",
-    "casty_private_position": "SELECT -min(position) FROM casty_event",
+    "casty_run_number_seq": LAST_NUMBER,
 }
 """The sequences for `RAISE_SEQUENCE`, each with the query for its highest stored value."""
 
@@ -865,10 +829,7 @@ class PostgresStore(SqlStore):
         if replacing := _reply_rows(commits, replaces=True):
             statement += REPLACE_REPLIES
             arguments += _columns(5, replacing)
-        if private := _event_rows(commits, are_private=True):
-            statement += ADD_PRIVATE_EVENTS
-            arguments += _columns(4, private)
-        if events := _event_rows(commits, are_private=False):
+        if events := _event_rows(commits):
             statement += ADD_EVENTS
             arguments += _columns(5, [(m, *event[:-1]) for m, event in enumerate(events)])
             arguments += _columns(2, [(m, tag) for m, event in enumerate(events) for tag in event[-1]])
@@ -882,10 +843,6 @@ class PostgresStore(SqlStore):
             statement += CHANGE_RUNNING
             arguments += _columns(3, [(n, each, hash_of(each)) for n, c in enumerate(commits) for each in c.started])
             arguments += _columns(2, [(n, each) for n, c in enumerate(commits) for each in c.stopped])
-        if items := [(n, key, value) for n, c in enumerate(commits) for key, value in c.items]:
-            statement += CHANGE_ITEMS
-            arguments += _columns(3, [each for each in items if each[2] is not None])
-            arguments += _columns(2, [each for each in items if each[2] is None])
         if deleted := [(n, c.erases_until) for n, c in enumerate(commits) if c.erases_until or c.cancels_timers]:
             statement += LIST_DELETED + literal(ERASE)
             arguments += _columns(2, deleted)
@@ -937,12 +894,6 @@ class PostgresStore(SqlStore):
 
     async def covered_events(self, kind: str, ids: Sequence[str], limit: int) -> list[CoveredEvent]:
         return [CoveredEvent(*row) for row in await self._execute(COVERED_EVENTS, kind, list(ids), limit)]
-
-    async def items(self, kind: str, entity_id: str, starts: Sequence[bytes], limit: int) -> list[list[tuple[bytes, bytes]]]:
-        found: list[list[tuple[bytes, bytes]]] = [[] for _ in starts]
-        for place, key, value in await self._execute(ITEMS, list(starts), kind, entity_id, limit):
-            found[int(place)].append((key, value))
-        return found
 
     async def delete_events(self, positions: Sequence[int]) -> int:
         [(count,)] = await self._execute(DELETE_EVENTS, list(positions))
@@ -1027,12 +978,11 @@ def _reply_rows(commits: Sequence[StateCommit], *, replaces: bool) -> list[tuple
     return [(n, each.ask_id, each.reply, each.keep, each.message) for n, each in replies]
 
 
-def _event_rows(commits: Sequence[StateCommit], *, are_private: bool) -> list[tuple[Any, ...]]:
+def _event_rows(commits: Sequence[StateCommit]) -> list[tuple[Any, ...]]:
     """For each event: the place of its commit in the batch, its revision, its time, its content and its tags."""
     return [
         (n, c.revision - len(c.events) + place, c.at, event, tags)
         for n, c in enumerate(commits)
-        if c.has_private_events is are_private
         for place, (event, tags) in enumerate(zip(c.events, c.tags, strict=True), 1)
     ]
 

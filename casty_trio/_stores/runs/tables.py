@@ -74,6 +74,15 @@ FREED_STAGE: Final = """CASE WHEN place > 0 THEN 'ready'
     WHEN mail_count > mail_seen OR status = 'paused' THEN 'woken' ELSE 'returning' END"""
 """The stage of a run whose node was lost."""
 
+LAST_NUMBER: Final = """
+SELECT max(number) FROM (
+    SELECT max(number) AS number FROM casty_run UNION ALL SELECT max(waiter) FROM casty_waiter
+    UNION ALL SELECT max(keyless_turn) FROM casty_queue
+    UNION ALL SELECT CAST(max(turn) AS bigint) FROM casty_run WHERE stage = 'first'
+) AS drawn
+"""
+"""The highest stored value from the sequence of runs. A copy continues after it."""
+
 INDEXES: Final = {
     "status": "(status, kind, number)",
     "line": f"({LINE_ORDER}) WHERE {IN_LINE}",

@@ -130,9 +130,6 @@ TABLES: Final = (
         kind TEXT, id TEXT, field TEXT, entry BLOB NOT NULL, PRIMARY KEY (kind, id, field)
     ) WITHOUT ROWID""",
     "CREATE INDEX IF NOT EXISTS casty_index_entry ON casty_index (entry)",
-    """CREATE TABLE IF NOT EXISTS casty_item (
-        kind TEXT, id TEXT, key BLOB, value BLOB NOT NULL, PRIMARY KEY (kind, id, key)
-    ) WITHOUT ROWID""",
     "CREATE TABLE IF NOT EXISTS casty_removed (id INTEGER PRIMARY KEY, revision INTEGER NOT NULL)",
     """CREATE TABLE IF NOT EXISTS casty_deletion (
         position INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL, id TEXT NOT NULL, revision INTEGER NOT NULL,
@@ -278,14 +275,6 @@ class SqliteTables(SqlStore):
 
         def select(database: Database) -> list[CoveredEvent]:
             return [CoveredEvent(*row) for each in given for row in database.connection.execute(COVERED_EVENTS, each)]
-
-        return await self._read(select)
-
-    async def items(self, kind: str, entity_id: str, starts: Sequence[bytes], limit: int) -> list[list[tuple[bytes, bytes]]]:
-        query = "SELECT key, value FROM casty_item WHERE kind = ? AND id = ? AND key >= ? ORDER BY key LIMIT ?"
-
-        def select(database: Database) -> list[list[tuple[bytes, bytes]]]:
-            return [database.connection.execute(query, (kind, entity_id, start, limit)).fetchall() for start in starts]
 
         return await self._read(select)
 
@@ -825,22 +814,10 @@ def _commit(database: sqlite3.Connection, commit: StateCommit) -> bool:
     for revision, (event, tags) in enumerate(zip(commit.events, commit.tags, strict=True), first):
         insert = "INSERT INTO casty_event (kind, id, revision, at, event) VALUES (?, ?, ?, ?, ?)"
         position = database.execute(insert, (*key, revision, commit.at, event)).lastrowid
-        if commit.has_private_events:  # AUTOINCREMENT has counted the number, so it is never used again
-            database.execute("UPDATE casty_event SET position = -position WHERE position = ?", (position,))
-        else:
-            database.executemany("INSERT OR IGNORE INTO casty_tag VALUES (?, ?)", [(tag, position) for tag in tags])
+        database.executemany("INSERT OR IGNORE INTO casty_tag VALUES (?, ?)", [(tag, position) for tag in tags])
     _commit_messages(database, commit)
     _commit_running(database, commit)
-    if commit.items:
-        _commit_items(database, key, commit.items)
     return True
-
-
-def _commit_items(database: sqlite3.Connection, actor: tuple[str, str], items: Sequence[tuple[bytes, bytes | None]]) -> None:
-    changed = [(*actor, key, value) for key, value in items if value is not None]
-    database.executemany("REPLACE INTO casty_item VALUES (?, ?, ?, ?)", changed)
-    removed = [(*actor, key) for key, value in items if value is None]
-    database.executemany("DELETE FROM casty_item WHERE kind = ? AND id = ? AND key = ?", removed)
 
 
 def _commit_running(database: sqlite3.Connection, commit: StateCommit) -> None:
@@ -925,7 +902,6 @@ def _delete(database: sqlite3.Connection, kind: str, entity_id: str) -> bool:
         key,
     )
     database.execute("DELETE FROM casty_index WHERE kind = ? AND id = ?", key)
-    database.execute("DELETE FROM casty_item WHERE kind = ? AND id = ?", key)
     if claim or was_remembered:
         insert = f"INSERT INTO casty_deletion (kind, id, revision, at) VALUES (?, ?, ?, {AGE_COUNTER})"
         database.execute(insert, (*key, revision))

@@ -1,0 +1,192 @@
+"""The rules of a `RunStore` in plain Python, without lines, lanes or indexes.
+
+The model predicts all verdicts and rows. It does not predict a take, because the contract leaves open how turns start. It
+checks that each taken run was allowed to go next, and that none is left.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from dataclasses import dataclass, field
+
+from casty_trio._stores.runs.records import Action, CommitVerdict, QueueLimits, RunCommand, RunCommit, Take, Verdict
+
+WOKEN, READY, RETURNING, NEW = range(4)
+
+
+@dataclass(eq=False)
+class Run:
+    kind: str
+    id: str
+    queue: str
+    key: str
+    priority: int
+    due: float
+    status: str = "queued"
+    owner: int = 0
+    needs: str = ""
+    is_new: bool = True
+    is_woken: bool = False
+    has_state: bool = False
+    has_place: bool = False
+    mail_seen: int = 0
+    mail: list[tuple[Action, Verdict | None]] = field(default_factory=list[tuple[Action, Verdict | None]])
+    waiters: list[Run] = field(default_factory=list["Run"])
+    overtaken_by: set[str] = field(default_factory=set[str])
+
+    @property
+    def has_ended(self) -> bool:
+        return self.status in ("completed", "cancelled")
+
+    @property
+    def tier(self) -> int:
+        return WOKEN if self.is_woken else NEW if self.is_new else READY if self.has_place else RETURNING
+
+    def add_mail(self, action: Action, verdict: Verdict | None = None) -> None:
+        if not self.has_ended:
+            self.mail.append((action, verdict))
+            self.is_woken = not (self.owner or self.is_new)
+
+    def end(self, status: str) -> None:
+        self.status = status
+        self.owner = 0
+        self.has_place = False
+
+    def notify(self, verdict: Verdict) -> None:
+        while self.waiters:
+            self.waiters.pop().add_mail("reply", verdict)
+
+
+class Model:
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.runs: dict[str, Run] = {}
+        self.limits: dict[str, QueueLimits] = {}
+        self.paused: set[str] = set()
+
+    def apply(self, command: RunCommand) -> Verdict:
+        run = self.runs.get(command.id)
+        if command.action == "start":
+            if run is not None and not (run.has_ended and command.reuse_id):
+                return "exists"
+            self.runs.pop(command.id, None)
+            due = self.now + command.delay
+            self.runs[command.id] = Run(command.kind, command.id, command.queue, command.key, command.priority, due)
+        elif run is None:
+            return "unknown"
+        elif command.action == "delete":
+            self.runs.pop(run.id).notify("unknown")
+        elif run.has_ended:
+            return "ended"
+        elif command.action == "cancel" and not (run.has_state or run.owner):
+            run.end("cancelled")
+            run.notify("ended")
+        elif command.action == "send" or (command.action != "watch" and not run.is_new):
+            run.add_mail(command.action)
+        return "done"
+
+    def commit(self, batch: list[tuple[Run, RunCommit, float]]) -> list[CommitVerdict]:
+        """Apply commits, each with its due time by the clock of the model."""
+        verdicts: list[CommitVerdict] = [self._store(*each) for each in batch]
+        accepted = [each for each, verdict in zip(batch, verdicts, strict=True) if verdict == "accepted"]
+        for run, _, _ in accepted:
+            if run.has_ended:
+                run.notify("ended")
+        for run, commit, _ in accepted:
+            for command in commit.commands:
+                verdict = self.apply(command)
+                if verdict == "done" and (command.waits or command.action == "watch"):
+                    self.runs[command.id].waiters.append(run)
+                else:
+                    run.add_mail("reply", verdict)
+        return verdicts
+
+    def _store(self, run: Run, commit: RunCommit, due: float) -> CommitVerdict:
+        if commit.checks_mail and len(run.mail) > commit.mail_seen:
+            return "mail"
+        if commit.moves_to:
+            run.queue, run.key = commit.moves_to
+            run.end("queued")
+            run.is_new = True
+            return "accepted"
+        run.status = commit.status
+        run.has_state = True
+        run.mail_seen = commit.mail_seen
+        run.has_place &= commit.keeps_place or not run.queue
+        if commit.outcome is not None:
+            run.end(commit.status)
+        elif commit.releases:
+            run.owner = 0
+            run.due = due
+            run.needs = commit.needs
+            run.is_woken = len(run.mail) > run.mail_seen
+        return "accepted"
+
+    def lose(self, uid: int) -> None:
+        for run in self.runs.values():
+            if run.owner == uid:
+                run.owner = 0
+                run.due = self.now
+                run.needs = ""
+                run.is_woken = not run.has_place and len(run.mail) > run.mail_seen
+
+    def check_take(self, uid: int, take: Take, ids: list[str]) -> None:
+        used = Counter[str]()
+        for run in self.runs.values():
+            run.overtaken_by.clear()
+        for run in map(self.runs.__getitem__, ids):
+            allowed = self._allowed(take, used)
+            assert run in allowed
+            for other in allowed:
+                self._check_order(run, other)
+            if not run.is_woken:
+                used.update(["all", run.kind if run.is_new else run.needs])
+                run.has_place = True
+            if run.has_place:
+                run.status = "running"
+            run.owner = uid
+            run.is_new = run.is_woken = False
+        assert self._allowed(take, used) == []
+
+    def _check_order(self, run: Run, other: Run) -> None:
+        assert run.tier <= other.tier
+        is_same_source = (run.queue or run.kind) == (other.queue or other.kind)
+        if run.tier == other.tier == READY:
+            assert (-run.priority, run.due) <= (-other.priority, other.due)
+        elif run.tier == other.tier == RETURNING and is_same_source:
+            assert run.due <= other.due
+        elif run.tier == other.tier == NEW and is_same_source:
+            assert run.priority >= other.priority
+            if run.priority == other.priority and run.key == other.key:
+                assert self._arrival(run) <= self._arrival(other)
+                other.overtaken_by.clear()
+            elif run.priority == other.priority:
+                assert run.key not in other.overtaken_by, "keys take turns"
+                other.overtaken_by.add(run.key)
+
+    def _arrival(self, run: Run) -> tuple[float, int]:
+        return run.due, list(self.runs).index(run.id)
+
+    def _allowed(self, take: Take, used: Counter[str]) -> list[Run]:
+        def has_room(run: Run) -> bool:
+            name = run.kind if run.is_new else run.needs
+            return used["all"] < take.limit and used[name] < (take.kinds | take.slots).get(name, math.inf)
+
+        free = [run for run in self.runs.values() if run.kind in take.kinds and not (run.owner or run.has_ended)]
+        return [run for run in free if run.is_woken or (run.due <= self.now and has_room(run) and self._admits(run, take))]
+
+    def _admits(self, run: Run, take: Take) -> bool:
+        if run.has_place or not run.queue:
+            return True
+        limits = self.limits.get(run.queue, QueueLimits())
+        queue = [each for each in self.runs.values() if each.queue == run.queue and not each.has_ended]
+        key = [each for each in queue if run.key and each.key == run.key]
+        for group, limit in ((queue, limits.limit), (key, limits.limit_per_key)):
+            if run.queue in self.paused or sum(each.has_place for each in group) >= (limit or math.inf):
+                return False
+        is_strict = limits.limit_per_key == 1
+        return not run.is_new or not any(
+            self._arrival(each) < self._arrival(run) and (is_strict or each.kind in take.kinds) if each.is_new else is_strict
+            for each in key
+        )
