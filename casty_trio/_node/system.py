@@ -292,7 +292,7 @@ class ActorSystem(System):
     def receptionist(self) -> ActorRef[ReceptionistMessage]:
         """The actor that registers services and finds them on all nodes.
 
-        It accepts `Register`, `Deregister`, `FindRuns`, `Subscribe` and `Unsubscribe`, and handles each message immediately. A
+        It accepts `Register`, `Deregister`, `Find`, `Subscribe` and `Unsubscribe`, and handles each message immediately. A
         message that it cannot handle, such as the registration of an actor on another node, raises `UsageError`.
         """
         return self._runtime.services.ref
