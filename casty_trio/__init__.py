@@ -96,8 +96,8 @@ from casty_trio._stores.sqlite.store import MemoryStore, SqliteStore
 from casty_trio._wire.serialization.custom_serializers import Serializer, as_converter
 from casty_trio._wire.serialization.types.type_names import message
 from casty_trio._workflows.context import WorkflowContext, current_workflow
+from casty_trio._workflows.handles.queues import Queues
 from casty_trio._workflows.loop.saga import Saga
-from casty_trio._workflows.queues.access import Queues
 from casty_trio._workflows.queues.queue_options import Queue
 from casty_trio._workflows.schedules.access import Schedules
 from casty_trio._workflows.steps.decorator import StepKeywords, step

@@ -25,9 +25,9 @@ from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._stores.member_directory import StoreDirectory
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
-from casty_trio._workflows.handles.hints import Hint
 from casty_trio._workflows.handles.requests import REQUEST_TIMEOUT, AwaitEnd, RunReply, RunRequest
 from casty_trio._workflows.handles.stored_runs import StoreCall, StoredRuns
+from casty_trio._workflows.hints import Hint
 from casty_trio.errors import (
     AskTimeoutError,
     CastyError,

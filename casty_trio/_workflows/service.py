@@ -15,7 +15,7 @@ from casty_trio._durable.engine.store_calls import StoreCalls
 from casty_trio._durable.entities.serving.service import EntityService, constructor_of
 from casty_trio._stores.runs.records import QueueLimits
 from casty_trio._workflows.execution_factory import ExecutionFactory
-from casty_trio._workflows.handles.hints import RunHints
+from casty_trio._workflows.hints import RunHints
 from casty_trio._workflows.loop.blocking_detection import EndlessCodeDetector
 from casty_trio._workflows.loop.startup_check import check_loop
 from casty_trio._workflows.replay.nondeterminism import find_nondeterministic_calls

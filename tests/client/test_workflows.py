@@ -16,8 +16,8 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from casty_trio import ClusterClient, ClusteredActorSystem, PostgresStore
 from casty_trio._stores.runs.records import CommandResult, QueueChange, RunCommand, RunQuery
-from casty_trio._workflows.handles.hints import Hint
 from casty_trio._workflows.handles.requests import Apply, ChangeQueue, Describe, FindRuns, RunRequest
+from casty_trio._workflows.hints import Hint
 from casty_trio._workflows.records import Parent, RunStart, encode_record
 from casty_trio.errors import NotConnectedError, RequestRefusedError, SystemClosedError
 from casty_trio.settings import ClientSettings

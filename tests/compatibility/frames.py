@@ -26,7 +26,8 @@ from casty_trio._wire.transport.authentication import SharedSecret
 from casty_trio._wire.transport.frames import HEADER_SIZE, FrameKind, encode_frame
 from casty_trio._wire.transport.session import Dial, HandshakeRefusal, Identity, Session
 from casty_trio._wire.transport.timeout_reason import Delay
-from casty_trio._workflows.handles import hints, requests
+from casty_trio._workflows import hints
+from casty_trio._workflows.handles import requests
 from casty_trio.settings import LinkSettings
 from tests.compatibility.shop import RECORDINGS
 

@@ -11,7 +11,7 @@ from casty_trio._base.failures import escaped
 from casty_trio._node.monitoring.inspector_results import Triggered
 from casty_trio._node.monitoring.requests import ControlQueue, ControlSchedule, JobAction, TriggerSchedule
 from casty_trio._node.runtime.runtime import ClusterRuntime
-from casty_trio._workflows.queues.access import Queues
+from casty_trio._workflows.handles.queues import Queues
 from casty_trio._workflows.schedules.access import Schedules
 from casty_trio.errors import (
     ApplicationError,

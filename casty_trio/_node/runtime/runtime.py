@@ -59,8 +59,8 @@ from casty_trio._wire.discovery.lookups import Addresses
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
 from casty_trio._wire.transport.messages import RoomQuery
 from casty_trio._workflows.handles.handle import RunHandle
-from casty_trio._workflows.handles.hints import RunHints
 from casty_trio._workflows.handles.node_runs import NodeRuns
+from casty_trio._workflows.hints import RunHints
 from casty_trio._workflows.outbox_delivery import OutboxDelivery
 from casty_trio._workflows.schedules.service import ScheduleService
 from casty_trio._workflows.service import WorkflowService

@@ -17,8 +17,8 @@ from casty_trio._durable.entities.entity import Entity
 from casty_trio._durable.entities.find import FoundEntities, check_id_range
 from casty_trio._stores.runs.records import QueueLimits, RunQuery
 from casty_trio._workflows.handles.handle import RunHandle
+from casty_trio._workflows.handles.queues import Queues
 from casty_trio._workflows.handles.requests import FindRuns, RunGateway
-from casty_trio._workflows.queues.access import Queues
 from casty_trio._workflows.workflow import Workflow, is_workflow, options_of
 from casty_trio.errors import UsageError
 

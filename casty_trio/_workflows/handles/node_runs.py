@@ -22,9 +22,9 @@ from casty_trio._wire.serialization.protocol_messages import StrictDecoder, stri
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._workflows.commands import MAX_PRIORITY
-from casty_trio._workflows.handles.hints import RunHints
 from casty_trio._workflows.handles.requests import Apply, AwaitEnd, ChangeQueue, Describe, FindRuns, ListQueues, RunRequest
 from casty_trio._workflows.handles.stored_runs import StoreCall, StoredRuns
+from casty_trio._workflows.hints import RunHints
 from casty_trio._workflows.queues.queue_options import check_limit
 from casty_trio._workflows.records import Order, RunStart, decode_record
 from casty_trio._workflows.steps.decorator import check_size

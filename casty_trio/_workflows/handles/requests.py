@@ -12,9 +12,6 @@ from casty_trio._stores.runs.records import QueueChange, QueueRow, RunCommand, R
 REQUEST_TIMEOUT: Final = 35.0
 """Seconds for which a caller waits by default. That is as long as for the call of an entity."""
 
-RunKey: TypeAlias = tuple[str, str]
-"""The type and the id of a workflow."""
-
 
 class Apply(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Requests the ``verdict`` of a command."""

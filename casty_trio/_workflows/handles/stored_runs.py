@@ -17,7 +17,6 @@ from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._stores.runs.records import CommandResult, RunCommand, RunLookup, RunRow, Verdict
 from casty_trio._stores.state_store import StateStore
 from casty_trio._workflows.handles.batches import BackgroundBatches
-from casty_trio._workflows.handles.hints import Hint, hint_after
 from casty_trio._workflows.handles.requests import (
     REQUEST_TIMEOUT,
     Apply,
@@ -26,10 +25,10 @@ from casty_trio._workflows.handles.requests import (
     Describe,
     FindRuns,
     ListQueues,
-    RunKey,
     RunReply,
     RunRequest,
 )
+from casty_trio._workflows.hints import Hint, RunKey, hint_after
 from casty_trio._workflows.outbox_delivery import deliver_commands
 from casty_trio._workflows.records import ENDED_STATUSES, info_of
 from casty_trio.errors import CastyError, StoreUnavailableError

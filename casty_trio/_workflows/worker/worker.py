@@ -26,7 +26,7 @@ from casty_trio._cluster.membership.service import ClusterService
 from casty_trio._durable.engine.committer import BATCH_BYTES
 from casty_trio._durable.engine.store_calls import BATCH, BatchQueue, RefusalError, StoreCalls
 from casty_trio._stores.runs.records import CommitVerdict, ExchangeResult, QueueLimits, RunCommit, RunRow, Take, WorkerRow
-from casty_trio._workflows.handles.hints import RunHints
+from casty_trio._workflows.hints import RunHints
 from casty_trio._workflows.steps.attempts import StepNode
 from casty_trio._workflows.steps.limits import NodeLimits
 from casty_trio._workflows.worker.hosted_run import HostedRun, RunNode

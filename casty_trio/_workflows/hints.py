@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, TypeAlias
 from weakref import WeakKeyDictionary
 
 import anyio
@@ -21,9 +21,13 @@ from casty_trio._stores.runs.records import CommandResult, RunCommand, RunRow
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import Link
-from casty_trio._workflows.handles.requests import RunKey
-from casty_trio._workflows.outbox_delivery import MAX_COMMANDS
 from casty_trio.errors import MessageTooLargeError
+
+RunKey: TypeAlias = tuple[str, str]
+"""The type and the id of a workflow."""
+
+MAX_CLIENT_ENTRIES: Final = 500
+"""The maximum number of owners, and of changed workflows, that a node takes from one hint of a client."""
 
 HINT_INTERVAL: Final = 0.002
 """The minimum number of seconds between two hints to one node."""
@@ -31,7 +35,7 @@ HINT_INTERVAL: Final = 0.002
 INTEREST_TIME: Final = 5.0
 """Seconds for which a node gets the ends of the types in its `Hint.awaited`."""
 
-MAX_CLIENT_HINT: Final = 2 * 1024 * MAX_COMMANDS
+MAX_CLIENT_HINT: Final = 2 * 1024 * MAX_CLIENT_ENTRIES
 """The maximum size of a client's hint in bytes. It is enough for one batch of commands."""
 
 
@@ -133,7 +137,7 @@ class RunHints:
             raise ProtocolError(f"a hint has {len(body)} bytes")
         hint = messages.unpack(Hint, body)
         if connection.peer is None:
-            self.spread(Hint(hint.has_work, hint.owners[:MAX_COMMANDS], hint.changed[:MAX_COMMANDS]))
+            self.spread(Hint(hint.has_work, hint.owners[:MAX_CLIENT_ENTRIES], hint.changed[:MAX_CLIENT_ENTRIES]))
             return
         if hint.has_work:
             self.on_hint()
