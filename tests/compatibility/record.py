@@ -27,6 +27,7 @@ import pytest
 
 from casty_trio import ClusterClient, ClusteredActorSystem, Cron, MemoryStore
 from casty_trio._base.env import RealEnv
+from casty_trio._stores.sqlite import store as sqlite_store
 from casty_trio._wire.transport.frames import HANDSHAKE_KINDS, RUNNING_KINDS, Frame, FrameReader, kind_name
 from casty_trio._wire.transport.session import Session
 from tests.compatibility.frames import LIMITS, SAMPLES, Line, as_text, two_nodes, whole_frame
@@ -110,21 +111,23 @@ def record_sqlite() -> str:
     env = PastEnv()
     with tempfile.TemporaryDirectory() as folder:
         path = str(Path(folder) / "shop.db")
-        anyio.run(fill, path, env, backend="trio")
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(sqlite_store, "RealEnv", lambda: env)  # the clock of the store
+            anyio.run(fill, path, env, backend="trio")
         with closing(sqlite3.connect(path)) as database:
-            # The times of messages come from the clock of the database.
-            database.execute(
-                "UPDATE casty_message SET due = due - :ago, first_due = first_due - :ago", {"ago": env.seconds_ago}
-            )
             database.execute(SHORTEN)
             return "".join(f"{statement}\n" for statement in database.iterdump())
 
 
 def record_postgres() -> str:
     env, database = PastEnv(), new_database()
+    [(name,)] = query(database, "SELECT current_database()")
+    query(database, f'CREATE SCHEMA past; ALTER DATABASE "{name}" SET search_path = public, past, pg_catalog')
+    for clock in ("now", "clock_timestamp", "statement_timestamp"):  # these hide the clocks of the server
+        body = f"SELECT pg_catalog.{clock}() - interval '{env.seconds_ago} seconds'"
+        query(database, f"CREATE FUNCTION past.{clock}() RETURNS timestamptz LANGUAGE sql AS $${body}$$")
     anyio.run(fill, database, env, backend="trio")
-    ago = f"interval '{env.seconds_ago} seconds'"
-    query(database, f"UPDATE casty_message SET due = due - {ago}, first_due = first_due - {ago}")
+    query(database, "DROP FUNCTION past.now, past.clock_timestamp, past.statement_timestamp; DROP SCHEMA past")
     query(database, SHORTEN)
     command = [f"{shared_server().bin_path}/pg_dump", "--inserts", "--no-owner", "--no-privileges", database]
     dump = subprocess.run(command, check=True, capture_output=True, text=True).stdout

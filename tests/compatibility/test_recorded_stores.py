@@ -101,7 +101,7 @@ async def test_parent_continues_with_its_child_and_its_patch(system: ClusteredAc
     assert result == f"{BEFORE}, packed by the recorder, {child}, shipped by the test"
 
 
-async def test_queue_continues_with_its_tickets(system: ClusteredActorSystem) -> None:
+async def test_queue_continues_with_its_waiting_workflows(system: ClusteredActorSystem) -> None:
     system.serve(Packing)
     for parcel in ("queued", "running"):
         await system.workflow(Packing, parcel).send(Approval(by="bob"))

@@ -53,7 +53,7 @@ async def test_short_period_spreads_its_attempts(entity_system: TestSystem, serv
 async def test_steps_get_their_permits_in_the_order_of_their_calls(entity_system: TestSystem, service: Service) -> None:
     """J5."""
     service.options = {"rate": Rate(2, per=1)}
-    ids = await start_all(entity_system, 12)
+    ids = [each for number in range(12) for each in await start_all(entity_system, 1, prefix=f"{number}-")]
     await finish(entity_system, ids)
     assert service.callers == ids
 
@@ -105,7 +105,7 @@ async def test_shield_protects_a_waiting_step_that_has_run_before(entity_system:
 async def test_waiting_step_is_shown(entity_system: TestSystem, service: Service) -> None:
     service.options = {"rate": Rate(1, per=DAY, name="geocoder")}
     [_, second] = await start_all(entity_system, 2)
-    await entity_system.advance(6)
+    await anyio.sleep(6)
     assert (await entity_system.workflow(Calls, second).info()).waits_for == ("rate geocoder",)
     detail = (await entity_system.inspector.entity("Calls", second)).workflow
     assert detail is not None

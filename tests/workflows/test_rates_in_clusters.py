@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
-from itertools import pairwise
+from itertools import cycle, pairwise
 
 import anyio
 import pytest
@@ -43,6 +43,13 @@ async def start(system: ClusteredActorSystem, workflows: range, calls: int) -> N
         await system.workflow(Calls, str(number)).start(calls)
 
 
+async def start_on_all(nodes: Cluster, workflows: range, calls: int) -> None:
+    """Start workflows on the nodes in turn. A free node takes its own start, because it hears of it first."""
+    for number, system in zip(workflows, cycle(nodes.systems.values())):
+        await system.workflow(Calls, str(number)).start(calls)
+        await anyio.sleep(0.01)
+
+
 async def finish(system: ClusteredActorSystem, workflows: range) -> None:
     with anyio.fail_after(300):
         for number in workflows:
@@ -61,7 +68,7 @@ def test_nodes_share_a_rate_in_the_order_of_the_calls_and_nearly_reach_it() -> N
 
         service = Service({"rate": Rate(20, per=1)}, work=note_host)
         async with three_nodes(sim, service) as nodes:
-            await start(nodes.systems["n1"], range(12), 15)
+            await start_on_all(nodes, range(12), 15)
             await finish(nodes.systems["n1"], range(12))
         assert (len(hosts), busiest_window(service.times, 1)) == (3, 20)
         assert service.times[-1] - service.times[19] <= 160 / 20 / 0.95
@@ -99,7 +106,7 @@ def test_rate_holds_while_the_node_of_its_limiter_fails(seed: int, fault: str) -
     async def scenario(sim: Simulation) -> None:
         service = Service({"rate": Rate(5, per=1)})
         async with three_nodes(sim, service) as nodes:
-            await start(nodes.systems["n1"], range(10), 6)
+            await start_on_all(nodes, range(10), 6)
             await anyio.sleep(2 + sim.rng("moment").random())
             name = limiter_node(nodes)
             survivor = next(system for each, system in nodes.systems.items() if each != name)
@@ -140,11 +147,11 @@ def test_permits_that_arrive_late_are_not_used_together_with_later_ones() -> Non
     async def scenario(sim: Simulation) -> None:
         service, rng = Service({"rate": Rate(5, per=1)}), sim.rng("pauses")
         async with three_nodes(sim, service) as nodes:
-            await start(nodes.systems["n1"], range(6), 1)
+            await start_on_all(nodes, range(6), 1)
             await finish(nodes.systems["n1"], range(6))
             limiter = limiter_node(nodes)
             paused = [each for each in NODES if each != limiter]
-            await start(nodes.systems[limiter], range(6, 18), 10)
+            await start_on_all(nodes, range(6, 18), 10)
             while len(service.times) < 126:
                 name = rng.choice(paused)
                 sim.network.set_conditions(Conditions(delay=(0, rng.uniform(0, 0.4))), between=(name, limiter))
@@ -169,13 +176,13 @@ def test_step_does_not_use_a_permit_from_before_a_pause() -> None:
 
         service = Service({"rate": Rate(1, per=1)}, work=note_home)
         async with three_nodes(sim, service, WorkflowSettings(max_steps=1)) as nodes:
-            await start(nodes.systems["n1"], range(12), 1)
+            await start_on_all(nodes, range(12), 1)
             await finish(nodes.systems["n1"], range(12))
             limiter = limiter_node(nodes)
             system, other = nodes.systems[limiter], next(each for each in NODES if each != limiter)
             await anyio.sleep(2)
             service.work = lambda caller: anyio.sleep(3 if caller.ctx.id == homes[other] else 0)
-            await system.workflow(Calls, homes[other]).start(2, reuse_id=True)
+            await nodes.systems[other].workflow(Calls, homes[other]).start(2, reuse_id=True)
             await anyio.sleep(2)
             sim.host(other).pause()
             await system.workflow(Calls, homes[limiter]).start(3, reuse_id=True)
@@ -196,7 +203,7 @@ def test_lower_rate_applies_while_nodes_define_it_differently(caplog: pytest.Log
             nodes.start("n2", on_start=lambda system: system.serve(Calls, new))
             await nodes.wait_formed("n1", "n2")
             await anyio.sleep(5)
-            await start(nodes.systems["n1"], range(8), 10)
+            await start_on_all(nodes, range(8), 10)
             await anyio.sleep(2)
             old.times.clear()
             await anyio.sleep(4)
@@ -214,7 +221,7 @@ def test_rate_neither_stops_nor_doubles_after_a_limiter_with_a_wrong_clock(skew:
     async def scenario(sim: Simulation) -> None:
         service = Service({"rate": Rate(2, per=20)})
         async with three_nodes(sim, service) as nodes:
-            await start(nodes.systems["n1"], range(1), 6)
+            await start_on_all(nodes, range(1), 6)
             await anyio.sleep(2)
             name = limiter_node(nodes)
             survivor = next(system for each, system in nodes.systems.items() if each != name)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 import anyio
 import pytest
 
 from casty_trio import ClusteredActorSystem, Entity, MemoryStore, Workflow
 from casty_trio._stores.records import StateCommit
+from casty_trio._stores.runs.records import ExchangeResult, RunCommit
 from casty_trio.testing import Simulation, simulate
 
 pytestmark = pytest.mark.extended
@@ -49,6 +51,7 @@ class TroubledStore(MemoryStore):
         now = self._database.now
         self._database.now = lambda: now() + lead
         self._database.connection.create_function("now", 0, self._database.now)
+        self._database.connection.create_function("wall_time", 0, lambda: self._clock.wall_time() + lead)
 
     async def current_time(self) -> float:
         if self.trouble == "slow clock":
@@ -58,7 +61,7 @@ class TroubledStore(MemoryStore):
 
     async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
         trouble = ""
-        if any(each.name == "end" or "sleep" in each.name for commit in commits for each in commit.messages):
+        if any(each.name == "end" for commit in commits for each in commit.messages):
             trouble, self.trouble = self.trouble, ""
         await anyio.sleep(TROUBLE if trouble in ("slow commit", "repeated commit") else 0)
         if trouble == "repeated commit":
@@ -73,6 +76,13 @@ def lateness_after(trouble: str, lead: float = 0.0, *, is_workflow: bool = False
 
     async def scenario(sim: Simulation) -> None:
         env, store = sim.env("n1"), TroubledStore(trouble, lead)
+        exchange = store.runs.exchange
+
+        async def slow_exchange(uid: int, commits: Sequence[RunCommit], *rest: Any) -> ExchangeResult:
+            await anyio.sleep(TROUBLE if any(each.releases for each in commits) else 0)
+            return await exchange(uid, commits, *rest)
+
+        vars(store.runs)["exchange"] = slow_exchange
         async with ClusteredActorSystem("shop", "n1", 25520, "n1", env=env, store=store, insecure=True) as system:
             if is_workflow:
                 system.serve(Sleeper, lateness, datetime.fromtimestamp(env.wall_time(), UTC) + LENGTH)
