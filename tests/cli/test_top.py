@@ -134,6 +134,9 @@ async def test_commands_list_resume_and_cancel_a_workflow(run: Run, tmp_path: Pa
     async with open_node(tmp_path / "db", "n1", AccessSettings(client_operate=True)) as system:
         system.serve(Baking)
         await system.workflow(Baking, "a/b").start(3600)
+        with trio.fail_after(30):
+            while await system.workflow(Baking, "a/b").status() == "queued":  # noqa: ASYNC110 - no event reports it
+                await trio.sleep(0.05)
         assert (await run("workflows", "Baking"))[1].splitlines()[1].split()[:2] == ["a/b", "running"]
         assert (await run("resume", "Baking/a/b"))[0] == 0
         assert (await run("cancel", "Baking/a/b", "--force"))[0] == 0
@@ -151,6 +154,7 @@ async def test_command_resumes_all_paused_workflows_with_a_reason(run: Run, tmp_
                 await system.workflow(Cooling, room).result()
         rooms.update(["cellar", "attic"])
         code, text = await run("resume", "Cooling", "--all", "--reason=cellar", "--force", "--accept-stored")
+        await system.workflow(Cooling, "cellar").result()
         assert (code, text.startswith("resumed 1 workflow;"), rooms) == (0, True, {"attic"})
 
 
