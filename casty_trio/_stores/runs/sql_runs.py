@@ -66,7 +66,7 @@ WITH RECURSIVE kinds(name) AS (
 """
 
 # With an equality for the type, the planner might walk the primary key, past all runs of other types.
-OF_GROUP: Final = "status = s.column1 AND kind BETWEEN k.name AND k.name"
+OF_GROUP: Final = "status <> '' AND status = s.column1 AND kind BETWEEN k.name AND k.name"
 
 EXPIRED: Final = f"""
 SELECT number FROM (

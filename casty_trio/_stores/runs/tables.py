@@ -84,7 +84,7 @@ SELECT max(number) FROM (
 """The highest stored value from the sequence of runs. A copy continues after it."""
 
 INDEXES: Final = {
-    "status": "(status, kind, number)",
+    "status": "(status, kind, number) WHERE status <> ''",  # or PostgreSQL would use it for numbers and ids, too
     "line": f"({LINE_ORDER}) WHERE {IN_LINE}",
     "lane": f"(queue, key, {LANE}, arrival, number) WHERE {IN_LANE}",
     "queued": f"(queue, arrival) WHERE {IS_QUEUED}",

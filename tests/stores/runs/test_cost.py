@@ -1,0 +1,84 @@
+"""The work of a call does not grow with the rows that it does not concern."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import pytest
+import trio
+
+from casty_trio import MemoryStore, PostgresStore
+from casty_trio._stores.runs.records import QueueLimits, RunCommand, RunQuery, WorkerRow
+from casty_trio._stores.sql_store import SqlStore
+from tests.stores.postgres import new_database, query
+from tests.stores.runs.rows import TAKE, commit, empty_store, end, start
+
+pytestmark = pytest.mark.extended
+
+BACKLOG = 1_000
+
+READ_ENTRIES = """
+SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
+WHERE relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = 'casty_run'::regclass)
+"""
+
+
+async def run_jobs(store: SqlStore, name: str) -> None:
+    runs = store.runs
+    await runs.apply([start(name, key="free"), start(f"{name}2", priority=1), start(f"{name}3", key="blocked")])
+    await runs.apply([RunCommand("send", "job", name, token=name), RunCommand("cancel", "job", f"{name}3")])
+    rows = (await runs.exchange(1, [], TAKE, [])).taken
+    watch = RunCommand("watch", "job", name, call_id="1")
+    waits = [commit(row, entries=[b"1"], releases=True, due=1.0, mail_seen=row.mail_count, commands=[watch]) for row in rows]
+    rows = (await runs.exchange(1, waits, TAKE)).taken
+    assert (await runs.exchange(1, [end(row) for row in rows], TAKE)).verdicts == ["accepted"] * 2
+    await runs.read([("job", name)])
+    for search in RunQuery("job", limit=1), RunQuery(statuses=("failed",)), RunQuery(prefix=name), RunQuery(is_hung=True):
+        await runs.find(search)
+    await runs.count(1)
+    await runs.remove_expired(9)
+
+
+async def cost(store: SqlStore, work: Callable[[], Awaitable[None]]) -> int:
+    """Count the rows and index entries that PostgreSQL reads, or each tenth instruction of SQLite."""
+    if isinstance(store, MemoryStore):
+        steps: list[None] = []
+        store._database.connection.set_progress_handler(lambda: steps.append(None), 10)
+        await work()
+        return len(steps)
+    assert isinstance(store, PostgresStore)
+    await store._connection.run(lambda own: own.driver.execute("BEGIN"))  # the counters belong to a transaction
+    [(before,)] = await store._execute(READ_ENTRIES)
+    await work()
+    [(after,)] = await store._execute(READ_ENTRIES)
+    await store._connection.run(lambda own: own.driver.execute("COMMIT"))
+    return int(after - before)
+
+
+@pytest.mark.parametrize("statistics", ["sqlite", "none", "empty", "small", "full"])
+def test_job_reads_no_backlog(statistics: str) -> None:
+    database = "" if statistics == "sqlite" else new_database()
+
+    async def main() -> None:
+        async with empty_store(database) as store:
+            if statistics == "empty":
+                query(database, "VACUUM ANALYZE")
+            await store.runs.register(WorkerRow(1, ("job",)), {"jobs": QueueLimits(9, 1), "full": QueueLimits(1)})
+            await store.runs.apply([start("blocker", key="blocked"), start("holder", queue="full")])
+            await store.runs.exchange(2, [], TAKE)
+            if statistics == "small":
+                query(database, "VACUUM ANALYZE")
+            small = await cost(store, partial(run_jobs, store, "x"))
+            shapes: list[dict[str, object]] = [
+                {"key": "blocked"},
+                {"queue": "full"},
+                {"kind": "other"},
+                {"key": "free", "delay": 1e6},
+            ]
+            await store.runs.apply([start(str(n), **shape) for n, shape in enumerate(shapes * BACKLOG)])
+            if statistics == "full":
+                query(database, "ANALYZE")
+            assert await cost(store, partial(run_jobs, store, "y")) < small + BACKLOG / 3
+
+    trio.run(main)
