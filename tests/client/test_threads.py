@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -130,7 +131,7 @@ def test_client_of_an_ended_trio_run_refuses_to_wait_in_another_event_loop(backe
 
     async def enter_and_leave() -> None:
         runtime.enter()
-        async with runtime.open():
+        async with runtime.open(nullcontext()):
             pass
 
     run_in_new_loop("trio", enter_and_leave)

@@ -1,1 +1,1 @@
-"""`Queue` and ``system.queues``. The store applies the limits and the order; see `_stores.runs.contract`."""
+"""`Queue` and `QueueInfo`. The store applies the limits and the order; see `_stores.runs.contract`."""
