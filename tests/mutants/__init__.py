@@ -1536,20 +1536,62 @@ QUEUE_MUTANTS = [
     ),
     _mutant(
         "J4",
-        "a paused workflow gives up the place of its key",
-        "workflows/queues/test_places.py::test_paused_workflow_keeps_only_the_place_of_its_key",
-        ("DequeueOrder._next_of", "lane.holding >= limit", "lane.holding - self._state.paused >= limit"),
-    ),
-    _mutant(
-        "J4-outage",
-        "a queue admits new workflows however many are paused",
-        "workflows/queues/test_places.py::test_outage_does_not_use_up_the_backlog",
-        ("DequeueOrder.admit", "state.has_too_many_paused", "False"),
+        "a paused workflow keeps its place",
+        "workflows/queues/test_places.py::test_paused_workflows_do_not_stop_their_queue",
+        ("_describe", "reason or only_backs_off or commit.is_hung", "only_backs_off or commit.is_hung"),
     ),
 ]
 
 SIMULATED_JOBS = "sim/test_jobs.py::test_queues_and_schedules_keep_their_guarantees_under_faults"
 
+MUTANTS += [
+    _mutant(
+        "J4-back-off",
+        "a workflow keeps its place between two attempts",
+        "workflows/worker/test_failing_jobs.py::test_workflow_between_two_attempts_gives_its_place_up",
+        ("_describe", "reason or only_backs_off or commit.is_hung", "reason or commit.is_hung"),
+    ),
+    _mutant(
+        "F13",
+        "a stopping node cancels its steps after 20 s",
+        "workflows/worker/test_stopping.py::test_stopping_node_finishes_its_step_and_starts_no_other",
+        ("Worker.wait_stopped", "self._runtime.all_settings.workflows.stop_timeout", "20"),
+    ),
+    _mutant(
+        "F13-entities",
+        "the shards of the other nodes are abandoned when all nodes stop",
+        "workflows/worker/test_stopping.py::test_step_of_a_stopping_node_can_call_entities",
+        ("ShardHandOver.keep_types_available", "region.host_as_last_resort()", "None"),
+    ),
+    _mutant(
+        "F13-kill",
+        "a kill during a stop counts as a crash",
+        "workflows/worker/test_stopping.py::test_stops_count_neither_as_crashes_nor_as_attempts",
+        (
+            "Worker._register",
+            "WorkerRow(self._runtime.uid, tuple(self._types), self._is_stopping)",
+            "WorkerRow(self._runtime.uid, tuple(self._types))",
+        ),
+    ),
+    _mutant(
+        "F14",
+        "an interrupted step with attempts=1 runs again",
+        "workflows/worker/test_lost_nodes.py::test_interrupted_step_with_one_attempt_waits_for_resume",
+        ("WorkflowTransaction.record_starts", "attempt.work.options.attempts == 1", "False"),
+    ),
+    _mutant(
+        "F15",
+        "a node keeps the workflows that wait for its slots",
+        "workflows/worker/test_taking.py::test_node_that_joins_shares_a_burst",
+        ("StepAttempts.only_waiting", "each.slot", "False"),
+    ),
+    _mutant(
+        "F16",
+        "a worker uses its own wall clock",
+        "workflows/worker/test_lost_nodes.py::test_wrong_clock_changes_neither_a_delay_nor_a_back_off",
+        ("Worker.now", "current_time() + self._clock_offset", "self._runtime.env.wall_time()"),
+    ),
+]
 MUTANTS += QUEUE_MUTANTS
 MUTANTS += [
     mutant._replace(name=f"{mutant.name}-simulated", test=f"tests/{SIMULATED_JOBS}")

@@ -7,8 +7,10 @@ variables. So the outermost frames of such a thread refer to that copy, for as l
 from __future__ import annotations
 
 import gc
+import os
 import sys
 import threading
+from contextlib import suppress
 from contextvars import Context, ContextVar
 from functools import partial
 from types import BuiltinMethodType, FrameType
@@ -20,14 +22,29 @@ LIBRARY_FRAMES: Final = 7
 LIBRARIES: Final = ("anyio.", "trio.", "concurrent.futures.")
 
 
-def has_worker_thread(variable: ContextVar[Any], value: object) -> bool:
-    """Whether another thread runs a function in a context in which a variable has this value."""
+def has_worker_thread(variable: ContextVar[Any], value: object = ...) -> bool:
+    """Whether another thread runs a function in a context in which a variable has this value; by default, any but None."""
     for thread, innermost in sys._current_frames().items():  # pyright: ignore[reportPrivateUsage] # it is documented
         frames = [] if thread == threading.get_ident() else _stack(innermost)[-LIBRARY_FRAMES:]
         held = [each for frame in frames if _is_library(frame) for each in list(frame.f_locals.values())]
-        if any(context.get(variable) is value for each in held for context in _contexts_in(each)):
+        values = [context.get(variable) for each in held for context in _contexts_in(each)]
+        if any(each is not None if value is ... else each is value for each in values):
             return True
     return False
+
+
+def exit_despite_threads(variable: ContextVar[Any], code: int) -> None:
+    """Let the process end with its main thread, even if threads with a value of ``variable`` run. This skips ``atexit``."""
+
+    def wait() -> None:
+        threading.main_thread().join()
+        if has_worker_thread(variable):
+            with suppress(OSError, ValueError):  # nobody reads the output any more
+                sys.stdout.flush()
+            os._exit(code)
+
+    if has_worker_thread(variable):
+        threading.Thread(target=wait, name="casty_trio exit", daemon=True).start()
 
 
 def _stack(innermost: FrameType) -> list[FrameType]:

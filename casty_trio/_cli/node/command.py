@@ -12,6 +12,7 @@ from tempfile import TemporaryFile
 from typing import Any, Literal
 
 from casty_trio._base.env import LOOPBACK, Env
+from casty_trio._base.event_loop.worker_threads import exit_despite_threads
 from casty_trio._base.settings import Settings
 from casty_trio._base.validation import check_seconds, refuse
 from casty_trio._cli.cluster_options import (
@@ -34,6 +35,7 @@ from casty_trio._node.system import ClusteredActorSystem
 from casty_trio._wire.discovery.lookups import DEFAULT_PORT
 from casty_trio._wire.discovery.text_form import from_text
 from casty_trio._wire.serialization.types.message_types import signature_of
+from casty_trio._workflows.steps.attempts import current_step
 from casty_trio._workflows.workflow import is_workflow
 from casty_trio.errors import SettingsError
 
@@ -147,6 +149,8 @@ def _node(options: argparse.Namespace, env: Env) -> int:
             server = partial(http.serve, stack.enter_context(http.listen()))
             announce(f"probes, metrics and the dashboard are at {http.url}")
         beat = stack.enter_context(open_monitor(options.frozen_after, options.ready_file))
+        if options.loop != "trio":  # Python would wait for the thread of a step, while another node repeats that step
+            stack.push(lambda failure, *_: exit_despite_threads(current_step, 1 if failure else 0))
         run_on(options.loop, partial(node.run, beat, server))
     return 0
 

@@ -13,8 +13,9 @@ from casty_trio._stores.state_store import MAX_KEY_BYTES, is_storable
 class Queue:
     """Limits the number of workflows that run in the whole cluster. The others are stored, and take no memory.
 
-    A workflow holds its place from its first line until it ends, also while it sleeps. A higher priority goes first, and
-    keys of equal priority take turns. The workflows of one key run in the order of their starts.
+    A workflow holds its place from its first line until it ends, also while it sleeps, but not while it backs off or is
+    paused. A higher priority goes first, and keys of equal priority take turns. The workflows of one key run in the order
+    of their starts.
 
     Parameters:
         limit: the number of workflows that run at the same time; None is no limit.

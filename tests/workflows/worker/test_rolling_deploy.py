@@ -18,6 +18,13 @@ from tests.workflows.worker.slow_job import SlowJob
 
 ROOT = Path(__file__).parents[3]
 
+COMMAND = """
+import runpy, signal
+signal.signal(signal.SIGINT, signal.default_int_handler)
+runpy.run_module("casty_trio", run_name="__main__")
+"""
+"""A shell starts its background jobs with Ctrl-C ignored, and the nodes would inherit that."""
+
 
 class Deployment:
     """Processes of ``casty-trio node`` that share an SQLite file."""
@@ -31,7 +38,7 @@ class Deployment:
         path = self.folder / f"{len(self.logs)}.log"
         arguments = ["node", f"{SlowJob.__module__}:SlowJob", "--system", "jobs", "--store", self.store, *options]
         with path.open("wb") as log:
-            node = subprocess.Popen([sys.executable, "-m", "casty_trio", *arguments], cwd=ROOT, stdout=log, stderr=log)
+            node = subprocess.Popen([sys.executable, "-c", COMMAND, *arguments], cwd=ROOT, stdout=log, stderr=log)
         self.logs[node] = path
         return node
 
@@ -95,4 +102,4 @@ async def test_thread_that_never_ends_does_not_keep_the_process(deployment: Depl
     if way == "second Ctrl-C":
         await deployment.wait_logged(node, "leaving the cluster")
         node.send_signal(signal.SIGINT)
-    await exit_code(node, 40)
+    assert (await exit_code(node, 40) == 0) == (way == "--stop-timeout")
