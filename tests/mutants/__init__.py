@@ -306,7 +306,7 @@ MUTANTS = [
         ("WorkflowTransaction._receive", "inbox.pop(index)", "inbox[index]"),
     ),
     _mutant(
-        "F5",
+        "F13-start",
         "a node that leaves starts new steps",
         "workflows/test_clusters.py::test_workflow_continues_on_the_next_node",
         ("Worker.__init__", "lambda: self._is_stopping", "lambda: False"),
@@ -1538,7 +1538,7 @@ QUEUE_MUTANTS = [
         "J4",
         "a paused workflow keeps its place",
         "workflows/queues/test_places.py::test_paused_workflows_do_not_stop_their_queue",
-        ("_describe", "reason or only_backs_off or commit.is_hung", "only_backs_off or commit.is_hung"),
+        ("_write_status", "reason or only_backs_off or commit.is_hung", "only_backs_off or commit.is_hung"),
     ),
 ]
 
@@ -1549,7 +1549,7 @@ MUTANTS += [
         "J4-back-off",
         "a workflow keeps its place between two attempts",
         "workflows/worker/test_failing_jobs.py::test_workflow_between_two_attempts_gives_its_place_up",
-        ("_describe", "reason or only_backs_off or commit.is_hung", "reason or commit.is_hung"),
+        ("_write_status", "reason or only_backs_off or commit.is_hung", "reason or commit.is_hung"),
     ),
     _mutant(
         "F13",

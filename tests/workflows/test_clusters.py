@@ -44,7 +44,7 @@ def node_of(job: Job) -> str:
 
 @pytest.mark.parametrize(("fault", "attempts"), [("leave", ["a", "b", "end"]), ("crash", ["a", "a", "b", "end"])])
 def test_workflow_continues_on_the_next_node(fault: str, attempts: list[str]) -> None:
-    """F2, F5: a node that leaves lets the step finish, and starts no new one. The client waits meanwhile."""
+    """F2, F5, F13: a node that leaves lets the step finish, and starts no new one. The client waits meanwhile."""
 
     async def scenario(sim: Simulation) -> None:
         homes: list[str] = []
