@@ -54,7 +54,7 @@ class Run:
         losses: how often its owner was removed from the cluster.
         steps: the uid of the node of each running step.
         resumes: the calls of ``resume``.
-        is_signed: whether ``send`` has returned.
+        is_signed: whether its message is stored.
     """
 
     kind: str

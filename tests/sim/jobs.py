@@ -22,6 +22,7 @@ import trio
 
 from casty_trio import AskError, ClusteredActorSystem, Every, Workflow
 from casty_trio._stores.runs.records import RunCommand
+from casty_trio._workflows.handles.handle import RunHandle
 from casty_trio._workflows.records import RunStart, encode_record
 from casty_trio._workflows.worker.hosted_run import SHORT_WAIT
 from casty_trio.errors import UnknownScheduleError, UnknownWorkflowError, WorkflowEndedError
@@ -334,10 +335,12 @@ class Traffic(Invariant):
         await handle.resume()
 
     async def _sign(self, run: Run, access: Access) -> None:
-        """Send the message at the moment at which the node releases the waiting run."""
-        await trio.sleep_until(run.changed + SHORT_WAIT - LATENCY * self._rng.random())
+        """Store the message just before the node releases the waiting run, so that it has not seen the message."""
+        await trio.sleep_until(run.changed + SHORT_WAIT - 3 * LATENCY)
+        handle = access.workflow(CLASSES[run.kind], run.id)
+        assert isinstance(handle, RunHandle)
         if not run.is_over:
-            await access.workflow(CLASSES[run.kind], run.id).send(Signature())
+            await self._apply(handle.as_tell("send", (Signature(),), {}))
             run.is_signed = True
             self._figures["messages"] += 1
 
