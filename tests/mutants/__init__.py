@@ -1538,7 +1538,7 @@ QUEUE_MUTANTS = [
         "J4",
         "a paused workflow keeps its place",
         "workflows/queues/test_places.py::test_paused_workflows_do_not_stop_their_queue",
-        ("_write_status", "reason or only_backs_off or commit.is_hung", "only_backs_off or commit.is_hung"),
+        ("_set_status", "reason or only_backs_off or commit.is_hung", "only_backs_off or commit.is_hung"),
     ),
 ]
 
@@ -1549,7 +1549,7 @@ MUTANTS += [
         "J4-back-off",
         "a workflow keeps its place between two attempts",
         "workflows/worker/test_failing_jobs.py::test_workflow_between_two_attempts_gives_its_place_up",
-        ("_write_status", "reason or only_backs_off or commit.is_hung", "reason or commit.is_hung"),
+        ("_set_status", "reason or only_backs_off or commit.is_hung", "reason or commit.is_hung"),
     ),
     _mutant(
         "F13",
@@ -1593,28 +1593,36 @@ MUTANTS += [
     ),
 ]
 MUTANTS += QUEUE_MUTANTS
+MUTANTS += [mutant._replace(name=f"{mutant.name}-simulated", test=f"tests/{SIMULATED_JOBS}") for mutant in QUEUE_MUTANTS]
 MUTANTS += [
-    mutant._replace(name=f"{mutant.name}-simulated", test=f"tests/{SIMULATED_JOBS}")
-    for mutant in QUEUE_MUTANTS
-    if mutant.name != "J4"  # other seeds find it
-]
-MUTANTS += [
+    _mutant(
+        "J1-lock",
+        "a take does not lock its queue",
+        "stores/runs/test_races.py::test_take_under_way_keeps_other_workers_out_of_its_queue_but_no_start",
+        ("GATES", "pg_try_advisory_xact_lock({QUEUE_LOCKS}, hashtext(_name))", "true"),
+    ),
+    _mutant(
+        "J4-key",
+        "a paused workflow gives up the place of its key",
+        "workflows/queues/test_places.py::test_paused_workflow_keeps_only_the_place_of_its_key",
+        ("QueueKey._has_room", "is_new and self._limit == 1", "False"),
+    ),
     _mutant(
         "F2-wake-up-simulated",
         "a message that arrives during a release wakes nobody",
-        "sim/test_jobs.py::test_queues_and_schedules_keep_their_guarantees_under_faults",
+        SIMULATED_JOBS,
         ("RunChanges._next_stage", "run.mail_count > max(...)", "False"),
     ),
     _mutant(
         "F1-claim-simulated",
         "the store accepts a commit without its claim",
-        "sim/test_jobs.py::test_queues_and_schedules_keep_their_guarantees_under_faults",
+        SIMULATED_JOBS,
         ("RunChanges.commit", "(run.owner, run.last_commit) != (uid, commit.last_commit)", "False"),
     ),
     _mutant(
         "F1-removed-simulated",
         "a step starts on a removed node",
-        "sim/test_jobs.py::test_queues_and_schedules_keep_their_guarantees_under_faults",
+        SIMULATED_JOBS,
         ("StepAttempts._admit", "await self._node.wait_confirmed()", "None"),
     ),
     _mutant(

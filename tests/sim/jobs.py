@@ -102,8 +102,12 @@ class Oracles:
             self.pauses.on_run_changed(run)
             if self._freezes and caller and len(self.tables.members) > 2 and run.job and run.row.entries == 1:
                 self._freezes = False  # a random pause hardly ever falls between a commit and its step
-                self._bench.inject(faults.Pause(trio.current_time(), caller.node, FREEZE))
+                trio.lowlevel.spawn_system_task(self._freeze, caller.node)
         self.times.on_store_changed()
+
+    async def _freeze(self, host: str) -> None:
+        """Pause a node. A task of that node could not do it, because it would keep running."""
+        self._bench.inject(faults.Pause(trio.current_time(), host, FREEZE))
 
     def has_faults(self) -> bool:
         return self._bench.observer.healed_at == inf
