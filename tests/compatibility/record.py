@@ -121,8 +121,9 @@ def record_sqlite() -> str:
 
 def record_postgres() -> str:
     env, database = PastEnv(), new_database()
+    path = "public, casty_trio, past, pg_catalog"
     [(name,)] = query(database, "SELECT current_database()")
-    query(database, f'CREATE SCHEMA past; ALTER DATABASE "{name}" SET search_path = public, past, pg_catalog')
+    query(database, f'CREATE SCHEMA past; ALTER ROLE CURRENT_USER IN DATABASE "{name}" SET search_path = {path}')
     for clock in ("now", "clock_timestamp", "statement_timestamp"):  # these hide the clocks of the server
         body = f"SELECT pg_catalog.{clock}() - interval '{env.seconds_ago} seconds'"
         query(database, f"CREATE FUNCTION past.{clock}() RETURNS timestamptz LANGUAGE sql AS $${body}$$")

@@ -37,6 +37,6 @@ def test_views_start_work_in_their_transactions_and_steps_write_once(tmp_path: P
             assert server.get(http, f"/invoices/{orders[-1]}").json() == {"invoices": 1}
         server.stop()
     assert len({reply["process"] for reply in replies}) > 1
-    assert sorted(int(each) for (each,) in query(store, "SELECT id FROM casty_entity WHERE kind = 'Billing'")) == orders
+    assert sorted(int(each) for (each,) in query(store, "SELECT id FROM casty_run WHERE kind = 'Billing'")) == orders
     assert [each for (each,) in query(store, "SELECT order_id FROM django_site_invoice ORDER BY 1")] == orders
     assert "Traceback" not in server.log

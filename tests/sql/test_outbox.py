@@ -248,7 +248,7 @@ async def test_mistakes_raise_before_anything_is_inserted(system: TestSystem, tm
             outbox.start(connection, Note, "1", "line")  # without await, as in a view of Django
         with pytest.raises(UsageError, match="gets no reply"):
             await outbox.entity(Notebook, "book").read()
-        with pytest.raises(UsageError, match="gets no reply"):
+        with pytest.raises(UsageError, match="pass its method to outbox"):
             await outbox.workflow(Note, "1").result()
         assert connection.execute("SELECT * FROM sqlite_master").fetchall() == []
 

@@ -81,19 +81,19 @@ class EntityService:
         self._spawn(sharded_behavior(entity_type, objects, self.gateway, self._runtime), name)
         self.served[name] = entity_type
         _count_by_method(self._runtime.meters.type_for(name, "sharded"), entity_type)
-        self.add_query_handler(name, ArgumentsFromJson, partial(encode_arguments, entity_type))
-        self.add_query_handler(name, ReplyToJson, partial(format_reply, entity_type, self.gateway.errors))
-        self.add_query_handler(name, ReadEvents, partial(self._read_events, name))
+        self._add_query_handler(name, ArgumentsFromJson, partial(encode_arguments, entity_type))
+        self._add_query_handler(name, ReplyToJson, partial(format_reply, entity_type, self.gateway.errors))
+        self._add_query_handler(name, ReadEvents, partial(self._read_events, name))
         self._serve_find(name, entity_type.index)
 
     def _serve_find(self, name: str, index: EntityIndex) -> None:
         persistence = self.persistence
         self.gateway.codec.declare(FindQuery, FoundStates)
-        self.add_query_handler(name, FindQuery, lambda _, query: read_page(persistence, name, query))
+        self._add_query_handler(name, FindQuery, lambda _, query: read_page(persistence, name, query))
         if fields := list(index.stored_names.values()):
             persistence.fill_index(name, fields, index.values_of_stored)
 
-    def add_query_handler(self, name: str, query_class: type[ShardQuery], handler: QueryHandler) -> None:
+    def _add_query_handler(self, name: str, query_class: type[ShardQuery], handler: QueryHandler) -> None:
         """Register the handler for one class of queries about the type ``name``, for this node, other nodes and clients."""
         self.gateway.local_queries[name, query_class] = handler
         self._queries.add(name, query_class, handler)

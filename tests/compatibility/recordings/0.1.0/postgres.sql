@@ -1,5 +1,797 @@
 SELECT pg_catalog.set_config('search_path', '', false);
 CREATE SCHEMA casty_trio;
+CREATE TYPE casty_trio.casty_command AS (
+	action text,
+	kind text,
+	id text,
+	body text,
+	run_id text,
+	call_id text,
+	waits boolean,
+	held_queues text[],
+	queue text,
+	key text,
+	priority bigint,
+	delay double precision,
+	not_before double precision,
+	retention double precision,
+	reuse_id boolean,
+	token text,
+	fingerprint text,
+	keep bigint,
+	message bigint,
+	"position" bigint,
+	sender bigint
+);
+CREATE TYPE casty_trio.casty_commit AS (
+	number bigint,
+	last_commit bigint,
+	token bigint,
+	status text,
+	reason text,
+	state text,
+	entries text,
+	entry_count integer,
+	mail_seen integer,
+	checks_mail boolean,
+	unread integer,
+	unread_bytes integer,
+	messages json,
+	outcome text,
+	retention double precision,
+	releases boolean,
+	due double precision,
+	needs text,
+	needs_until double precision,
+	keeps_place boolean,
+	moves_to text[],
+	is_busy boolean,
+	has_progress boolean,
+	failing_since double precision,
+	is_hung boolean,
+	tried_by text
+);
+CREATE TYPE casty_trio.casty_gate AS (
+	name text,
+	room bigint,
+	per_key bigint,
+	admitted bigint,
+	first_place bigint,
+	keyless_turn bigint
+);
+CREATE TYPE casty_trio.casty_waiting AS (
+	stage text,
+	queue text,
+	kind text,
+	needs text,
+	rank bigint,
+	turn double precision,
+	number bigint,
+	key text,
+	arrival double precision,
+	source text
+);
+CREATE FUNCTION casty_trio.casty_add_mail(_number bigint, _action text, _body bytea, _call_id text, _verdict text) RETURNS bigint[]
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _run record;
+BEGIN
+    UPDATE "casty_trio".casty_run SET mail_count = mail_count + 1 WHERE number = _number AND stage <> 'ended'
+    RETURNING mail_count, stage, queue, key, owner INTO _run;
+    IF NOT FOUND THEN RETURN NULL; END IF;
+    INSERT INTO "casty_trio".casty_mail VALUES (_number, _run.mail_count, date_part('epoch', now()), _action, _call_id, _verdict, coalesce(_body, ''));
+    IF _run.stage IN ('sleeping', 'ready', 'returning', 'blocked') THEN
+        UPDATE "casty_trio".casty_run SET stage = 'woken', rank = 0, turn = date_part('epoch', now()) WHERE number = _number;
+    END IF;
+    IF _run.stage IN ('returning', 'blocked') THEN PERFORM "casty_trio".casty_review_keys(_run.queue, ARRAY[_run.key]); END IF;
+    RETURN ARRAY[_run.owner];
+END $$;
+CREATE FUNCTION casty_trio.casty_add_queues(_names text[]) RETURNS void
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    INSERT INTO "casty_trio".casty_queue (name) SELECT new FROM (SELECT DISTINCT unnest(_names) ORDER BY 1 OFFSET 0) AS w(new)
+    WHERE new <> '' AND (SELECT 1 FROM "casty_trio".casty_queue WHERE name = new) IS NULL -- a conflict would wait for a take
+    ON CONFLICT DO NOTHING;
+END $$;
+CREATE FUNCTION casty_trio.casty_add_runs(_starts casty_trio.casty_command[]) RETURNS void
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    PERFORM "casty_trio".casty_add_queues(ARRAY(SELECT queue FROM unnest(_starts)));
+    WITH new AS MATERIALIZED (
+        SELECT kind, id, run_id, queue, key, priority, body, retention, nextval('"casty_trio".casty_run_number_seq') AS number,
+            nullif(greatest(date_part('epoch', now()), date_part('epoch', now()) + delay, not_before), date_part('epoch', now())) AS due, coalesce((
+                SELECT arrival FROM "casty_trio".casty_run WHERE queue <> '' AND stage IN ('new', 'first', 'behind', 'returning', 'blocked') AND queue = w.queue AND arrival > date_part('epoch', now())
+                ORDER BY arrival DESC LIMIT 1 -- a clock that has jumped back must not reorder a queue
+            ), date_part('epoch', now())) AS arrival
+        FROM unnest(_starts) AS w
+    )
+    INSERT INTO "casty_trio".casty_run
+        (kind, id, number, run_id, queue, key, priority, rank, start, retention, started, changed, due, arrival, turn, stage)
+    SELECT kind, id, number, run_id, queue, key, priority, -priority, decode(body, 'base64'), retention, date_part('epoch', now()), date_part('epoch', now()), due,
+        coalesce(due, arrival), CASE WHEN queue = '' OR key = '' THEN arrival ELSE number END,
+        CASE WHEN due IS NOT NULL THEN 'delayed' WHEN queue = '' OR key = '' THEN 'new'
+            WHEN row_number() OVER (PARTITION BY queue, key, kind, due ORDER BY number) > 1 THEN 'behind'
+            WHEN "casty_trio".casty_pin_lane(queue, key, kind, arrival, number) THEN 'behind' ELSE 'first' END
+    FROM new ORDER BY kind, id;
+END $$;
+CREATE FUNCTION casty_trio.casty_add_tokens(_commands casty_trio.casty_command[], _verdict text) RETURNS void
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    INSERT INTO "casty_trio".casty_reply
+    SELECT token, convert_to(_verdict || ' ', 'UTF8') || decode(fingerprint, 'base64'), coalesce((SELECT seconds FROM "casty_trio".casty_age WHERE id = 1), 0) + keep, message
+    FROM unnest(_commands) WHERE token <> '' ORDER BY token;
+END $$;
+CREATE FUNCTION casty_trio.casty_apply(_json json) RETURNS text[]
+    LANGUAGE plpgsql
+    SET enable_bitmapscan TO 'off'
+    SET enable_sort TO 'off'
+    SET enable_incremental_sort TO 'off'
+    AS $$
+DECLARE _commands "casty_trio".casty_command[]; _positions bigint[]; _are_new boolean;
+BEGIN
+    SELECT array_agg(w), array_agg(position) FILTER (WHERE position <> 0) INTO _commands, _positions
+    FROM json_populate_recordset(NULL::"casty_trio".casty_command, _json) AS w;
+    IF _positions IS NOT NULL THEN
+        PERFORM FROM "casty_trio".casty_outbox WHERE position = ANY(_positions) ORDER BY position FOR UPDATE;
+    END IF;
+    LOOP BEGIN
+        _are_new := coalesce("casty_trio".casty_are_new(_commands), false);
+        IF NOT _are_new THEN PERFORM "casty_trio".casty_lock(NULL, _commands, NULL); END IF;
+        RETURN "casty_trio".casty_apply_locked(_commands, _are_new, _positions);
+    EXCEPTION WHEN lock_not_available OR unique_violation THEN
+        IF clock_timestamp() > now() + interval '2 seconds' THEN RAISE; END IF;
+        PERFORM pg_sleep(random() / 100);
+    END; END LOOP;
+END $$;
+CREATE FUNCTION casty_trio.casty_apply_locked(_commands casty_trio.casty_command[], _are_new boolean, _positions bigint[]) RETURNS text[]
+    LANGUAGE plpgsql
+    SET lock_timeout TO '50ms'
+    AS $$
+BEGIN
+    IF NOT _are_new THEN RETURN ARRAY(SELECT "casty_trio".casty_deliver(w) FROM unnest(_commands) AS w); END IF;
+    PERFORM "casty_trio".casty_add_runs(_commands), "casty_trio".casty_add_tokens(_commands, 'done');
+    IF _positions IS NOT NULL THEN DELETE FROM "casty_trio".casty_outbox WHERE position = ANY(_positions); END IF;
+    RETURN array_fill('done 0'::text, ARRAY[cardinality(_commands)]);
+END $$;
+CREATE FUNCTION casty_trio.casty_are_new(_commands casty_trio.casty_command[]) RETURNS boolean
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    RETURN count(DISTINCT kind || '/' || id) = count(*) AND count(DISTINCT nullif(token, '')) = count(nullif(token, ''))
+        AND bool_and(
+            action = 'start' AND (SELECT 1 FROM "casty_trio".casty_run WHERE (kind, id) = (w.kind, w.id)) IS NULL
+            AND (token = '' OR (SELECT 1 FROM "casty_trio".casty_reply WHERE ask = token) IS NULL)
+            AND (position = 0 OR (SELECT 1 FROM "casty_trio".casty_outbox WHERE position = w.position) IS NOT NULL)
+        ) FROM unnest(_commands) AS w;
+END $$;
+CREATE FUNCTION casty_trio.casty_change(_command casty_trio.casty_command, OUT _verdict text, OUT _owner bigint, OUT _notified bigint[]) RETURNS record
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _run record; _action text := _command.action; _body bytea := decode(_command.body, 'base64'); _known bytea;
+BEGIN
+    SELECT number, run_id, stage, queue, key, place, owner, retention, unread, unread_bytes, state IS NOT NULL AS has_state INTO _run FROM "casty_trio".casty_run WHERE (kind, id) = (_command.kind, _command.id) FOR UPDATE;
+    _owner := coalesce(_run.owner, 0);
+    IF _command.token <> '' THEN SELECT reply INTO _known FROM "casty_trio".casty_reply WHERE ask = _command.token; END IF;
+    IF _known IS NOT NULL THEN
+        _verdict := CASE _known WHEN 'done '::bytea || decode(_command.fingerprint, 'base64') THEN 'done'
+            WHEN 'exists '::bytea || decode(_command.fingerprint, 'base64') THEN 'exists' ELSE 'mismatch' END;
+        RETURN;
+    END IF;
+    _verdict := 'done';
+    IF _action = 'start' THEN
+        IF _run.number IS NULL THEN
+            PERFORM "casty_trio".casty_add_runs(ARRAY[_command]);
+        ELSIF _run.run_id <> _command.run_id AND _command.reuse_id AND _run.stage = 'ended' THEN
+            PERFORM "casty_trio".casty_remove_runs(ARRAY[_run.number]);
+            PERFORM "casty_trio".casty_add_runs(ARRAY[_command]);
+        ELSIF _run.run_id <> _command.run_id THEN
+            _verdict := 'exists';
+        END IF;
+    ELSIF _run.number IS NULL OR _command.run_id NOT IN ('', _run.run_id) THEN
+        _verdict := 'unknown';
+    ELSIF _action = 'delete' THEN
+        PERFORM "casty_trio".casty_remove_runs(ARRAY[_run.number]);
+        PERFORM "casty_trio".casty_review_keys(_run.queue, ARRAY[_run.key]);
+        _notified := "casty_trio".casty_notify_waiters(ARRAY[_run.number], 'unknown');
+    ELSIF _run.stage = 'ended' THEN
+        _verdict := 'ended';
+    ELSIF _action = 'send' AND "casty_trio".casty_is_full(_run.number, _run.unread, _run.unread_bytes + length(_body)) THEN
+        _verdict := 'full';
+    ELSIF _action = 'cancel' AND NOT _run.has_state AND _owner = 0 THEN
+        UPDATE "casty_trio".casty_run SET stage = 'ended', owner = 0, place = NULL, due = NULL, failing_since = NULL, is_hung = false, tried_by = '', status = 'cancelled', reason = '', changed = date_part('epoch', now()), expires = date_part('epoch', now()) + retention
+        WHERE number = _run.number;
+        PERFORM "casty_trio".casty_review_keys(_run.queue, ARRAY[_run.key]);
+        _notified := "casty_trio".casty_notify_waiters(ARRAY[_run.number], 'ended');
+    ELSIF _action = 'send' OR (_action <> 'watch' AND _run.place IS NOT NULL) THEN
+        _notified := "casty_trio".casty_add_mail(
+            _run.number, _action, _body, CASE _action WHEN 'reply' THEN _command.call_id ELSE '' END, NULL
+        );
+    END IF;
+    IF _command.token <> '' AND _verdict IN ('done', 'exists') THEN
+        PERFORM "casty_trio".casty_add_tokens(ARRAY[_command], _verdict);
+    END IF;
+END $$;
+CREATE FUNCTION casty_trio.casty_check_claims(_uid bigint, _commits casty_trio.casty_commit[], _held bigint[], OUT _lost bigint[], OUT _taken bigint[]) RETURNS record
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    WITH owned AS MATERIALIZED (SELECT number, last_commit, place FROM "casty_trio".casty_run WHERE stage = 'held' AND owner = _uid)
+    SELECT ARRAY(SELECT unnest(_held) EXCEPT SELECT number FROM owned), ARRAY(
+        SELECT number FROM owned WHERE number NOT IN (SELECT unnest(_held) UNION ALL SELECT number FROM unnest(_commits))
+            OR (number, last_commit) IN (SELECT number, token FROM unnest(_commits) WHERE releases) -- and taken again
+        ORDER BY place, number
+    ) INTO _lost, _taken;
+END $$;
+CREATE FUNCTION casty_trio.casty_choose(_fronts casty_trio.casty_waiting[], _served text[], _queues text[], _gates casty_trio.casty_gate[]) RETURNS casty_trio.casty_waiting
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _best "casty_trio".casty_waiting; _run "casty_trio".casty_waiting;
+BEGIN
+    IF cardinality(_fronts) = 1 THEN RETURN _fronts[1]; END IF;
+    SELECT * INTO _best FROM unnest(_fronts) ORDER BY array_position('{woken,ready,returning}', stage),
+        CASE WHEN stage NOT IN ('woken', 'ready') THEN array_position(_served, source) END NULLS FIRST, rank,
+        CASE stage WHEN 'new' THEN greatest(number, (_gates[array_position(_queues, queue)]).keyless_turn) ELSE turn END,
+        number
+    LIMIT 1;
+    IF _best.stage <> 'new' THEN RETURN _best; END IF;
+    FOREACH _run IN ARRAY _fronts LOOP -- it is the turn of the runs without a key: their arrivals decide between their types
+        IF (_run.stage, _run.source, _run.rank) = (_best.stage, _best.source, _best.rank)
+            AND (_run.turn, _run.number) < (_best.turn, _best.number)
+        THEN _best := _run; END IF;
+    END LOOP;
+    RETURN _best;
+END $$;
+CREATE FUNCTION casty_trio.casty_close_gates(_gates casty_trio.casty_gate[]) RETURNS void
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _gate "casty_trio".casty_gate;
+BEGIN
+    FOREACH _gate IN ARRAY _gates LOOP
+        UPDATE "casty_trio".casty_queue SET admitted = _gate.admitted, last_admitted = date_part('epoch', now()), first_place = _gate.first_place,
+            keyless_turn = _gate.keyless_turn
+        WHERE name = _gate.name AND admitted < _gate.admitted;
+    END LOOP;
+END $$;
+CREATE FUNCTION casty_trio.casty_commit_runs(_uid bigint, _commits casty_trio.casty_commit[], OUT _verdicts text[], OUT _stored bigint[], OUT _notified bigint[]) RETURNS record
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _commit "casty_trio".casty_commit; _run record; _accepted "casty_trio".casty_commit[]; _ended bigint[]; _queues text[]; _keys text[];
+BEGIN
+    FOR _run IN SELECT w, r.* FROM unnest(_commits) AS w LEFT JOIN LATERAL (
+        SELECT owner, last_commit, mail_count, mail_seen, queue, key FROM "casty_trio".casty_run WHERE number = w.number FOR UPDATE
+    ) AS r ON true LOOP
+        _commit := _run.w;
+        _verdicts := _verdicts || CASE WHEN _run.last_commit = _commit.token THEN 'accepted'
+            WHEN (_run.owner, _run.last_commit) IS DISTINCT FROM (_uid, _commit.last_commit) THEN 'lost'
+            WHEN _commit.checks_mail AND _run.mail_count > _commit.mail_seen THEN 'mail' ELSE 'accepted' END;
+        CONTINUE WHEN _verdicts[cardinality(_verdicts)] <> 'accepted' OR _run.last_commit = _commit.token;
+        _accepted := _accepted || _commit;
+        _stored := _stored || _commit.number;
+        IF _commit.outcome IS NOT NULL THEN _ended := _ended || _commit.number; END IF;
+        IF _run.key <> '' AND NOT _commit.keeps_place THEN
+            _queues := _queues || _run.queue;
+            _keys := _keys || _run.key;
+        END IF;
+        IF _commit.state IS NOT NULL AND _commit.mail_seen > _run.mail_seen THEN
+            DELETE FROM "casty_trio".casty_mail WHERE run = _commit.number AND position BETWEEN _run.mail_seen AND _commit.mail_seen;
+        END IF;
+        IF _commit.messages IS NOT NULL THEN
+            INSERT INTO "casty_trio".casty_message (kind, id, message, channel, name, due)
+            SELECT m->>0, m->>1, decode(m->>2, 'base64'), (m->>3)::bigint, '', now()
+            FROM json_array_elements(_commit.messages) AS m;
+        END IF;
+    END LOOP;
+    IF _stored IS NOT NULL THEN _notified := "casty_trio".casty_store_commits(_accepted, _stored); END IF;
+    IF _ended IS NOT NULL THEN _notified := _notified || "casty_trio".casty_notify_waiters(_ended, 'ended'); END IF;
+    IF _keys IS NOT NULL THEN
+        PERFORM "casty_trio".casty_review_keys(queue, array_agg(key ORDER BY n))
+        FROM unnest(_queues, _keys) WITH ORDINALITY AS w(queue, key, n) GROUP BY queue;
+    END IF;
+END $$;
+CREATE FUNCTION casty_trio.casty_deliver(_command casty_trio.casty_command) RETURNS text
+    LANGUAGE plpgsql
+    AS $_$
+DECLARE _message bytea; _result record; _error text;
+BEGIN
+    IF _command.position <> 0 THEN
+        DELETE FROM "casty_trio".casty_outbox WHERE position = _command.position RETURNING message INTO _message;
+        IF NOT FOUND THEN RETURN 'skipped 0'; END IF;
+    END IF;
+    _result := "casty_trio".casty_change(_command);
+    _error := $errors${"unknown":"UnknownWorkflowError: there is no such workflow","full":"WorkflowInboxFullError: the workflow has not received its messages"}$errors$::jsonb->>_result._verdict;
+    IF _message IS NOT NULL AND _error IS NOT NULL AND _command.action <> 'reply' THEN
+        INSERT INTO "casty_trio".casty_message (kind, id, message, error, channel, name, due, set_aside)
+        VALUES (_command.kind, _command.id, _message, _error, 0, '', now(), 1);
+    END IF;
+    RETURN _result._verdict || ' ' || _result._owner;
+END $_$;
+CREATE FUNCTION casty_trio.casty_end_timers() RETURNS void
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _numbers bigint[]; _turns bigint[];
+BEGIN
+    UPDATE "casty_trio".casty_run SET needs = '', needs_until = NULL WHERE number = ANY(ARRAY(
+        SELECT number FROM "casty_trio".casty_run WHERE needs_until <= date_part('epoch', now()) LIMIT 1000 FOR UPDATE SKIP LOCKED
+    ));
+    SELECT array_agg(number), array_agg(CASE WHEN is_first THEN nextval('"casty_trio".casty_run_number_seq') END) INTO _numbers, _turns FROM (
+        SELECT number, place IS NULL AND queue <> '' AND key <> '' AS is_first FROM "casty_trio".casty_run
+        WHERE stage IN ('delayed', 'sleeping') AND due IS NOT NULL AND due <= date_part('epoch', now()) ORDER BY due, number LIMIT 1000 FOR UPDATE SKIP LOCKED
+    ) AS due;
+    UPDATE "casty_trio".casty_run SET turn = coalesce(_turns[array_position(_numbers, number)], due), stage = CASE
+        WHEN place > 0 THEN 'ready' WHEN place = 0 THEN 'returning'
+        WHEN queue <> '' AND key <> '' THEN 'first' ELSE 'new' END
+    WHERE number = ANY(_numbers);
+END $$;
+CREATE FUNCTION casty_trio.casty_exchange(_uid bigint, _commit_json json, _command_json json, _take jsonb, _held bigint[], _served text[]) RETURNS json
+    LANGUAGE plpgsql
+    SET enable_bitmapscan TO 'off'
+    SET enable_sort TO 'off'
+    SET enable_incremental_sort TO 'off'
+    AS $$
+DECLARE
+    _commits "casty_trio".casty_commit[] := ARRAY(SELECT w FROM json_populate_recordset(NULL::"casty_trio".casty_commit, _commit_json) AS w);
+    _commands "casty_trio".casty_command[] := ARRAY(SELECT w FROM json_populate_recordset(NULL::"casty_trio".casty_command, _command_json) AS w);
+    _lost bigint[];
+BEGIN
+    IF NOT EXISTS (SELECT FROM "casty_trio".casty_writer WHERE uid = _uid) THEN
+        RETURN json_build_object('result', json_build_object(
+            'now', date_part('epoch', now()), 'is_member', false, 'lost', coalesce(_held, '{}'),
+            'verdicts', array_fill('lost'::text, ARRAY[cardinality(_commits)])
+        ));
+    END IF;
+    -- A take need not wait for the disk: a step starts only after a later commit, which fails if the take was lost.
+    IF cardinality(_commits) = 0 THEN SET LOCAL synchronous_commit = off; END IF;
+    IF _held IS NOT NULL THEN _lost := ARRAY(
+SELECT uid FROM (
+WITH RECURSIVE owners(uid) AS (
+    SELECT (SELECT owner FROM "casty_trio".casty_run WHERE stage = 'held' ORDER BY owner LIMIT 1)
+    UNION ALL SELECT (SELECT owner FROM "casty_trio".casty_run WHERE stage = 'held' AND owner > uid ORDER BY owner LIMIT 1)
+    FROM owners WHERE uid IS NOT NULL
+) SELECT uid FROM owners WHERE uid IS NOT NULL
+) AS found UNION SELECT uid FROM "casty_trio".casty_worker EXCEPT SELECT uid FROM "casty_trio".casty_member
+ ORDER BY 1); END IF;
+    LOOP BEGIN
+        IF cardinality(_commits) > 0 OR _lost <> '{}' THEN PERFORM "casty_trio".casty_lock(_commits, _commands, _lost); END IF;
+        RETURN "casty_trio".casty_exchange_locked(_uid, _commits, _commands, _take, _held, _served, _lost);
+    EXCEPTION WHEN lock_not_available OR unique_violation THEN
+        IF clock_timestamp() > now() + interval '2 seconds' THEN RAISE; END IF;
+        PERFORM pg_sleep(random() / 100);
+    END; END LOOP;
+END $$;
+CREATE FUNCTION casty_trio.casty_exchange_locked(_uid bigint, _commits casty_trio.casty_commit[], _commands casty_trio.casty_command[], _take jsonb, _held bigint[], _served text[], _lost_workers bigint[]) RETURNS json
+    LANGUAGE plpgsql
+    SET lock_timeout TO '50ms'
+    AS $$
+DECLARE
+    _lost bigint[]; _taken bigint[]; _verdicts text[]; _stored bigint[]; _notified bigint[]; _with_mail bigint[];
+    _next_due float8; _result record;
+BEGIN
+    IF _held IS NOT NULL THEN SELECT * INTO _lost, _taken FROM "casty_trio".casty_check_claims(_uid, _commits, _held); END IF;
+    IF cardinality(_commits) > 0 THEN
+        SELECT * INTO _verdicts, _stored, _notified FROM "casty_trio".casty_commit_runs(_uid, _commits);
+        IF cardinality(_commands) > 0 THEN
+            _notified := _notified || "casty_trio".casty_send(ARRAY(SELECT w FROM unnest(_commands) AS w WHERE sender = ANY(_stored)));
+        END IF;
+        _with_mail := ARRAY(SELECT DISTINCT run FROM "casty_trio".casty_mail WHERE run = ANY(ARRAY(
+            SELECT number FROM unnest(_commits) WITH ORDINALITY
+            WHERE outcome IS NOT NULL AND _verdicts[ordinality] = 'accepted'
+        )));
+    END IF;
+    IF _lost_workers <> '{}' THEN PERFORM "casty_trio".casty_free_runs(uid) FROM unnest(_lost_workers) AS uid; END IF;
+    _with_mail := _with_mail || ARRAY(SELECT number FROM "casty_trio".casty_run WHERE owner <> 0 AND mail_count > mail_seen AND owner = _uid);
+    IF _take <> 'null' THEN
+        _next_due := "casty_trio".casty_first_timer();
+        IF _next_due <= date_part('epoch', now()) THEN
+            PERFORM "casty_trio".casty_end_timers();
+            _next_due := "casty_trio".casty_first_timer();
+        END IF;
+        _result := "casty_trio".casty_take(_uid, _take, _served);
+        _taken := _taken || _result._taken;
+        _served := _result._served;
+        IF _result._has_rest OR _next_due <= date_part('epoch', now()) THEN _next_due := date_part('epoch', now()) + 0.01; END IF;
+    END IF;
+    RETURN json_strip_nulls(json_build_object(
+        'taken', _taken, 'with_mail', _with_mail, 'served', _served, 'result', json_build_object(
+            'now', date_part('epoch', now()), 'verdicts', _verdicts, 'lost', _lost, 'next_due', nullif(_next_due, 'Infinity'),
+            'owners', ARRAY(SELECT DISTINCT uid FROM unnest(_notified) AS uid WHERE uid NOT IN (0, _uid)),
+            'has_woken', 0 = ANY(_notified)
+        )
+    ));
+END $$;
+CREATE FUNCTION casty_trio.casty_first_timer() RETURNS double precision
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    RETURN least(
+        (SELECT due FROM "casty_trio".casty_run WHERE stage IN ('delayed', 'sleeping') AND due IS NOT NULL ORDER BY due LIMIT 1),
+        (SELECT needs_until FROM "casty_trio".casty_run WHERE needs_until IS NOT NULL ORDER BY needs_until LIMIT 1)
+    );
+END $$;
+CREATE FUNCTION casty_trio.casty_follower(_run casty_trio.casty_waiting) RETURNS casty_trio.casty_waiting[]
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    SELECT stage, queue, kind, needs, rank, turn, number, key, arrival, CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END INTO _run FROM "casty_trio".casty_run
+    WHERE stage IN ('woken', 'ready', 'returning', 'new', 'first') AND (stage, queue, kind, needs) = (_run.stage, _run.queue, _run.kind, _run.needs)
+        AND (rank, turn, number) > (_run.rank, _run.turn, _run.number)
+    ORDER BY rank, turn, number LIMIT 1;
+    RETURN CASE WHEN FOUND THEN ARRAY[_run] END;
+END $$;
+CREATE FUNCTION casty_trio.casty_free_runs(_uid bigint) RETURNS void
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _was_stopping boolean; _busy integer; _suspects integer;
+BEGIN
+    DELETE FROM "casty_trio".casty_worker WHERE uid = _uid RETURNING is_stopping INTO _was_stopping;
+    SELECT count(*), count(nullif(crashes, 0)) INTO _busy, _suspects FROM "casty_trio".casty_run
+    WHERE stage = 'held' AND owner = _uid AND is_busy;
+    UPDATE "casty_trio".casty_run SET crashes = crashes + 1, crowd = CASE crashes WHEN 0 THEN _busy ELSE _suspects END,
+        lone_crashes = lone_crashes + (CASE crashes WHEN 0 THEN _busy ELSE _suspects END = 1)::int
+    WHERE stage = 'held' AND owner = _uid AND is_busy AND _was_stopping IS NOT true;
+    UPDATE "casty_trio".casty_run SET stage = CASE WHEN place > 0 THEN 'ready'
+    WHEN mail_count > mail_seen OR status = 'paused' THEN 'woken' ELSE 'returning' END, owner = 0, is_busy = false, is_hung = false, needs = '',
+        due = date_part('epoch', now()), turn = date_part('epoch', now()), arrival = date_part('epoch', now()), rank = CASE WHEN place > 0 THEN -priority ELSE 0 END
+    WHERE stage = 'held' AND owner = _uid;
+END $$;
+CREATE FUNCTION casty_trio.casty_fronts(_kinds text[]) RETURNS casty_trio.casty_waiting[]
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _run "casty_trio".casty_waiting; _fronts "casty_trio".casty_waiting[] := '{}';
+BEGIN
+    SELECT stage, queue, kind, needs, rank, turn, number, key, arrival, CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END INTO _run FROM "casty_trio".casty_run WHERE stage IN ('woken', 'ready', 'returning', 'new', 'first') ORDER BY stage, queue, kind, needs, rank, turn, number LIMIT 1;
+    WHILE FOUND LOOP
+        IF _run.kind = ANY(_kinds) THEN _fronts := _fronts || _run; END IF;
+        SELECT stage, queue, kind, needs, rank, turn, number, key, arrival, CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END INTO _run FROM "casty_trio".casty_run
+        WHERE stage IN ('woken', 'ready', 'returning', 'new', 'first') AND (stage, queue, kind, needs) > (_run.stage, _run.queue, _run.kind, _run.needs) ORDER BY stage, queue, kind, needs, rank, turn, number LIMIT 1;
+    END LOOP;
+    RETURN _fronts;
+END $$;
+CREATE FUNCTION casty_trio.casty_heads(_queue text, _key text) RETURNS casty_trio.casty_waiting[]
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _lane text := ''; _head record; _heads "casty_trio".casty_waiting[] := '{}';
+BEGIN
+    LOOP
+        SELECT (CASE stage WHEN 'delayed' THEN 'd' WHEN 'blocked' THEN 'b' ELSE 'n' END || kind) AS lane, (stage, queue, kind, needs, rank, turn, number, key, arrival, CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END)::"casty_trio".casty_waiting AS run INTO _head FROM "casty_trio".casty_run
+        WHERE key <> '' AND stage IN ('delayed', 'first', 'behind', 'blocked') AND queue = _queue AND key = _key AND (CASE stage WHEN 'delayed' THEN 'd' WHEN 'blocked' THEN 'b' ELSE 'n' END || kind) > _lane ORDER BY (CASE stage WHEN 'delayed' THEN 'd' WHEN 'blocked' THEN 'b' ELSE 'n' END || kind), arrival, number LIMIT 1;
+        IF NOT FOUND THEN RETURN _heads; END IF;
+        _lane := _head.lane;
+        _heads := _heads || _head.run;
+    END LOOP;
+END $$;
+CREATE FUNCTION casty_trio.casty_hold(_uid bigint, _numbers bigint[], _places bigint[]) RETURNS void
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    IF _numbers = '{}' THEN RETURN; END IF;
+    UPDATE "casty_trio".casty_run SET stage = 'held', owner = _uid, is_busy = true, needs_until = NULL,
+        place = coalesce(_places[array_position(_numbers, number)], place),
+        status = CASE WHEN status = 'queued' AND coalesce(_places[array_position(_numbers, number)], place) > 0
+            THEN 'running' ELSE status END
+    WHERE number = ANY(_numbers) AND owner = 0;
+END $$;
+CREATE FUNCTION casty_trio.casty_is_full(_number bigint, _count integer, _size bigint) RETURNS boolean
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    RETURN _count + count(*) >= 1000 OR _size + coalesce(sum(length(body)), 0) > 2097152
+    FROM "casty_trio".casty_mail WHERE run = _number AND action = 'send';
+END $$;
+CREATE FUNCTION casty_trio.casty_key_admits(_gate casty_trio.casty_gate, _run casty_trio.casty_waiting, _kinds text[]) RETURNS boolean
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _head "casty_trio".casty_waiting; _now float8 := date_part('epoch', clock_timestamp()); -- the run may be newer than now()
+BEGIN
+    IF NOT "casty_trio".casty_key_has_room(_gate, _run.key, _run.stage = 'first') THEN RETURN false; END IF;
+    IF _run.stage = 'returning' THEN RETURN true; END IF;
+    FOREACH _head IN ARRAY "casty_trio".casty_heads(_run.queue, _run.key) LOOP
+        CONTINUE WHEN _head.stage = 'blocked' OR (_head.stage = 'delayed' AND _head.arrival > _now);
+        IF (_head.arrival, _head.number) < (_run.arrival, _run.number) AND (_gate.per_key = 1 OR _head.kind = ANY(_kinds))
+        THEN RETURN false; END IF;
+    END LOOP;
+    RETURN true;
+END $$;
+CREATE FUNCTION casty_trio.casty_key_has_room(_gate casty_trio.casty_gate, _key text, _is_new boolean) RETURNS boolean
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    IF _gate.per_key IS NULL THEN RETURN true; END IF;
+    PERFORM FROM "casty_trio".casty_run WHERE key <> '' AND queue = _gate.name AND key = _key AND place >= _gate.first_place
+    OFFSET _gate.per_key - 1 LIMIT 1;
+    IF NOT FOUND AND _is_new AND _gate.per_key = 1 THEN
+        PERFORM FROM "casty_trio".casty_run WHERE key <> '' AND queue = _gate.name AND key = _key AND place = 0 LIMIT 1;
+    END IF;
+    RETURN NOT FOUND;
+END $$;
+CREATE FUNCTION casty_trio.casty_lock(_commits casty_trio.casty_commit[], _commands casty_trio.casty_command[], _lost bigint[]) RETURNS void
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _runs bigint[]; _leaving bigint[];
+BEGIN
+    SELECT array_agg(number), array_agg(number) FILTER (WHERE leaves) INTO _runs, _leaving FROM (
+        SELECT number, NOT keeps_place AS leaves FROM unnest(_commits)
+        UNION ALL SELECT (SELECT number FROM "casty_trio".casty_run WHERE (kind, id) = (w.kind, w.id)), action IN ('cancel', 'delete')
+        FROM unnest(_commands) AS w
+    ) AS targets;
+    IF _leaving IS NOT NULL THEN _runs := _runs || ARRAY(SELECT waiter FROM "casty_trio".casty_waiter WHERE run = ANY(_leaving)); END IF;
+    IF _lost <> '{}' THEN
+        _runs := _runs || ARRAY(SELECT number FROM "casty_trio".casty_run WHERE stage = 'held' AND owner = ANY(_lost));
+    END IF;
+    IF _leaving IS NOT NULL OR cardinality(_commands) > 0 THEN
+        PERFORM pg_advisory_xact_lock('"casty_trio".casty_queue'::regclass::int, hash) FROM (
+            SELECT DISTINCT hashtext(queue) AS hash FROM "casty_trio".casty_run WHERE number = ANY(_runs) AND length(queue) > 0 AND CASE
+                WHEN number = ANY(_leaving) THEN true
+                ELSE key <> '' AND stage IN ('first', 'behind', 'returning', 'blocked') END
+            ORDER BY 1
+        ) AS queues;
+    END IF;
+    PERFORM FROM "casty_trio".casty_run WHERE number = ANY(_runs) ORDER BY number FOR UPDATE;
+END $$;
+CREATE FUNCTION casty_trio.casty_lock_waiting(_run casty_trio.casty_waiting) RETURNS text
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    PERFORM FROM "casty_trio".casty_run WHERE (number, stage, queue, turn) = (_run.number, _run.stage, _run.queue, _run.turn)
+    FOR UPDATE SKIP LOCKED;
+    IF FOUND THEN RETURN 'locked'; END IF;
+    PERFORM FROM "casty_trio".casty_run WHERE (number, stage, queue, turn) = (_run.number, _run.stage, _run.queue, _run.turn);
+    RETURN CASE WHEN FOUND THEN 'busy' ELSE 'gone' END;
+END $$;
+CREATE FUNCTION casty_trio.casty_next_stage(_commit casty_trio.casty_commit, _priority bigint, _is_new boolean, _has_mail boolean, INOUT _queue text, INOUT _key text, INOUT _place bigint, INOUT _owner bigint, INOUT _rank bigint, INOUT _turn double precision, INOUT _arrival double precision, OUT _stage text) RETURNS record
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    IF _commit.outcome IS NOT NULL THEN
+        _stage := 'ended'; _owner := 0; _place := NULL;
+        RETURN;
+    END IF;
+    IF _commit.moves_to IS NOT NULL THEN
+        _queue := _commit.moves_to[1]; _key := _commit.moves_to[2]; _place := 0;
+        PERFORM "casty_trio".casty_add_queues(ARRAY[_queue]);
+        IF _is_new THEN
+            _stage := 'new'; _owner := 0; _place := NULL; _rank := -_priority; _turn := _arrival;
+            IF _queue <> '' AND _key <> '' THEN _stage := 'first'; _turn := nextval('"casty_trio".casty_run_number_seq'); END IF;
+            RETURN;
+        END IF;
+    END IF;
+    _place := CASE WHEN _queue = '' THEN 1 WHEN _commit.keeps_place THEN _place ELSE 0 END;
+    _stage := 'held';
+    IF NOT _commit.releases THEN RETURN; END IF;
+    _owner := 0;
+    _arrival := coalesce(_commit.due, date_part('epoch', now()));
+    _turn := CASE WHEN _has_mail THEN date_part('epoch', now()) ELSE _arrival END;
+    _rank := CASE WHEN _place > 0 AND NOT _has_mail THEN -_priority ELSE 0 END;
+    _stage := CASE WHEN _has_mail THEN 'woken' WHEN (_commit.due <= date_part('epoch', now())) IS NOT true THEN 'sleeping'
+        WHEN _place > 0 THEN 'ready' ELSE 'returning' END;
+END $$;
+CREATE FUNCTION casty_trio.casty_notify_waiters(_numbers bigint[], _verdict text, OUT _notified bigint[]) RETURNS bigint[]
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _each record;
+BEGIN
+    FOR _each IN WITH gone AS (DELETE FROM "casty_trio".casty_waiter WHERE run = ANY(_numbers) RETURNING *)
+        SELECT waiter, call_id, (SELECT outcome FROM "casty_trio".casty_run WHERE number = run)
+        FROM gone ORDER BY array_position(_numbers, run), waiter, call_id
+    LOOP
+        _notified := _notified || "casty_trio".casty_add_mail(_each.waiter, 'reply', _each.outcome, _each.call_id, _verdict);
+    END LOOP;
+END $$;
+CREATE FUNCTION casty_trio.casty_open_gate(_name text) RETURNS casty_trio.casty_gate
+    LANGUAGE plpgsql
+    AS $$
+DECLARE
+    _is_locked boolean := pg_try_advisory_xact_lock('"casty_trio".casty_queue'::regclass::int, hashtext(_name));
+    _gate "casty_trio".casty_gate := "casty_trio".casty_read_gate(_name);
+BEGIN
+    RETURN CASE WHEN _is_locked OR _gate.room = 0 THEN _gate END;
+END $$;
+CREATE FUNCTION casty_trio.casty_pin_lane(_queue text, _key text, _kind text, _arrival double precision, _number bigint) RETURNS boolean
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    PERFORM FROM "casty_trio".casty_run
+    WHERE key <> '' AND stage IN ('delayed', 'first', 'behind', 'blocked') AND (queue, key, (CASE stage WHEN 'delayed' THEN 'd' WHEN 'blocked' THEN 'b' ELSE 'n' END || kind)) = (_queue, _key, 'n' || _kind) AND (arrival, number) < (_arrival, _number)
+    ORDER BY arrival DESC, number DESC LIMIT 1 FOR SHARE SKIP LOCKED;
+    RETURN FOUND;
+END $$;
+CREATE FUNCTION casty_trio.casty_read_gate(_name text) RETURNS casty_trio.casty_gate
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _gate "casty_trio".casty_gate;
+BEGIN
+    SELECT _name, CASE WHEN is_paused THEN 0 ELSE total - used END, per_key, admitted, coalesce(low, admitted + 1),
+        keyless_turn INTO _gate
+    FROM (
+        SELECT nullif(coalesce(total_override, total), 0), nullif(coalesce(per_key_override, per_key), 0), is_paused, admitted, first_place, keyless_turn FROM "casty_trio".casty_queue WHERE name = _name
+    ) AS q(total, per_key), LATERAL (
+        SELECT count(*) AS used, min(place) AS low FROM (
+            SELECT place FROM "casty_trio".casty_run WHERE queue <> '' AND queue = _name AND place >= first_place
+            ORDER BY place LIMIT coalesce(total, 1)
+        ) AS places
+    ) AS counted;
+    RETURN _gate;
+END $$;
+CREATE FUNCTION casty_trio.casty_remove_runs(_numbers bigint[]) RETURNS integer
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    DELETE FROM "casty_trio".casty_run WHERE number = ANY(_numbers);
+    DELETE FROM "casty_trio".casty_journal WHERE run = ANY(_numbers);
+    DELETE FROM "casty_trio".casty_mail WHERE run = ANY(_numbers);
+    RETURN cardinality(_numbers);
+END $$;
+CREATE FUNCTION casty_trio.casty_review(_gate casty_trio.casty_gate, _key text, _ends_turn boolean) RETURNS casty_trio.casty_waiting[]
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _head "casty_trio".casty_waiting; _moved "casty_trio".casty_waiting[] := '{}';
+BEGIN
+    IF _ends_turn AND _gate.per_key = 1 THEN RETURN _moved; END IF; -- the key is full
+    FOREACH _head IN ARRAY "casty_trio".casty_heads(_gate.name, _key) LOOP
+        CONTINUE WHEN NOT CASE _head.stage WHEN 'delayed' THEN false WHEN 'first' THEN _ends_turn
+            ELSE "casty_trio".casty_key_has_room(_gate, _key, _head.stage = 'behind') END;
+        UPDATE "casty_trio".casty_run SET stage = CASE stage WHEN 'blocked' THEN 'returning' ELSE 'first' END,
+            turn = CASE stage WHEN 'blocked' THEN turn ELSE nextval('"casty_trio".casty_run_number_seq') END
+        WHERE number = _head.number AND stage = _head.stage RETURNING stage, turn INTO _head.stage, _head.turn;
+        IF FOUND THEN _moved := _moved || _head; END IF;
+    END LOOP;
+    RETURN _moved;
+END $$;
+CREATE FUNCTION casty_trio.casty_review_keys(_queue text, _keys text[]) RETURNS void
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _gate "casty_trio".casty_gate;
+BEGIN
+    IF _queue = '' OR _keys = ARRAY[''] THEN RETURN; END IF;
+    PERFORM pg_advisory_xact_lock('"casty_trio".casty_queue'::regclass::int, hashtext(_queue));
+    SELECT name, nullif(coalesce(total_override, total), 0), nullif(coalesce(per_key_override, per_key), 0), admitted, first_place INTO _gate FROM "casty_trio".casty_queue WHERE name = _queue;
+    PERFORM "casty_trio".casty_review(_gate, key, false) FROM unnest(_keys) AS key;
+END $$;
+CREATE FUNCTION casty_trio.casty_send(_commands casty_trio.casty_command[], OUT _notified bigint[]) RETURNS bigint[]
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _command "casty_trio".casty_command; _result record;
+BEGIN
+    FOREACH _command IN ARRAY _commands LOOP
+        _result := "casty_trio".casty_change(_command);
+        _notified := _notified || _result._notified;
+        IF (_command.waits OR _command.action = 'watch') AND _result._verdict IN ('done', 'ended') THEN
+            _notified := _notified || "casty_trio".casty_watch(_command);
+        ELSIF _command.call_id <> '' AND _command.action <> 'reply' THEN
+            _notified := _notified || "casty_trio".casty_add_mail(_command.sender, 'reply', '', _command.call_id, _result._verdict);
+        END IF;
+    END LOOP;
+END $$;
+CREATE FUNCTION casty_trio.casty_store_commits(_commits casty_trio.casty_commit[], _numbers bigint[], OUT _notified bigint[]) RETURNS bigint[]
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    WITH changed AS (
+        UPDATE "casty_trio".casty_run r SET changed = date_part('epoch', now()), (
+            queue, key, place, owner, rank, turn, arrival, stage, last_commit, status, reason, entries, due, needs,
+            needs_until, is_busy, failing_since, is_hung, tried_by, state, unread, unread_bytes, mail_seen, outcome, expires,
+            crashes, crowd, lone_crashes
+        ) = (
+            SELECT n.*, w.token, CASE WHEN _stage IN ('new', 'first') THEN 'queued' ELSE w.status END, w.reason,
+                r.entries + w.entry_count, w.due, w.needs, w.needs_until, w.is_busy, w.failing_since, w.is_hung, w.tried_by,
+                coalesce(decode(w.state, 'base64'), r.state), coalesce(w.unread, r.unread),
+                coalesce(w.unread_bytes, r.unread_bytes), greatest(r.mail_seen, w.mail_seen * (w.state IS NOT NULL)::int),
+                decode(w.outcome, 'base64'), CASE _stage WHEN 'ended' THEN date_part('epoch', now()) + w.retention END,
+                r.crashes * (NOT has_progress)::int, r.crowd * (NOT has_progress)::int,
+                r.lone_crashes * (NOT has_progress)::int
+            FROM unnest(ARRAY[_commits[array_position(_numbers, r.number)]]) AS w, "casty_trio".casty_next_stage(
+                w, r.priority, r.state IS NULL AND w.state IS NULL, r.mail_count > greatest(w.mail_seen, r.mail_seen),
+                r.queue, r.key, r.place, r.owner, r.rank, r.turn, r.arrival
+            ) AS n
+        ) WHERE number = ANY(_numbers)
+        RETURNING number, stage, entries, (_commits[array_position(_numbers, number)]).entries AS added
+    ), journals AS (
+        INSERT INTO "casty_trio".casty_journal SELECT number, entries, decode(added, 'base64') FROM changed WHERE added IS NOT NULL
+    )
+    SELECT array_agg(0) INTO _notified FROM changed WHERE stage = 'woken';
+END $$;
+CREATE FUNCTION casty_trio.casty_take(_uid bigint, _take jsonb, INOUT _served text[], OUT _taken bigint[], OUT _has_rest boolean) RETURNS record
+    LANGUAGE plpgsql
+    AS $$
+DECLARE
+    _kinds text[] := ARRAY(SELECT jsonb_object_keys(_take->'kinds'));
+    _fronts "casty_trio".casty_waiting[] := "casty_trio".casty_fronts(_kinds);
+    _room bigint := _take->'limit';
+    _used text[] := '{}'; -- for each taken run, the limit that it counts towards
+    _queues text[] := '{}';
+    _gates "casty_trio".casty_gate[] := '{}';
+    _places bigint[] := '{}';
+    _passed_over integer := 0;
+    _run "casty_trio".casty_waiting; _gate "casty_trio".casty_gate; _use text; _limit bigint; _is_gated boolean; _lock text;
+BEGIN
+    _taken := '{}';
+    WHILE cardinality(_fronts) > 0 AND _passed_over < 1000 LOOP
+        _run := "casty_trio".casty_choose(_fronts, _served, _queues, _gates);
+        EXIT WHEN _room <= 0 AND _run.stage <> 'woken';
+        _is_gated := _run.queue <> '' AND _run.stage NOT IN ('woken', 'ready');
+        IF _is_gated AND _run.queue <> ALL(_queues) THEN
+            _gate := "casty_trio".casty_open_gate(_run.queue);
+            IF _gate.name IS NULL THEN _has_rest := true; _gate.room := 0; END IF;
+            _queues := _queues || _run.queue;
+            _gates := _gates || _gate;
+            CONTINUE; -- the gate has a say in the choice
+        END IF;
+        _gate := _gates[array_position(_queues, _run.queue)];
+        _fronts := array_remove(_fronts, _run);
+        IF _run.stage = 'woken' THEN _use := 'mail'; _limit := 100;
+        ELSIF _run.stage IN ('new', 'first') THEN _use := 'kind ' || _run.kind; _limit := _take->'kinds'->_run.kind;
+        ELSE _use := 'slot ' || _run.needs; _limit := _take->'slots'->_run.needs;
+        END IF;
+        CONTINUE WHEN _run.kind <> ALL(_kinds) OR cardinality(array_positions(_used, _use)) >= _limit
+            OR (_is_gated AND _gate.room <= 0);
+        _fronts := _fronts || "casty_trio".casty_follower(_run);
+        CONTINUE WHEN _run.number = ANY(_taken);
+        _lock := "casty_trio".casty_lock_waiting(_run);
+        IF _lock = 'busy' THEN
+            _has_rest := true;
+            _passed_over := _passed_over + 1;
+            IF _run.stage <> 'first' THEN _gate.room := 0; END IF; -- no run of its queue may overtake it
+        ELSIF _lock = 'gone' THEN
+            CONTINUE;
+        ELSIF _is_gated AND _run.key <> '' AND NOT "casty_trio".casty_key_admits(_gate, _run, _kinds) THEN
+            UPDATE "casty_trio".casty_run SET stage = CASE stage WHEN 'first' THEN 'behind' ELSE 'blocked' END WHERE number = _run.number;
+            _passed_over := _passed_over + 1;
+        ELSE
+            _taken := _taken || _run.number;
+            _places := _places || CASE WHEN _is_gated THEN _gate.admitted + 1 WHEN _run.queue = '' THEN 1 END;
+            _used := _used || _use;
+            _room := _room - (_run.stage <> 'woken')::int;
+            CONTINUE WHEN _run.stage IN ('woken', 'ready');
+            _served := array_remove(_served, _run.source) || _run.source;
+            CONTINUE WHEN NOT _is_gated;
+            _gate.room := _gate.room - 1;
+            _gate.admitted := _gate.admitted + 1;
+            IF _run.key <> '' THEN
+                PERFORM "casty_trio".casty_hold(_uid, ARRAY[_run.number], ARRAY[_gate.admitted]); -- the review has to count it
+                _fronts := _fronts || "casty_trio".casty_review(_gate, _run.key, _run.stage = 'first');
+            ELSIF _run.stage = 'new' THEN
+                _gate.keyless_turn := nextval('"casty_trio".casty_run_number_seq');
+            END IF;
+        END IF;
+        IF _is_gated THEN _gates[array_position(_queues, _run.queue)] := _gate; END IF;
+    END LOOP;
+    _has_rest := _has_rest OR _passed_over = 1000;
+    IF (_take->'paused')::boolean AND _room > 0 THEN _taken := _taken || "casty_trio".casty_untried(_uid, _kinds, _room); END IF;
+    PERFORM "casty_trio".casty_hold(_uid, _taken, _places), "casty_trio".casty_close_gates(_gates);
+END $$;
+CREATE FUNCTION casty_trio.casty_untried(_uid bigint, _kinds text[], _room bigint) RETURNS bigint[]
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    RETURN ARRAY(
+        SELECT number FROM "casty_trio".casty_run
+        WHERE tried_by <> '' AND stage = 'sleeping' AND strpos(tried_by, ' ' || _uid || ' ') = 0 AND kind || '' = ANY(_kinds)
+        ORDER BY number LIMIT _room FOR UPDATE SKIP LOCKED
+    );
+END $$;
+CREATE FUNCTION casty_trio.casty_watch(_command casty_trio.casty_command) RETURNS bigint[]
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _run record; _verdict text;
+BEGIN
+    SELECT number, stage, queue, outcome INTO _run FROM "casty_trio".casty_run WHERE (kind, id) = (_command.kind, _command.id) FOR UPDATE;
+    _verdict := CASE WHEN NOT FOUND THEN 'unknown' WHEN _run.stage = 'ended' THEN 'ended'
+        WHEN _command.action = 'watch' AND _run.queue <> '' AND _run.queue = ANY(_command.held_queues) THEN 'blocked' END;
+    IF _verdict IS NULL AND 1000 <= (
+        SELECT count(DISTINCT waiter) FROM "casty_trio".casty_waiter WHERE run = _run.number AND waiter <> _command.sender
+    ) THEN
+        DELETE FROM "casty_trio".casty_waiter
+        WHERE run = _run.number AND coalesce((SELECT stage = 'ended' FROM "casty_trio".casty_run WHERE number = waiter), true);
+        IF NOT FOUND THEN _verdict := 'full'; END IF;
+    END IF;
+    IF _verdict IS NOT NULL THEN
+        RETURN "casty_trio".casty_add_mail(_command.sender, 'reply', _run.outcome, _command.call_id, _verdict);
+    END IF;
+    INSERT INTO "casty_trio".casty_waiter VALUES (_run.number, _command.sender, _command.call_id) ON CONFLICT DO NOTHING;
+    RETURN NULL;
+END $$;
 CREATE TABLE casty_trio.casty_age (
     id integer NOT NULL,
     seconds bigint NOT NULL
@@ -73,11 +865,19 @@ CREATE TABLE casty_trio.casty_index (
     field text NOT NULL COLLATE pg_catalog."C",
     entry bytea NOT NULL
 );
-CREATE TABLE casty_trio.casty_item (
-    kind text NOT NULL COLLATE pg_catalog."C",
-    id text NOT NULL COLLATE pg_catalog."C",
-    key bytea NOT NULL,
-    value bytea NOT NULL
+CREATE TABLE casty_trio.casty_journal (
+    run bigint NOT NULL,
+    "position" integer NOT NULL,
+    entries bytea NOT NULL
+);
+CREATE TABLE casty_trio.casty_mail (
+    run bigint NOT NULL,
+    "position" integer NOT NULL,
+    at double precision NOT NULL,
+    action text NOT NULL COLLATE pg_catalog."C",
+    call_id text NOT NULL COLLATE pg_catalog."C",
+    verdict text COLLATE pg_catalog."C",
+    body bytea NOT NULL
 );
 CREATE TABLE casty_trio.casty_member (
     uid bigint NOT NULL,
@@ -125,12 +925,19 @@ ALTER TABLE casty_trio.casty_outbox ALTER COLUMN "position" ADD GENERATED BY DEF
     NO MAXVALUE
     CACHE 1
 );
-CREATE SEQUENCE casty_trio.casty_private_position
-    START WITH 1
-    INCREMENT BY 1
-    NO MINVALUE
-    NO MAXVALUE
-    CACHE 1;
+CREATE TABLE casty_trio.casty_queue (
+    name text NOT NULL COLLATE pg_catalog."C",
+    total bigint DEFAULT 0 NOT NULL,
+    per_key bigint DEFAULT 0 NOT NULL,
+    total_override bigint,
+    per_key_override bigint,
+    is_paused boolean DEFAULT false NOT NULL,
+    is_hidden boolean DEFAULT false NOT NULL,
+    admitted bigint DEFAULT 0 NOT NULL,
+    last_admitted double precision,
+    first_place bigint DEFAULT 1 NOT NULL,
+    keyless_turn bigint DEFAULT 0 NOT NULL
+);
 CREATE TABLE casty_trio.casty_removed (
     id integer NOT NULL,
     revision bigint NOT NULL
@@ -141,6 +948,54 @@ CREATE TABLE casty_trio.casty_reply (
     at bigint NOT NULL,
     message bigint DEFAULT 0 NOT NULL
 );
+CREATE TABLE casty_trio.casty_run (
+    number bigint NOT NULL,
+    owner bigint DEFAULT 0 NOT NULL,
+    last_commit bigint DEFAULT 0 NOT NULL,
+    priority bigint DEFAULT 0 NOT NULL,
+    rank bigint DEFAULT 0 NOT NULL,
+    turn double precision NOT NULL,
+    arrival double precision NOT NULL,
+    started double precision NOT NULL,
+    changed double precision NOT NULL,
+    retention double precision NOT NULL,
+    entries integer DEFAULT 0 NOT NULL,
+    mail_count integer DEFAULT 0 NOT NULL,
+    mail_seen integer DEFAULT 0 NOT NULL,
+    unread integer DEFAULT 0 NOT NULL,
+    unread_bytes integer DEFAULT 0 NOT NULL,
+    crashes integer DEFAULT 0 NOT NULL,
+    crowd integer DEFAULT 0 NOT NULL,
+    lone_crashes integer DEFAULT 0 NOT NULL,
+    is_busy boolean DEFAULT false NOT NULL,
+    is_hung boolean DEFAULT false NOT NULL,
+    stage text NOT NULL COLLATE pg_catalog."C",
+    kind text NOT NULL COLLATE pg_catalog."C",
+    id text NOT NULL COLLATE pg_catalog."C",
+    run_id text NOT NULL COLLATE pg_catalog."C",
+    status text DEFAULT 'queued'::text NOT NULL COLLATE pg_catalog."C",
+    queue text DEFAULT ''::text NOT NULL COLLATE pg_catalog."C",
+    key text DEFAULT ''::text NOT NULL COLLATE pg_catalog."C",
+    needs text DEFAULT ''::text NOT NULL COLLATE pg_catalog."C",
+    place bigint,
+    due double precision,
+    expires double precision,
+    failing_since double precision,
+    needs_until double precision,
+    tried_by text DEFAULT ''::text NOT NULL COLLATE pg_catalog."C",
+    reason text DEFAULT ''::text NOT NULL COLLATE pg_catalog."C",
+    start bytea NOT NULL,
+    state bytea,
+    outcome bytea
+)
+WITH (fillfactor='70', autovacuum_vacuum_scale_factor='0.02', vacuum_index_cleanup='on');
+CREATE SEQUENCE casty_trio.casty_run_number_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1;
+ALTER SEQUENCE casty_trio.casty_run_number_seq OWNED BY casty_trio.casty_run.number;
 CREATE TABLE casty_trio.casty_running (
     kind text NOT NULL COLLATE pg_catalog."C",
     id text NOT NULL COLLATE pg_catalog."C",
@@ -156,110 +1011,104 @@ CREATE TABLE casty_trio.casty_tag (
     tag text NOT NULL COLLATE pg_catalog."C",
     "position" bigint NOT NULL
 );
+CREATE TABLE casty_trio.casty_waiter (
+    run bigint NOT NULL,
+    waiter bigint NOT NULL,
+    call_id text NOT NULL COLLATE pg_catalog."C"
+);
+CREATE TABLE casty_trio.casty_worker (
+    uid bigint NOT NULL,
+    kinds text NOT NULL COLLATE pg_catalog."C",
+    is_stopping boolean DEFAULT false NOT NULL
+);
 CREATE TABLE casty_trio.casty_writer (
     uid bigint NOT NULL
 );
 ALTER TABLE ONLY casty_trio.casty_deletion ALTER COLUMN "position" SET DEFAULT nextval('casty_trio.casty_deletion_position_seq'::regclass);
 ALTER TABLE ONLY casty_trio.casty_message ALTER COLUMN "position" SET DEFAULT nextval('casty_trio.casty_message_position_seq'::regclass);
+ALTER TABLE ONLY casty_trio.casty_run ALTER COLUMN number SET DEFAULT nextval('casty_trio.casty_run_number_seq'::regclass);
 INSERT INTO casty_trio.casty_age VALUES (1, 14);
-INSERT INTO casty_trio.casty_cluster VALUES ('shop', 2, 55937668020099, 'urgFnOOBWea1L7OnelEN6-h8nyTv1S_WqRRkReR1tm4', true);
-INSERT INTO casty_trio.casty_entity VALUES ('', 'ledger', 0, 0, 0, 0, 1, 1091899629752498037, NULL, 0, false, 0, NULL, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '000', 0, 0, 0, 1116830622791576171, 0, 0, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '001', 0, 0, 0, 1116830622791576171, 0, 0, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '002', 0, 0, 0, 1116830622791576171, 0, 0, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '005', 0, 0, 0, 1116830622791576171, 1, 0, '\x93aa536861726564446174610196040005919292cf00007f45e62fec0f0196a473616c65a0a4666c6167c40000c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('', 'total', 0, 0, 0, 0, 1, 6042590769929673433, '\x93a3696e740128', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'bob', 55937668020099, 10000000001, 3, 0, 0, 5263786705059506671, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ann', 55937668020099, 10000000001, 4, 0, 2, 193421338258558201, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7478a6737461747573a46f70656ea56e6f74657390', 2, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '259', 0, 0, 0, 1116830622791576171, 1, 0, '\x93aa5368617265644461746101960400cd0103919292cf00007f45e62fec0f0396a56d6f74746fa0a87265676973746572c41293a373747201ab74656120666f7220616c6ccf000001726d2d9056c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '350', 0, 0, 0, 1116830622791576171, 1, 0, '\x93aa5368617265644461746101960400cd015e919292cf00007f45e62fec0f0596a673636f726573a3616e6ea7636f756e746572c4010400c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '438', 0, 0, 0, 1116830622791576171, 1, 0, '\x93aa5368617265644461746101960400cd01b6919292cf00007f45e62fec0f0496a662616e6e6564a0a3736574c40a93a373747201a365766500c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '490', 0, 0, 0, 1116830622791576171, 1, 0, '\x93aa5368617265644461746101960400cd01ea919292cf00007f45e62fec0f0296a6766973697473a0a7636f756e746572c4010300c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '512', 0, 0, 0, 1116830622791576171, 1, 0, '\x93aa5368617265644461746101960400cd02009081cf00007f45e62fec0f0590', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('Checkout', 'ended', 55937668020099, 10000000001, 4, 0, 4, 3216119117022274983, '\x93b863617374795f7472696f2e576f726b666c6f77537461746501de001ea672756e5f6964d9203734336334653262366165613162303334626136343066623638373831663732a57068617365a5656e646564a6737461747573a9636f6d706c65746564a6726561736f6ea0a773746172746564cb41d7b5114089c6aea76368616e676564cb41d7b511408eda6ea7656e747269657304a47475726e04a46f70656e90aa6f70656e5f636f756e7400a563616c6c7300a574696d6572cb0000000000000000a5616c61726dcb0000000000000000a86661696c7572657380ac6c6173745f6661696c757265a0a97365745f6173696465c2a5696e626f7890a8776174636865727390a6706172656e74c0a763616e63656c7300ae706172656e745f63616e63656c7300ac6861735f617474656d707473c2a76372617368657300a97061757365645f6f6e00a6726573756c7481a576616c7565c447d945726573657276656420627920746865207265636f726465722c2062616c616e636520352c20696e20323032302c207368697070656420627920746865207265636f72646572a56572726f72c0a57472616365c0a770656e64696e67c0a5706c616365c0a5757361676580', 4, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Checkout', 'waiting', 55937668020099, 10000000001, 3, 0, 3, 7198349996268569251, '\x93b863617374795f7472696f2e576f726b666c6f77537461746501de001ea672756e5f6964d9206463643833333839653036363934383865366562306539613831616632656535a57068617365a777616974696e67a6737461747573a772756e6e696e67a6726561736f6ea0a773746172746564cb41d7b511408df7cca76368616e676564cb41d7b511409450baa7656e747269657303a47475726e03a46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b511409450baaa6f70656e5f636f756e7401a563616c6c7300a574696d6572cb42102ab36c09450ca5616c61726dcb42102ab36c09450ca86661696c7572657380ac6c6173745f6661696c757265a0a97365745f6173696465c2a5696e626f7890a8776174636865727390a6706172656e74c0a763616e63656c7300ae706172656e745f63616e63656c7300ac6861735f617474656d707473c2a76372617368657300a97061757365645f6f6e00a6726573756c74c0a56572726f72c0a57472616365c0a770656e64696e67c0a5706c616365c0a5757361676580', 3, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'paused', 55937668020099, 10000000001, 4, 0, 1, 772629224559914823, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ended', 55937668020099, 10000000001, 4, 0, 1, 1169295550553026877, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Checkout', 'sleeping', 55937668020099, 10000000001, 3, 0, 3, 2208720928205070515, '\x93b863617374795f7472696f2e576f726b666c6f77537461746501de001ea672756e5f6964d9203839636431643937323436636262373964373935383464643066383232383366a57068617365a777616974696e67a6737461747573a772756e6e696e67a6726561736f6ea0a773746172746564cb41d7b511408cc556a76368616e676564cb41d7b5114092a467a7656e747269657303a47475726e03a46f70656e90aa6f70656e5f636f756e7400a563616c6c7300a574696d6572cb41d7b565a092a467a5616c61726dcb41d7b565a092a467a86661696c7572657380ac6c6173745f6661696c757265a0a97365745f6173696465c2a5696e626f7890a8776174636865727390a6706172656e74c0a763616e63656c7300ae706172656e745f63616e63656c7300ac6861735f617474656d707473c2a76372617368657300a97061757365645f6f6e00a6726573756c74c0a56572726f72c0a57472616365c0a770656e64696e67c0a5706c616365c0a5757361676580', 3, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Checkout', 'paused', 55937668020099, 10000000001, 4, 0, 3, 4945514097818420393, '\x93b863617374795f7472696f2e576f726b666c6f77537461746501de001ea672756e5f6964d9206636326662336238333766303665663764333835303535393536343138376237a57068617365a6706175736564a6737461747573a6706175736564a6726561736f6ed92272756e20686173207261697365642052756e74696d654572726f723a206120627567a773746172746564cb41d7b511408bcac1a76368616e676564cb41d7b511408fa8c2a7656e747269657303a47475726e03a46f70656e90aa6f70656e5f636f756e7400a563616c6c7300a574696d6572cb0000000000000000a5616c61726dcb0000000000000000a86661696c7572657380ac6c6173745f6661696c757265a0a97365745f6173696465c2a5696e626f7890a8776174636865727390a6706172656e74c0a763616e63656c7300ae706172656e745f63616e63656c7300ac6861735f617474656d707473c2a76372617368657300a97061757365645f6f6ecf00007f45e62fec0fa6726573756c74c0a56572726f72c0a57472616365c0a770656e64696e67c0a5706c616365c0a5757361676580', 3, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('casty_trio.Schedule', 'yearly', 55937668020099, 10000000001, 109, 0, 1, 6755439079933710681, '\x93b863617374795f7472696f2e5363686564756c6553746174650188aa646566696e6974696f6e85a8776f726b666c6f77a75061636b696e67a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea8617267756d656e74c405a467696674a36b6579c0a87072696f7269747900ab69735f6465636c61726564c2a969735f706175736564c2a86e6578745f72756ecb41d7fbb5a0000000a472756e7390a77374617274656400a7736b697070656400ac6465636c61726174696f6e73c0', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('casty_trio.Queue', 'Packing', 55937668020099, 10000000001, 21, 0, 2, 3165163832379169749, '\x93b563617374795f7472696f2e5175657565537461746501de0009a86465636c6172656482a56c696d697401ad6c696d69745f7065725f6b657901a671756575656401a772756e6e696e6701a66f6c64657374cb41d7b5114096f235ad6c6173745f61646d6974746564cb41d7b51140949ff2a861646d697474656401a873657175656e636504a47475726e02aa6861735f726576696577c3', 2, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'parent', 55937668020099, 10000000001, 4, 0, 1, 1238145397658248479, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'waiting', 55937668020099, 10000000001, 3, 0, 1, 9123340259125371999, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Packing', 'queued', 55937668020099, 10000000001, 4, 0, 1, 7198349996268569251, '\x93b863617374795f7472696f2e576f726b666c6f77537461746501de001ea672756e5f6964d9206330633434386633616636366366316461366236633733643434613364333139a57068617365a6717565756564a6737461747573a6717565756564a6726561736f6ea0a773746172746564cb41d7b51140947a43a76368616e676564cb41d7b51140947a43a7656e747269657300a47475726e00a46f70656e90aa6f70656e5f636f756e7400a563616c6c7300a574696d6572cb0000000000000000a5616c61726dcb0000000000000000a86661696c7572657380ac6c6173745f6661696c757265a0a97365745f6173696465c2a5696e626f7890a8776174636865727390a6706172656e74c0a763616e63656c7300ae706172656e745f63616e63656c7300ac6861735f617474656d707473c2a76372617368657300a97061757365645f6f6e00a6726573756c74c0a56572726f72c0a57472616365c0a770656e64696e6782a8617267756d656e74c407a6717565756564a76f7074696f6e7380a5706c61636581a67469636b657487a57175657565a75061636b696e67a26964bc30313732366432643931306664353132656633393833356634333162a9747970655f6e616d65a75061636b696e67ab776f726b666c6f775f6964a6717565756564a36b6579a3616e6ea564656c6179cb0000000000000000aa6e6f745f6265666f7265cb0000000000000000a5757361676580', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Checkout', 'parent', 55937668020099, 10000000001, 4, 0, 4, 6871959599338436037, '\x93b863617374795f7472696f2e576f726b666c6f77537461746501de001ea672756e5f6964d9203732373436633064376634393063366538656434366330646265303837646663a57068617365a777616974696e67a6737461747573a772756e6e696e67a6726561736f6ea0a773746172746564cb41d7b511408f47cea76368616e676564cb41d7b5114095a8c1a7656e747269657304a47475726e04a46f70656e9184a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a773746172746564cb41d7b5114094b708aa6f70656e5f636f756e7401a563616c6c7300a574696d6572cb42102ab36c094b70a5616c61726dcb42102ab36c094b70a86661696c7572657380ac6c6173745f6661696c757265a0a97365745f6173696465c2a5696e626f7890a8776174636865727390a6706172656e74c0a763616e63656c7300ae706172656e745f63616e63656c7300ac6861735f617474656d707473c2a76372617368657300a97061757365645f6f6e00a6726573756c74c0a56572726f72c0a57472616365c0a770656e64696e67c0a5706c616365c0a5757361676580', 4, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Packing', 'running', 55937668020099, 10000000001, 4, 0, 2, 3165163832379169749, '\x93b863617374795f7472696f2e576f726b666c6f77537461746501de001ea672756e5f6964d9206635303038323761393739346238386633376336643534343630386332303836a57068617365a777616974696e67a6737461747573a772756e6e696e67a6726561736f6ea0a773746172746564cb41d7b5114092e5cda76368616e676564cb41d7b5114096d186a7656e747269657301a47475726e01a46f70656e9184a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b5114096d186aa6f70656e5f636f756e7401a563616c6c7300a574696d6572cb0000000000000000a5616c61726dcb0000000000000000a86661696c7572657380ac6c6173745f6661696c757265a0a97365745f6173696465c2a5696e626f7890a8776174636865727390a6706172656e74c0a763616e63656c7300ae706172656e745f63616e63656c7300ac6861735f617474656d707473c2a76372617368657300a97061757365645f6f6e00a6726573756c74c0a56572726f72c0a57472616365c0a770656e64696e67c0a5706c61636582a67469636b657487a57175657565a75061636b696e67a26964bc30313732366432643930663766643033636131326663383564383065a9747970655f6e616d65a75061636b696e67ab776f726b666c6f775f6964a772756e6e696e67a36b6579a3616e6ea564656c6179cb0000000000000000aa6e6f745f6265666f7265cb0000000000000000a6737461747573a468656c64a5757361676580', 2, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Checkout', 'child', 55937668020099, 10000000001, 4, 0, 3, 6152310815645499569, '\x93b863617374795f7472696f2e576f726b666c6f77537461746501de001ea672756e5f6964d9206662306632633061646336633334303937353934653731643566323065383866a57068617365a777616974696e67a6737461747573a772756e6e696e67a6726561736f6ea0a773746172746564cb41d7b51140966a14a76368616e676564cb41d7b51140981a67a7656e747269657303a47475726e03a46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b51140981a67aa6f70656e5f636f756e7401a563616c6c7300a574696d6572cb42102ab36c0981a6a5616c61726dcb42102ab36c0981a6a86661696c7572657380ac6c6173745f6661696c757265a0a97365745f6173696465c2a5696e626f7890a8776174636865727390a6706172656e7483a9747970655f6e616d65a8436865636b6f7574ab776f726b666c6f775f6964a6706172656e74a763616c6c5f6964d9203435373866383531633835386133306637383563633563633331336431356137a763616e63656c7300ae706172656e745f63616e63656c7300ac6861735f617474656d707473c2a76372617368657300a97061757365645f6f6e00a6726573756c74c0a56572726f72c0a57472616365c0a770656e64696e67c0a5706c616365c0a5757361676580', 3, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'sleeping', 55937668020099, 10000000001, 3, 0, 1, 1414449148111743997, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'child', 55937668020099, 10000000001, 4, 0, 1, 4985174678047627689, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_event VALUES (1798438767082265, 'Account', 'ann', 1, 1590969602.07488, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7464');
-INSERT INTO casty_trio.casty_event VALUES (1798438767092573, 'Account', 'ann', 2, 1590969602.0871594, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7414');
-INSERT INTO casty_trio.casty_event VALUES (1798438767129224, '', 'ledger', 1, 1590969602.1258385, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7432');
-INSERT INTO casty_trio.casty_event VALUES (-1, 'Checkout', 'ended', 1, 1590969602.1546462, '\x93b863617374795f7472696f2e576f726b666c6f77456e7472790185a46b696e64a57374617274a26174cb41d7b5114089c8eda576616c7565c406a5656e646564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564aa6e6578745f74696d6572cb0000000000000000');
-INSERT INTO casty_trio.casty_event VALUES (-2, 'Checkout', 'ended', 2, 1590969602.1797624, '\x93b863617374795f7472696f2e576f726b666c6f77456e7472790187a46b696e64a26f6ba26174cb41d7b511408b68e2a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f656e6465642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201aa6e6578745f74696d6572cb0000000000000000');
-INSERT INTO casty_trio.casty_event VALUES (-3, 'Checkout', 'paused', 1, 1590969602.1904302, '\x93b863617374795f7472696f2e576f726b666c6f77456e7472790185a46b696e64a57374617274a26174cb41d7b511408bcbe0a576616c7565c407a6706175736564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564aa6e6578745f74696d6572cb0000000000000000');
-INSERT INTO casty_trio.casty_event VALUES (-4, 'Checkout', 'paused', 2, 1590969602.1956694, '\x93b863617374795f7472696f2e576f726b666c6f77456e7472790187a46b696e64a26f6ba26174cb41d7b511408c6ed5a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f7061757365642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201aa6e6578745f74696d6572cb0000000000000000');
-INSERT INTO casty_trio.casty_event VALUES (1798438767207342, 'Account', 'ended', 1, 1590969602.198297, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (-5, 'Checkout', 'sleeping', 1, 1590969602.2083437, '\x93b863617374795f7472696f2e576f726b666c6f77456e7472790185a46b696e64a57374617274a26174cb41d7b511408cc638a576616c7565c409a8736c656570696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564aa6e6578745f74696d6572cb0000000000000000');
-INSERT INTO casty_trio.casty_event VALUES (-6, 'Checkout', 'sleeping', 2, 1590969602.2170286, '\x93b863617374795f7472696f2e576f726b666c6f77456e7472790187a46b696e64a26f6ba26174cb41d7b511408dc028a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b84163636f756e742f736c656570696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201aa6e6578745f74696d6572cb0000000000000000');
-INSERT INTO casty_trio.casty_event VALUES (-7, 'Checkout', 'ended', 3, 1590969602.220736, '\x93b863617374795f7472696f2e576f726b666c6f77456e7472790187a46b696e64a26f6ba26174cb41d7b511408dd759a66e756d62657202a46e616d65b54163636f756e742f656e6465642e6465706f736974a576616c7565c40105a66f70656e65649185a66e756d62657203a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40e81a47461736ba773686970706564a5616674657202aa6e6578745f74696d6572cb0000000000000000');
-INSERT INTO casty_trio.casty_event VALUES (-8, 'Checkout', 'waiting', 1, 1590969602.220736, '\x93b863617374795f7472696f2e576f726b666c6f77456e7472790185a46b696e64a57374617274a26174cb41d7b511408df89ea576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564aa6e6578745f74696d6572cb0000000000000000');
-INSERT INTO casty_trio.casty_event VALUES (1798438767235669, 'Account', 'paused', 1, 1590969602.2301755, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (-9, 'Checkout', 'ended', 4, 1590969602.2362564, '\x93b863617374795f7472696f2e576f726b666c6f77456e7472790186a46b696e64a26f6ba26174cb41d7b511408eda6ea66e756d62657203a46e616d65a4776f726ba576616c7565c418b77368697070656420627920746865207265636f72646572aa6e6578745f74696d6572cb0000000000000000');
-INSERT INTO casty_trio.casty_event VALUES (-10, 'Checkout', 'waiting', 2, 1590969602.2362564, '\x93b863617374795f7472696f2e576f726b666c6f77456e7472790187a46b696e64a26f6ba26174cb41d7b511408f04c4a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b74163636f756e742f77616974696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201aa6e6578745f74696d6572cb0000000000000000');
-INSERT INTO casty_trio.casty_event VALUES (1798438767254792, 'Account', 'sleeping', 1, 1590969602.2418482, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (-11, 'Checkout', 'parent', 1, 1590969602.2418482, '\x93b863617374795f7472696f2e576f726b666c6f77456e7472790185a46b696e64a57374617274a26174cb41d7b511408f489da576616c7565c407a6706172656e74a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564aa6e6578745f74696d6572cb0000000000000000');
-INSERT INTO casty_trio.casty_event VALUES (-12, 'Checkout', 'paused', 3, 1590969602.2572255, '\x93b863617374795f7472696f2e576f726b666c6f77456e7472790186a46b696e64a26f6ba26174cb41d7b511408fa8c2a66e756d62657202a46e616d65b64163636f756e742f7061757365642e6465706f736974a576616c7565c40105a674696d657273ff');
-INSERT INTO casty_trio.casty_event VALUES (-13, 'Checkout', 'parent', 2, 1590969602.2892923, '\x93b863617374795f7472696f2e576f726b666c6f77456e7472790187a46b696e64a26f6ba26174cb41d7b51140921bb4a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f706172656e742e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201aa6e6578745f74696d6572cb0000000000000000');
-INSERT INTO casty_trio.casty_event VALUES (-14, 'Checkout', 'sleeping', 3, 1590969602.2984207, '\x93b863617374795f7472696f2e576f726b666c6f77456e7472790188a46b696e64a26f6ba26174cb41d7b5114092a467a66e756d62657202a46e616d65b84163636f756e742f736c656570696e672e6465706f736974a576616c7565c40105a674696d65727301aa6e6578745f74696d6572cb41d7b565a092a467ac74696d65725f737461727473ce6d2d90f3');
-INSERT INTO casty_trio.casty_event VALUES (1798438767311457, 'Account', 'waiting', 1, 1590969602.305701, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1798438767315421, 'Account', 'parent', 1, 1590969602.3122733, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (-15, 'Checkout', 'waiting', 3, 1590969602.3205397, '\x93b863617374795f7472696f2e576f726b666c6f77456e7472790189a46b696e64a26f6ba26174cb41d7b511409450baa66e756d62657202a46e616d65b74163636f756e742f77616974696e672e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301aa6e6578745f74696d6572cb42102ab36c09450cac74696d65725f737461727473ce6d2d910d');
-INSERT INTO casty_trio.casty_event VALUES (-16, 'Checkout', 'parent', 3, 1590969602.3276744, '\x93b863617374795f7472696f2e576f726b666c6f77456e7472790189a46b696e64a26f6ba26174cb41d7b5114094b708a66e756d62657202a46e616d65b64163636f756e742f706172656e742e6465706f736974a576616c7565c40105a66f70656e65649383a66e756d62657203a46b696e64a57061746368a46e616d65a86368696c6472656e85a66e756d62657204a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40d81a47461736ba67061636b6564a561667465720286a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a9617267756d656e7473c40e81a46b696e64a777616974696e67a5616674657202a674617267657492a8436865636b6f7574a56368696c64a674696d65727301aa6e6578745f74696d6572cb42102ab36c094b70ac74696d65725f737461727473ce6d2d9114');
-INSERT INTO casty_trio.casty_event VALUES (-17, 'Checkout', 'parent', 4, 1590969602.3474777, '\x93b863617374795f7472696f2e576f726b666c6f77456e7472790188a46b696e64a26f6ba26174cb41d7b5114095a8c1a66e756d62657204a46e616d65a4776f726ba576616c7565c417b67061636b656420627920746865207265636f72646572a674696d65727301aa6e6578745f74696d6572cb42102ab36c094b70ac74696d65725f737461727473ce6d2d9114');
-INSERT INTO casty_trio.casty_event VALUES (-18, 'Checkout', 'child', 1, 1590969602.351878, '\x93b863617374795f7472696f2e576f726b666c6f77456e7472790185a46b696e64a57374617274a26174cb41d7b51140966b5ca576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564aa6e6578745f74696d6572cb0000000000000000');
-INSERT INTO casty_trio.casty_event VALUES (-19, 'Checkout', 'child', 2, 1590969602.3577757, '\x93b863617374795f7472696f2e576f726b666c6f77456e7472790187a46b696e64a26f6ba26174cb41d7b5114096b467a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f6368696c642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201aa6e6578745f74696d6572cb0000000000000000');
-INSERT INTO casty_trio.casty_event VALUES (-20, 'Packing', 'running', 2, 1590969602.360227, '\x93b863617374795f7472696f2e576f726b666c6f77456e7472790185a46b696e64a57374617274a26174cb41d7b5114096d186a576616c7565c408a772756e6e696e67a66f70656e65649183a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616caa6e6578745f74696d6572cb0000000000000000');
-INSERT INTO casty_trio.casty_event VALUES (1798438767374279, 'Account', 'child', 1, 1590969602.372027, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (-21, 'Checkout', 'child', 3, 1590969602.3780515, '\x93b863617374795f7472696f2e576f726b666c6f77456e7472790189a46b696e64a26f6ba26174cb41d7b51140981a67a66e756d62657202a46e616d65b54163636f756e742f6368696c642e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301aa6e6578745f74696d6572cb42102ab36c0981a6ac74696d65725f737461727473ce6d2d9149');
+INSERT INTO casty_trio.casty_cluster VALUES ('shop', 2, 76360946302889, 'c14141zHTWvp0FzvFmmu_uo0eWPbWghg57LFQgX66ek', true);
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ann', 76360946302889, 10000000001, 4, 0, 2, 6044257105974142283, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7478a6737461747573a46f70656ea56e6f74657390', 2, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '000', 0, 0, 0, 5527067090786966625, 0, 0, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '001', 0, 0, 0, 5527067090786966625, 0, 0, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '002', 0, 0, 0, 5527067090786966625, 0, 0, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '005', 0, 0, 0, 5527067090786966625, 1, 0, '\x93aa536861726564446174610196040005919292cf0000ebd8666ff9b10196a473616c65a0a4666c6167c40000c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'bob', 76360946302889, 10000000001, 3, 0, 0, 8943579159705482677, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('', 'total', 0, 0, 0, 0, 1, 6091741724627551507, '\x93a3696e740128', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('', 'ledger', 0, 0, 0, 0, 1, 5454552928840625985, NULL, 0, false, 0, NULL, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '259', 0, 0, 0, 5527067090786966625, 1, 0, '\x93aa5368617265644461746101960400cd0103919292cf0000ebd8666ff9b10396a56d6f74746fa0a87265676973746572c41293a373747201ab74656120666f7220616c6ccf000001726d2da6d3c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '350', 0, 0, 0, 5527067090786966625, 1, 0, '\x93aa5368617265644461746101960400cd015e919292cf0000ebd8666ff9b10596a673636f726573a3616e6ea7636f756e746572c4010400c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '438', 0, 0, 0, 5527067090786966625, 1, 0, '\x93aa5368617265644461746101960400cd01b6919292cf0000ebd8666ff9b10496a662616e6e6564a0a3736574c40a93a373747201a365766500c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '490', 0, 0, 0, 5527067090786966625, 1, 0, '\x93aa5368617265644461746101960400cd01ea919292cf0000ebd8666ff9b10296a6766973697473a0a7636f756e746572c4010300c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '512', 0, 0, 0, 5527067090786966625, 1, 0, '\x93aa5368617265644461746101960400cd02009081cf0000ebd8666ff9b10590', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('casty_trio.Schedule', 'yearly', 76360946302889, 10000000001, 109, 0, 1, 5373734027849759941, '\x93b863617374795f7472696f2e5363686564756c6553746174650188aa646566696e6974696f6e85a8776f726b666c6f77a75061636b696e67a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea8617267756d656e74c405a467696674a36b6579c0a87072696f7269747900ab69735f6465636c61726564c2a969735f706175736564c2a86e6578745f72756ecb41d7fbb5a0000000a472756e7390a77374617274656400a7736b697070656400ac6465636c61726174696f6e73c0', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ended', 76360946302889, 10000000001, 4, 0, 1, 8100290726902776227, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'sleeping', 76360946302889, 10000000001, 3, 0, 1, 7205598298979364275, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'paused', 76360946302889, 10000000001, 4, 0, 1, 4112481380290645463, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'waiting', 76360946302889, 10000000001, 3, 0, 1, 4112481380290645463, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'parent', 76360946302889, 10000000001, 4, 0, 1, 4112481380290645463, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'child', 76360946302889, 10000000001, 4, 0, 1, 8268935209493635939, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_event VALUES (1590969607730704, 'Account', 'ann', 1, 1590969607.6895475, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7464');
+INSERT INTO casty_trio.casty_event VALUES (1590969607760916, 'Account', 'ann', 2, 1590969607.7442281, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7414');
+INSERT INTO casty_trio.casty_event VALUES (1590969607872928, '', 'ledger', 1, 1590969607.8638067, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7432');
+INSERT INTO casty_trio.casty_event VALUES (1590969608232567, 'Account', 'ended', 1, 1590969608.2039227, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969608256405, 'Account', 'sleeping', 1, 1590969608.2398157, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969608280551, 'Account', 'parent', 1, 1590969608.2567937, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969608280552, 'Account', 'waiting', 1, 1590969608.2567937, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969608280553, 'Account', 'paused', 1, 1590969608.2567937, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969608400216, 'Account', 'child', 1, 1590969608.3964345, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
 INSERT INTO casty_trio.casty_head VALUES (true);
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'ann', 'status:1', '\x0f24c48453be62a750af64375d19d346616e6e');
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'ended', 'status:1', '\x0f24c48453be62a750af64375d19d346656e646564');
-INSERT INTO casty_trio.casty_index VALUES ('Checkout', 'sleeping', 'status:1', '\x628a9b263d6230aec393d19cefe7083c736c656570696e67');
-INSERT INTO casty_trio.casty_index VALUES ('Checkout', 'waiting', 'status:1', '\x628a9b263d6230aec393d19cefe7083c77616974696e67');
-INSERT INTO casty_trio.casty_index VALUES ('Account', 'paused', 'status:1', '\x0f24c48453be62a750af64375d19d346706175736564');
-INSERT INTO casty_trio.casty_index VALUES ('Checkout', 'ended', 'status:1', '\xfb332ca03078cc98c08ed35a919f5d78656e646564');
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'sleeping', 'status:1', '\x0f24c48453be62a750af64375d19d346736c656570696e67');
-INSERT INTO casty_trio.casty_index VALUES ('Checkout', 'parent', 'status:1', '\x628a9b263d6230aec393d19cefe7083c706172656e74');
-INSERT INTO casty_trio.casty_index VALUES ('Checkout', 'paused', 'status:1', '\xd2f59564fb015339748edcaa33d995e6706175736564');
-INSERT INTO casty_trio.casty_index VALUES ('Account', 'waiting', 'status:1', '\x0f24c48453be62a750af64375d19d34677616974696e67');
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'parent', 'status:1', '\x0f24c48453be62a750af64375d19d346706172656e74');
-INSERT INTO casty_trio.casty_index VALUES ('Packing', 'queued', 'status:1', '\x4a3f865b42aa49c1c898a84cde0f3262717565756564');
-INSERT INTO casty_trio.casty_index VALUES ('Checkout', 'child', 'status:1', '\x628a9b263d6230aec393d19cefe7083c6368696c64');
-INSERT INTO casty_trio.casty_index VALUES ('Packing', 'running', 'status:1', '\xf26dcf36ecac97ceda200843b4d59bdb72756e6e696e67');
+INSERT INTO casty_trio.casty_index VALUES ('Account', 'waiting', 'status:1', '\x0f24c48453be62a750af64375d19d34677616974696e67');
+INSERT INTO casty_trio.casty_index VALUES ('Account', 'paused', 'status:1', '\x0f24c48453be62a750af64375d19d346706175736564');
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'child', 'status:1', '\x0f24c48453be62a750af64375d19d3466368696c64');
-INSERT INTO casty_trio.casty_item VALUES ('casty_trio.Queue', 'Packing', '\x6830313732366432643930663766643033636131326663383564383065', '\x9487a57175657565a75061636b696e67a26964bc30313732366432643930663766643033636131326663383564383065a9747970655f6e616d65a75061636b696e67ab776f726b666c6f775f6964a772756e6e696e67a36b6579a3616e6ea564656c6179cb0000000000000000aa6e6f745f6265666f7265cb000000000000000001cb41d7b51140949ff203');
-INSERT INTO casty_trio.casty_item VALUES ('casty_trio.Queue', 'Packing', '\x6c6b616e6e000000000000000004', '\x92bc3031373236643264393130666435313265663339383335663433316200');
-INSERT INTO casty_trio.casty_item VALUES ('casty_trio.Queue', 'Packing', '\x7730313732366432643931306664353132656633393833356634333162', '\x9487a57175657565a75061636b696e67a26964bc30313732366432643931306664353132656633393833356634333162a9747970655f6e616d65a75061636b696e67ab776f726b666c6f775f6964a6717565756564a36b6579a3616e6ea564656c6179cb0000000000000000aa6e6f745f6265666f7265cb000000000000000000cb41d7b5114096f23504');
-INSERT INTO casty_trio.casty_item VALUES ('casty_trio.Queue', 'Packing', '\x6c6b616e6e00', '\x94c30101c400');
-INSERT INTO casty_trio.casty_message VALUES (1, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c40107a26964d9206265306563346230306334653237626237663936633464316336376566643737', 'soon', '2020-06-02 00:00:02.100614+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (2, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c403cd03e8a26964d9203136653532363234363637303461373931623131313930386265663263326236', 'far', '2520-02-01 00:00:02.100614+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (3, 'Bonus', 'cy', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a56772616e74a9617267756d656e747381a6616d6f756e74c40103a26964d9203831313163376634306565616262336230396263613664623064326135373862', '', '2020-06-01 00:00:02.107145+00', 0, 0, NULL, 3613377649526052470, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (17, 'Checkout', 'ended', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a6726576696577a9617267756d656e747380a26964a6726576696577', 'review', '2520-02-01 00:00:02.240063+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (25, 'Checkout', 'sleeping', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a86f6e5f616c61726da9617267756d656e747380a26964a86f6e5f616c61726d', 'alarm', '2020-06-02 00:00:02.294406+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (29, 'Checkout', 'waiting', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a86f6e5f616c61726da9617267756d656e747380a26964a86f6e5f616c61726d', 'alarm', '2520-02-01 00:00:02.31799+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (32, 'Checkout', 'parent', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a86f6e5f616c61726da9617267756d656e747380a26964a86f6e5f616c61726d', 'alarm', '2520-02-01 00:00:02.326261+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (34, 'casty_trio.Schedule', 'yearly', '\x93af63617374795f7472696f2e5469636b0186a46e616d65a466697265a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea3647565cb41d7fbb5a0000000a463616c6c82a66d6574686f64a466697265a9617267756d656e747380a870726576696f7573cb0000000000000000ad7265706f7274735f736b697073c2', 'fire (recurring)', '2021-01-01 08:00:00.000152+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (39, 'casty_trio.Queue', 'Packing', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a6726576696577a9617267756d656e747381a56166746572c401a0a26964d9206666373164383932373534363561376136643165663765633732323430646438', 'review', '2020-06-01 00:00:12.364168+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (41, 'Checkout', 'child', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a86f6e5f616c61726da9617267756d656e747380a26964a86f6e5f616c61726d', 'alarm', '2520-02-01 00:00:02.376744+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (42, 'Checkout', 'paused', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a6726576696577a9617267756d656e747380a26964a6726576696577', 'review', '2020-06-01 00:00:12.341283+00', 0, 0, NULL, NULL, '', 0);
+INSERT INTO casty_trio.casty_journal VALUES (1, 1, '\x91c468de0004a46b696e64a57374617274a26174cb41d7b51141fc669ba576616c7565c406a5656e646564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (1, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b511420391e4a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f656e6465642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (2, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b5114200d456a576616c7565c407a6706175736564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (3, 1, '\x91c46bde0004a46b696e64a57374617274a26174cb41d7b5114200c78da576616c7565c409a8736c656570696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (4, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b51142037a4ba576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (5, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b51142038500a576616c7565c407a6706172656e74a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (2, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b511420915e2a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f7061757365642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (3, 2, '\x91c49fde0006a46b696e64a26f6ba26174cb41d7b51142091a7aa66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b84163636f756e742f736c656570696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (4, 2, '\x91c49ede0006a46b696e64a26f6ba26174cb41d7b51142090fc0a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b74163636f756e742f77616974696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (5, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b5114208c2e3a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f706172656e742e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (6, 1, '\x91c45ede0004a46b696e64a57374617274a26174cb41d7b5114207d7c0a576616c7565c408a772756e6e696e67a66f70656e65649183a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616c');
+INSERT INTO casty_trio.casty_journal VALUES (1, 3, '\x91c489de0006a46b696e64a26f6ba26174cb41d7b5114212555da66e756d62657202a46e616d65b54163636f756e742f656e6465642e6465706f736974a576616c7565c40105a66f70656e65649185a66e756d62657203a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40e81a47461736ba773686970706564a5616674657202');
+INSERT INTO casty_trio.casty_journal VALUES (1, 4, '\x91c449de0005a46b696e64a26f6ba26174cb41d7b5114214d32ea66e756d62657203a46e616d65a4776f726ba576616c7565c418b77368697070656420627920746865207265636f72646572');
+INSERT INTO casty_trio.casty_journal VALUES (2, 3, '\x91c44cde0006a46b696e64a26f6ba26174cb41d7b5114213af12a66e756d62657202a46e616d65b64163636f756e742f7061757365642e6465706f736974a576616c7565c40105a674696d657273ff');
+INSERT INTO casty_trio.casty_journal VALUES (3, 3, '\x91c469de0007a46b696e64a26f6ba26174cb41d7b5114213eec4a66e756d62657202a46e616d65b84163636f756e742f736c656570696e672e6465706f736974a576616c7565c40105a674696d65727301a577616974739193cb41d7b5114213eec4cb41d7b565a213eec4c2');
+INSERT INTO casty_trio.casty_journal VALUES (4, 3, '\x91c4a3de0008a46b696e64a26f6ba26174cb41d7b5114213f6dfa66e756d62657202a46e616d65b74163636f756e742f77616974696e672e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b5114213f6dfcb42102ab36c213f6ec3');
+INSERT INTO casty_trio.casty_journal VALUES (5, 3, '\x91c5012ede0008a46b696e64a26f6ba26174cb41d7b5114213ff1ca66e756d62657202a46e616d65b64163636f756e742f706172656e742e6465706f736974a576616c7565c40105a66f70656e65649383a66e756d62657203a46b696e64a57061746368a46e616d65a86368696c6472656e85a66e756d62657204a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40d81a47461736ba67061636b6564a561667465720286a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a9617267756d656e7473c40e81a46b696e64a777616974696e67a5616674657202a674617267657492a8436865636b6f7574a56368696c64a674696d65727301a577616974739193cb41d7b5114213ff1ccb42102ab36c213ff2c3');
+INSERT INTO casty_trio.casty_journal VALUES (8, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b51142155659a576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (5, 4, '\x91c450de0006a46b696e64a26f6ba26174cb41d7b511421650b3a66e756d62657204a46e616d65a4776f726ba576616c7565c417b67061636b656420627920746865207265636f72646572a674696d65727301');
+INSERT INTO casty_trio.casty_journal VALUES (8, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b51142175209a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f6368696c642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (8, 3, '\x91c4a1de0008a46b696e64a26f6ba26174cb41d7b511421a001ea66e756d62657202a46e616d65b54163636f756e742f6368696c642e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b511421a001ecb42102ab36c21a002c3');
+INSERT INTO casty_trio.casty_message VALUES (1, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c40107a26964d9203433363839653237636463336462396361353130663138336130636462346465', 'soon', '2020-06-02 00:00:07.783689+00', 0, 0, NULL, NULL, '', 0);
+INSERT INTO casty_trio.casty_message VALUES (2, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c403cd03e8a26964d9203635356135656331656364393130383630396163336563386638633135333065', 'far', '2520-02-01 00:00:07.783689+00', 0, 0, NULL, NULL, '', 0);
+INSERT INTO casty_trio.casty_message VALUES (3, 'Bonus', 'cy', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a56772616e74a9617267756d656e747381a6616d6f756e74c40103a26964d9203539623835333765663562623931633239643766313264373937663866353666', '', '2020-06-01 00:00:07.80228+00', 0, 0, NULL, 3613377649526052470, '', 0);
+INSERT INTO casty_trio.casty_message VALUES (5, 'casty_trio.Schedule', 'yearly', '\x93af63617374795f7472696f2e5469636b0186a46e616d65a466697265a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea3647565cb41d7fbb5a0000000a463616c6c82a66d6574686f64a466697265a9617267756d656e747380a870726576696f7573cb0000000000000000ab69735f7363686564756c65c3', 'fire (recurring)', '2021-01-01 08:00:00.000002+00', 0, 0, NULL, NULL, '', 0);
+INSERT INTO casty_trio.casty_queue VALUES ('Packing', 1, 1, NULL, NULL, false, false, 1, 1590969608.12002, 1, 0);
 INSERT INTO casty_trio.casty_reply VALUES ('b8ea486c51942843.27fc56557a593653.28780b10666eb074', '\x93c41031d82f2bf85bb42cb0e2ccff008dc43bc42c93b363617374795f7472696f2e52657475726e65640182a576616c7565c40178aa6861735f656666656374c3c0', 86400, 0);
-INSERT INTO casty_trio.casty_store VALUES (true, 'cc2947b3a850fd253a14aeb053885fc9', 1);
+INSERT INTO casty_trio.casty_run VALUES (7, 0, 0, 0, 0, 7, 1590969608.091188, 1590969608.091188, 1590969608.091188, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'behind', 'Packing', 'queued', 'b1d77629dc96545d345942a2cb7473e7', 'queued', 'Packing', 'ann', '', NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6717565756564', NULL, NULL);
+INSERT INTO casty_trio.casty_run VALUES (1, 0, 5381574265703505971, 0, 0, 1590969607.926923, 1590969607.926923, 1590969607.926923, 1590969608.331441, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'ended', 'Checkout', 'ended', '73cdc6e3c8a2f46fcb2d2faa00add967', 'completed', '', '', '', NULL, NULL, 17358969608.33144, NULL, NULL, '', '', '\x81a8617267756d656e74c406a5656e646564', '\xde0002a57068617365a5656e646564a76368616e676564cb41d7b5114214d32e', '\x81a6726573756c7481a576616c7565c447d945726573657276656420627920746865207265636f726465722c2062616c616e636520352c20696e20323032302c207368697070656420627920746865207265636f72646572');
+INSERT INTO casty_trio.casty_run VALUES (2, 0, 2598700204711691709, 0, 0, 1590969608.331441, 1590969608.331441, 1590969607.963783, 1590969608.331441, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'paused', '1ca8c3a6e812c0fbefed0fedf86c451a', 'paused', '', '', '', 1, NULL, NULL, NULL, NULL, ' 259314664077745 ', 'run has raised RuntimeError: a bug', '\x81a8617267756d656e74c407a6706175736564', '\xde0005a57068617365a6706175736564a57061757365d92272756e20686173207261697365642052756e74696d654572726f723a206120627567a76368616e676564cb41d7b5114213af12a574696d6572cb0000000000000000a874726965645f627991cf0000ebd8666ff9b1', NULL);
+INSERT INTO casty_trio.casty_run VALUES (3, 0, 2569487367172045307, 0, 0, 1591056008.311448, 1591056008.311448, 1590969607.99285, 1590969608.331441, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'sleeping', '0e4a5ad1893fd3407b98b0ef1c81b376', 'running', '', '', '', 1, 1591056008.311448, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c409a8736c656570696e67', '\xde0003a57068617365a777616974696e67a76368616e676564cb41d7b5114213eec4a574696d6572cb41d7b565a213eec4', NULL);
+INSERT INTO casty_trio.casty_run VALUES (6, 0, 4657483210131630031, 0, 0, 1590969613.128094, 1590969613.128094, 1590969608.079865, 1590969613.128094, 15768000000, 1, 0, 0, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Packing', 'running', '010daeedee578d72cffaa05cdd6363d4', 'running', 'Packing', 'ann', '', 1, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a772756e6e696e67', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b5114207d7c0a46f70656e9184a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b5114207d7c0aa6f70656e5f636f756e7401a574696d6572cb0000000000000000', NULL);
+INSERT INTO casty_trio.casty_run VALUES (4, 0, 4617859318266977457, 0, 0, 17358969608.311943, 17358969608.311943, 1590969608.022955, 1590969613.336851, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'waiting', '3fb09414a39c7bcfd3d1a7fb7617ee2d', 'running', '', '', '', 1, 17358969608.311943, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a777616974696e67', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b5114213f6dfa46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b5114213f6dfaa6f70656e5f636f756e7401a574696d6572cb42102ab36c213f6e', NULL);
+INSERT INTO casty_trio.casty_run VALUES (5, 0, 6872384704003256767, 0, 0, 17358969608.312447, 17358969608.312447, 1590969608.034181, 1590969613.362951, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'parent', '8c983c4b9cff52bb3be32a129f2139d0', 'running', '', '', '', 1, 17358969608.312447, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6706172656e74', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b511421650b3a46f70656e9184a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a773746172746564cb41d7b5114213ff1caa6f70656e5f636f756e7401a574696d6572cb42102ab36c213ff2', NULL);
+INSERT INTO casty_trio.casty_run VALUES (8, 0, 5024407162254655755, 0, 0, 17358969608.406258, 17358969608.406258, 1590969608.331441, 1590969613.411324, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'child', '19b1ef04820369142eee06f40a68d8f0', 'running', '', '', '', 1, 17358969608.406258, NULL, NULL, NULL, '', '', '\x82a8617267756d656e74c408a777616974696e67a6706172656e7482a9747970655f6e616d65a8436865636b6f7574ab776f726b666c6f775f6964a6706172656e74', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b511421a001ea46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b511421a001eaa6f70656e5f636f756e7401a574696d6572cb42102ab36c21a002', NULL);
+INSERT INTO casty_trio.casty_store VALUES (true, 'f328f5caff9b4a95ed337f93ccd5dc56', 1);
+INSERT INTO casty_trio.casty_waiter VALUES (8, 5, '19b1ef04820369142eee06f40a68d8f0');
+INSERT INTO casty_trio.casty_worker VALUES (259314664077745, '["Checkout","Packing"]', true);
 SELECT pg_catalog.setval('casty_trio.casty_deletion_position_seq', 1, false);
-SELECT pg_catalog.setval('casty_trio.casty_event_position', 1798438767374279, true);
-SELECT pg_catalog.setval('casty_trio.casty_message_position_seq', 42, true);
-SELECT pg_catalog.setval('casty_trio.casty_outbox_position_seq', 1, false);
-SELECT pg_catalog.setval('casty_trio.casty_private_position', 21, true);
+SELECT pg_catalog.setval('casty_trio.casty_event_position', 1590969608400216, true);
+SELECT pg_catalog.setval('casty_trio.casty_message_position_seq', 10, true);
+SELECT pg_catalog.setval('casty_trio.casty_outbox_position_seq', 6, true);
+SELECT pg_catalog.setval('casty_trio.casty_run_number_seq', 8, true);
 ALTER TABLE ONLY casty_trio.casty_age
     ADD CONSTRAINT casty_age_pkey PRIMARY KEY (id);
 ALTER TABLE ONLY casty_trio.casty_cluster
@@ -278,24 +1127,36 @@ ALTER TABLE ONLY casty_trio.casty_head
     ADD CONSTRAINT casty_head_pkey PRIMARY KEY (one);
 ALTER TABLE ONLY casty_trio.casty_index
     ADD CONSTRAINT casty_index_pkey PRIMARY KEY (kind, id, field);
-ALTER TABLE ONLY casty_trio.casty_item
-    ADD CONSTRAINT casty_item_pkey PRIMARY KEY (kind, id, key);
+ALTER TABLE ONLY casty_trio.casty_journal
+    ADD CONSTRAINT casty_journal_pkey PRIMARY KEY (run, "position");
+ALTER TABLE ONLY casty_trio.casty_mail
+    ADD CONSTRAINT casty_mail_pkey PRIMARY KEY (run, "position");
 ALTER TABLE ONLY casty_trio.casty_member
     ADD CONSTRAINT casty_member_pkey PRIMARY KEY (uid);
 ALTER TABLE ONLY casty_trio.casty_message
     ADD CONSTRAINT casty_message_pkey PRIMARY KEY ("position");
 ALTER TABLE ONLY casty_trio.casty_outbox
     ADD CONSTRAINT casty_outbox_pkey PRIMARY KEY ("position");
+ALTER TABLE ONLY casty_trio.casty_queue
+    ADD CONSTRAINT casty_queue_pkey PRIMARY KEY (name);
 ALTER TABLE ONLY casty_trio.casty_removed
     ADD CONSTRAINT casty_removed_pkey PRIMARY KEY (id);
 ALTER TABLE ONLY casty_trio.casty_reply
     ADD CONSTRAINT casty_reply_pkey PRIMARY KEY (ask);
+ALTER TABLE ONLY casty_trio.casty_run
+    ADD CONSTRAINT casty_run_kind_id_key UNIQUE (kind, id);
+ALTER TABLE ONLY casty_trio.casty_run
+    ADD CONSTRAINT casty_run_pkey PRIMARY KEY (number);
 ALTER TABLE ONLY casty_trio.casty_running
     ADD CONSTRAINT casty_running_pkey PRIMARY KEY (kind, id);
 ALTER TABLE ONLY casty_trio.casty_store
     ADD CONSTRAINT casty_store_pkey PRIMARY KEY (one);
 ALTER TABLE ONLY casty_trio.casty_tag
     ADD CONSTRAINT casty_tag_pkey PRIMARY KEY (tag, "position");
+ALTER TABLE ONLY casty_trio.casty_waiter
+    ADD CONSTRAINT casty_waiter_pkey PRIMARY KEY (run, waiter, call_id);
+ALTER TABLE ONLY casty_trio.casty_worker
+    ADD CONSTRAINT casty_worker_pkey PRIMARY KEY (uid);
 ALTER TABLE ONLY casty_trio.casty_writer
     ADD CONSTRAINT casty_writer_pkey PRIMARY KEY (uid);
 CREATE INDEX casty_deletion_at ON casty_trio.casty_deletion USING btree (at);
@@ -310,8 +1171,28 @@ CREATE INDEX casty_message_set_aside ON casty_trio.casty_message USING btree ("p
 CREATE INDEX casty_message_timer ON casty_trio.casty_message USING btree (kind, id, COALESCE(first_due, due), "position") WHERE (name <> ''::text);
 CREATE INDEX casty_message_timer_due ON casty_trio.casty_message USING btree (due, "position") WHERE (name <> ''::text);
 CREATE INDEX casty_message_waiting ON casty_trio.casty_message USING btree (due, "position") WHERE (name = ''::text);
+CREATE INDEX casty_outbox_calls ON casty_trio.casty_outbox USING btree ("position") WHERE (channel <> 0);
+CREATE INDEX casty_outbox_commands ON casty_trio.casty_outbox USING btree ("position") WHERE (channel = 0);
 CREATE INDEX casty_outbox_recipient ON casty_trio.casty_outbox USING btree (kind, id);
 CREATE INDEX casty_reply_at ON casty_trio.casty_reply USING btree (at);
+CREATE INDEX casty_run_expires ON casty_trio.casty_run USING btree (expires) WHERE (expires IS NOT NULL);
+CREATE INDEX casty_run_key ON casty_trio.casty_run USING btree (queue, key, place) WHERE ((key <> ''::text) AND (place IS NOT NULL));
+CREATE INDEX casty_run_lane ON casty_trio.casty_run USING btree (queue, key, ((
+CASE stage
+    WHEN 'delayed'::text THEN 'd'::text
+    WHEN 'blocked'::text THEN 'b'::text
+    ELSE 'n'::text
+END || kind)), arrival, number) WHERE ((key <> ''::text) AND (stage = ANY (ARRAY['delayed'::text, 'first'::text, 'behind'::text, 'blocked'::text])));
+CREATE INDEX casty_run_line ON casty_trio.casty_run USING btree (stage, queue, kind, needs, rank, turn, number) WHERE (stage = ANY (ARRAY['woken'::text, 'ready'::text, 'returning'::text, 'new'::text, 'first'::text]));
+CREATE INDEX casty_run_mail ON casty_trio.casty_run USING btree (owner) WHERE ((owner <> 0) AND (mail_count > mail_seen));
+CREATE INDEX casty_run_needs ON casty_trio.casty_run USING btree (needs_until) WHERE (needs_until IS NOT NULL);
+CREATE INDEX casty_run_owner ON casty_trio.casty_run USING btree (owner) WHERE (stage = 'held'::text);
+CREATE INDEX casty_run_place ON casty_trio.casty_run USING btree (queue, place) WHERE ((queue <> ''::text) AND (place IS NOT NULL));
+CREATE INDEX casty_run_queued ON casty_trio.casty_run USING btree (queue, arrival) WHERE ((queue <> ''::text) AND (stage = ANY (ARRAY['new'::text, 'first'::text, 'behind'::text, 'returning'::text, 'blocked'::text])));
+CREATE INDEX casty_run_status ON casty_trio.casty_run USING btree (status, kind, number) WHERE (status <> ''::text);
+CREATE INDEX casty_run_timer ON casty_trio.casty_run USING btree (due, number) WHERE ((stage = ANY (ARRAY['delayed'::text, 'sleeping'::text])) AND (due IS NOT NULL));
+CREATE INDEX casty_run_tried ON casty_trio.casty_run USING btree (number) WHERE ((tried_by <> ''::text) AND (stage = 'sleeping'::text));
+CREATE INDEX casty_run_troubled ON casty_trio.casty_run USING btree (number) WHERE ((failing_since IS NOT NULL) OR is_hung);
 CREATE INDEX casty_tag_position ON casty_trio.casty_tag USING hash ("position");
 ALTER TABLE ONLY casty_trio.casty_writer
     ADD CONSTRAINT casty_writer_uid_fkey FOREIGN KEY (uid) REFERENCES casty_trio.casty_member(uid) ON DELETE CASCADE;
