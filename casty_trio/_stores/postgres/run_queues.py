@@ -28,14 +28,20 @@ QUEUE_TYPES: Final = {
 """A run in a line or a lane, and a queue that the transaction has locked."""
 
 KEYS: Final = f"""
-CREATE OR REPLACE FUNCTION casty_heads(_queue text, _key text) RETURNS casty_waiting[] LANGUAGE plpgsql AS $$
-DECLARE _lane text := ''; _head record; _heads casty_waiting[] := '{{}}';
+-- The first run of each lane of a key, after a position in one lane, and before the lane _until.
+CREATE OR REPLACE FUNCTION casty_heads(
+    _queue text, _key text, _lane text = '', _arrival float8 = 0, _number bigint = 0, _until text = 'z'
+) RETURNS casty_waiting[] LANGUAGE plpgsql AS $$
+DECLARE _head record; _heads casty_waiting[] := '{{}}';
 BEGIN
     LOOP
         SELECT {LANE} AS lane, ({WAITING})::casty_waiting AS run INTO _head FROM casty_run
-        WHERE {IN_LANE} AND queue = _queue AND key = _key AND {LANE} > _lane ORDER BY {LANE}, arrival, number LIMIT 1;
+        WHERE {IN_LANE} AND queue = _queue AND key = _key
+            AND ({LANE}, arrival, number) > (_lane, _arrival, _number) AND {LANE} < _until
+        ORDER BY {LANE}, arrival, number LIMIT 1;
         IF NOT FOUND THEN RETURN _heads; END IF;
         _lane := _head.lane;
+        _arrival := 'NaN'; -- greater than all times
         _heads := _heads || _head.run;
     END LOOP;
 END $$;
@@ -67,13 +73,15 @@ BEGIN
     RETURN true;
 END $$;
 
--- Puts the heads of a key that may start into their lines, and returns them. With _ends_turn, the key goes last.
-CREATE OR REPLACE FUNCTION casty_review(_gate casty_gate, _key text, _ends_turn boolean) RETURNS casty_waiting[]
+-- Puts the heads of a key that may start into their lines, and returns them. If a new run was taken, the key goes last.
+CREATE OR REPLACE FUNCTION casty_review(_gate casty_gate, _key text, _taken casty_waiting) RETURNS casty_waiting[]
 LANGUAGE plpgsql AS $$
-DECLARE _head casty_waiting; _moved casty_waiting[] := '{{}}';
+DECLARE _head casty_waiting; _moved casty_waiting[] := '{{}}'; _ends_turn boolean := (_taken.stage = 'first') IS true;
 BEGIN
-    IF _ends_turn AND _gate.per_key = 1 THEN RETURN _moved; END IF; -- the key is full
-    FOREACH _head IN ARRAY casty_heads(_gate.name, _key) LOOP
+    FOREACH _head IN ARRAY CASE WHEN NOT _ends_turn THEN casty_heads(_gate.name, _key) ELSE
+        casty_heads(_gate.name, _key, _until => 'n' || _taken.kind) -- skips the index entries of earlier taken runs
+        || casty_heads(_gate.name, _key, 'n' || _taken.kind, _taken.arrival, _taken.number)
+    END LOOP
         CONTINUE WHEN NOT CASE _head.stage WHEN 'delayed' THEN false WHEN 'first' THEN _ends_turn
             ELSE casty_key_has_room(_gate, _key, _head.stage = 'behind') END;
         UPDATE casty_run SET stage = CASE stage WHEN 'blocked' THEN 'returning' ELSE 'first' END,
@@ -90,7 +98,7 @@ BEGIN
     IF _queue = '' OR _keys = ARRAY[''] THEN RETURN; END IF;
     PERFORM pg_advisory_xact_lock({QUEUE_LOCKS}, hashtext(_queue));
     SELECT name, {LIMITS}, admitted, first_place INTO _gate FROM casty_queue WHERE name = _queue;
-    PERFORM casty_review(_gate, key, false) FROM unnest(_keys) AS key;
+    PERFORM casty_review(_gate, key, NULL) FROM unnest(_keys) AS key;
 END $$;
 """
 
@@ -259,14 +267,17 @@ BEGIN
             CONTINUE; -- the gate has a say in the choice
         END IF;
         _gate := _gates[array_position(_queues, _run.queue)];
+        IF _is_gated AND _gate.room <= 0 THEN
+            _fronts := ARRAY(SELECT f FROM unnest(_fronts) AS f WHERE queue <> _run.queue);
+            CONTINUE;
+        END IF;
         _fronts := array_remove(_fronts, _run);
 
         IF _run.stage = 'woken' THEN _use := 'mail'; _limit := {MAX_WOKEN};
         ELSIF _run.stage IN ('new', 'first') THEN _use := 'kind ' || _run.kind; _limit := _take->'kinds'->_run.kind;
         ELSE _use := 'slot ' || _run.needs; _limit := _take->'slots'->_run.needs;
         END IF;
-        CONTINUE WHEN _run.kind <> ALL(_kinds) OR cardinality(array_positions(_used, _use)) >= _limit
-            OR (_is_gated AND _gate.room <= 0);
+        CONTINUE WHEN _run.kind <> ALL(_kinds) OR cardinality(array_positions(_used, _use)) >= _limit;
         _fronts := _fronts || casty_follower(_run);
         CONTINUE WHEN _run.number = ANY(_taken);
 
@@ -292,7 +303,7 @@ BEGIN
             _gate.admitted := _gate.admitted + 1;
             IF _run.key <> '' THEN
                 PERFORM casty_hold(_uid, ARRAY[_run.number], ARRAY[_gate.admitted]); -- the review has to count it
-                _fronts := _fronts || casty_review(_gate, _run.key, _run.stage = 'first');
+                _fronts := _fronts || casty_review(_gate, _run.key, _run);
             ELSIF _run.stage = 'new' THEN
                 _gate.keyless_turn := {NEXT_NUMBER};
             END IF;

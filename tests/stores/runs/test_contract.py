@@ -160,6 +160,16 @@ async def test_queues_and_keys_take_turns_across_exchanges(store: SqlStore) -> N
     assert [ids(await take(store, room=replace(TAKE, limit=1))) for _ in lanes] == [*"0536142"]
 
 
+async def test_keys_take_turns_after_delays_that_have_ended_together(store: SqlStore) -> None:
+    await store.runs.register(WorkerRow(1, ("job",)), {"jobs": QueueLimits(1, 1)})
+    await store.runs.apply([start(name, key=key, delay=1e6) for name, key in zip("abcd", "xxyy", strict=True)])
+    await store._execute("UPDATE casty_run SET due = 1, arrival = 1")
+    rows: list[RunRow] = []
+    for expected in "acbd":
+        rows = (await store.runs.exchange(1, [end(row) for row in rows], TAKE)).taken
+        assert ids(rows) == expected
+
+
 @pytest.mark.parametrize("key", ["", "x"])
 async def test_clock_that_jumps_back_neither_stops_nor_reorders_a_queue(store: SqlStore, key: str) -> None:
     await store.runs.apply([start("a", key=key)])
