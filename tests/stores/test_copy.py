@@ -288,7 +288,8 @@ def test_runs_continue_in_a_copy_without_a_crash(source: str, target: str) -> No
 
 def test_copy_without_messages_starts_nothing_by_itself(source: str, target: str) -> None:
     assert main(["state", "copy", source, target, "--without-messages"]) == 0
-    expected = content(source) | {"casty_message": [], "casty_outbox": [], "casty_running": []}
+    expected = content(source)
+    expected.update(casty_message=[], casty_outbox=[], casty_running=[])
     for row in expected["casty_run"]:
         row |= dict.fromkeys(copying.DORMANT_RUN, ANY)
     assert content(target) == expected
