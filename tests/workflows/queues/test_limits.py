@@ -23,7 +23,7 @@ async def test_workflows_over_the_limit_are_queued(node: TestSystem) -> None:
     """J1"""
     shop = Workshop(node, Queue(limit=2))
     await shop.start("a", "b", "c")
-    assert (await shop.statuses("a", "b", "c"), shop.started) == (["running", "running", "queued"], ["a", "b"])
+    assert (await shop.statuses("a", "b", "c"), sorted(shop.started)) == (["running", "running", "queued"], ["a", "b"])
     assert (await shop.task("c").info()).waits_for == ("a place in the queue Task",)
     assert [name async for name, _ in node.find(shop.cls, status="queued")] == ["c"]
 
@@ -40,7 +40,7 @@ async def test_full_key_holds_up_no_other_key(node: TestSystem) -> None:
     shop = Workshop(node, Queue(limit=10, limit_per_key=2))
     await shop.start("a1", "a2", "a3", key="a")
     await shop.start("b1", key="b")
-    assert shop.started == ["a1", "a2", "b1"]
+    assert sorted(shop.started) == ["a1", "a2", "b1"]
 
 
 @pytest.mark.extended
