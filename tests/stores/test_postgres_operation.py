@@ -270,7 +270,7 @@ async def test_workflow_completes_while_another_connection_locks_the_order_of_ev
             assert other.execute("SELECT FROM casty_head FOR UPDATE").rowcount == 1
             await system.workflow(Doubling, "one").start(3)
             assert await system.workflow(Doubling, "one").result() == 12
-    assert query(database, "SELECT DISTINCT kind, position < 0 FROM casty_event") == [("Doubling", True)]
+    assert query(database, "SELECT kind FROM casty_event") == []
 
 
 # --- Standbys ---------------------------------------------------------------------------------------------------------
