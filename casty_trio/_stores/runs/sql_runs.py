@@ -1,5 +1,8 @@
 """`SqlRuns`: the parts of a `RunStore` that SQLite and PostgreSQL have in common. These are all reads, and the settings."""
 
+# The runs are a part of their store, whose connection is hidden from programs only.
+# pyright: reportPrivateUsage=false
+
 from __future__ import annotations
 
 from abc import abstractmethod

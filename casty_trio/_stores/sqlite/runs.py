@@ -1,5 +1,8 @@
 """`SqliteRuns`: the `RunStore` of `SqliteStore` and `MemoryStore`."""
 
+# The runs are a part of their store, whose connection is hidden from programs only.
+# pyright: reportPrivateUsage=false
+
 from __future__ import annotations
 
 import sqlite3
