@@ -12,8 +12,8 @@ from casty_trio._stores.age import AGE_COUNTER
 from casty_trio._stores.postgres.run_queues import NEXT_NUMBER, NOW
 from casty_trio._stores.runs.outbox import UNDELIVERABLE
 from casty_trio._stores.runs.records import MAX_UNREAD, MAX_UNREAD_BYTES, MAX_WAITERS
-from casty_trio._stores.runs.sql_runs import to_json
 from casty_trio._stores.runs.tables import ENDED, FREED_STAGE, IN_LANE, IS_QUEUED, LANE
+from casty_trio._stores.sql_runs import to_json
 
 CHANGE_TYPES: Final = {
     "casty_command": """action text, kind text, id text, body text, run_id text, call_id text, waits boolean,

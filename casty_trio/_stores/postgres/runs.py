@@ -20,8 +20,8 @@ from msgspec.structs import asdict
 from casty_trio._stores.postgres.run_changes import CHANGE_FUNCTIONS, CHANGE_TYPES
 from casty_trio._stores.postgres.run_queues import NOW, QUEUE_FUNCTIONS, QUEUE_LOCKS, QUEUE_TYPES
 from casty_trio._stores.runs.records import CommandResult, RunCommand, RunCommit, Take
-from casty_trio._stores.runs.sql_runs import EXPIRED, SqlRuns, StoredExchange, message_rows, storable_text, to_json, uid_list
 from casty_trio._stores.runs.tables import HAS_MAIL, LOST_WORKERS, SOON, run_tables
+from casty_trio._stores.sql_runs import EXPIRED, SqlRuns, StoredExchange, message_rows, storable_text, to_json, uid_list
 
 # Free space lets a commit stay in its page. By default, a million sleeping runs would put the vacuum off for too long.
 RUN_TABLES: Final = f"""{";".join(run_tables("bigserial PRIMARY KEY", "bytea"))};

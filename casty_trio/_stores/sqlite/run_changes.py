@@ -21,8 +21,8 @@ from casty_trio._stores.runs.records import (
     RunCommit,
     Verdict,
 )
-from casty_trio._stores.runs.sql_runs import message_rows, storable_text, uid_list
 from casty_trio._stores.runs.tables import ENDED, FREED_STAGE, IN_LANE, IS_QUEUED, LANE
+from casty_trio._stores.sql_runs import message_rows, storable_text, uid_list
 from casty_trio._stores.sqlite.run_queues import QueueKey, next_turn
 
 ADD_RUN: Final = """

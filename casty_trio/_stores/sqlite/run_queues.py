@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from casty_trio._stores.runs.records import MAX_WOKEN, Take
-from casty_trio._stores.runs.sql_runs import to_json, uid_list
 from casty_trio._stores.runs.tables import (
     HAS_TIMER,
     IN_LANE,
@@ -22,6 +21,7 @@ from casty_trio._stores.runs.tables import (
     SOON,
     WAS_TRIED,
 )
+from casty_trio._stores.sql_runs import to_json, uid_list
 
 TIERS: Final = {"woken": 1, "ready": 2, "returning": 3, "new": 4, "first": 4}
 """The order in which a worker takes the stages."""

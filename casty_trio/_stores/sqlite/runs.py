@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from casty_trio._stores.runs.records import CommandResult, ExchangeResult, RunCommand, RunCommit, Take
-from casty_trio._stores.runs.sql_runs import EXPIRED, SqlRuns, StoredExchange
 from casty_trio._stores.runs.tables import HAS_MAIL, LOST_WORKERS
+from casty_trio._stores.sql_runs import EXPIRED, SqlRuns, StoredExchange
 from casty_trio._stores.sqlite.run_changes import RunChanges
 from casty_trio._stores.sqlite.run_queues import RunTaker
 

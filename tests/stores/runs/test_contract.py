@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from casty_trio import SqliteStore
+from casty_trio._stores import sql_runs
 from casty_trio._stores.records import StoredMessage
-from casty_trio._stores.runs import sql_runs
 from casty_trio._stores.runs.outbox import stored_command
 from casty_trio._stores.runs.records import (
     MAX_UNREAD,
