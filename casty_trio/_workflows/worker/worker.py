@@ -42,6 +42,12 @@ PAUSED_INTERVAL: Final = 10.0
 MAX_TAKEN: Final = 100
 """The maximum number of runs that are taken together. Their replays share one turn of the event loop."""
 
+REST_FACTOR: Final = 10
+MAX_REST: Final = 0.02
+"""After an exchange that has found nothing, hints wait `REST_FACTOR` times its duration, up to this many seconds.
+
+Otherwise, each start in a full queue would cost an exchange on each node."""
+
 MAX_IDLE_RUNS: Final = 1_000
 """The number of runs in memory, beyond the running steps, from which waiting runs are released immediately."""
 
@@ -99,7 +105,7 @@ class Worker:
         self._is_exchanging = False
         self._may_find_work = False
         self._polls = 0
-        self._poll_at = self._paused_at = -math.inf  # in scheduler time
+        self._poll_at = self._paused_at = self._rests_until = -math.inf  # in scheduler time
         self._due_at = math.inf
         self._next_due = math.inf  # the same, in the time of the store
         self._clock_offset = 0.0
@@ -213,11 +219,7 @@ class Worker:
     async def run(self) -> None:
         """Exchange with the store until the node stops."""
         while True:
-            if not (self._commits or self._is_woken):
-                timer = self._runtime.call_later(max(0.0, min(self._poll_at, self._due_at) - current_time()), self.wake)
-                await self._wakeup.park()
-                timer.close()
-            await checkpoint()  # further runs may join this exchange
+            await self._wait_for_exchange()
             self._is_exchanging = True
             is_poll = current_time() >= self._poll_at
             self._may_find_work |= self._is_woken or is_poll or current_time() >= self._due_at
@@ -232,6 +234,18 @@ class Worker:
             self._is_exchanging = False
             self._changed.unpark_all()
 
+    async def _wait_for_exchange(self) -> None:
+        """Wait for a commit, a hint or a due time."""
+        if not (self._commits or self._is_woken):
+            await self._park_until(min(self._poll_at, self._due_at))
+        while not self._commits and current_time() < (end := min(self._rests_until, self._poll_at, self._due_at)):
+            await self._park_until(end)
+        await checkpoint()  # further runs may join this exchange
+
+    async def _park_until(self, time: float) -> None:
+        with closing(self._runtime.call_later(max(0.0, time - current_time()), self.wake)):
+            await self._wakeup.park()
+
     async def _try_exchange(self, *, is_poll: bool) -> None:
         store = self._calls.store.runs
         await self._register()
@@ -240,6 +254,7 @@ class Worker:
         commits = [pending.commit for pending in batch]
         take = self._next_take(commits)
         held = list(self.runs) if is_poll else None
+        started = current_time()
         try:
             result = await self._calls.attempt("exchange", partial(store.exchange, uid, commits, take, held))
         except StoreUnavailableError as error:
@@ -251,6 +266,8 @@ class Worker:
         if not (result.is_member and self._is_member(uid)):
             self.abandon_runs()
             return
+        is_in_vain = not (is_poll or batch or result.taken or result.mail)
+        self._rests_until = current_time() + min(REST_FACTOR * (current_time() - started), MAX_REST) * is_in_vain
         self._distribute(batch, result)
         if take is not None:
             self._after_take(take, result)
