@@ -102,7 +102,7 @@ class CountingStore(MemoryStore):
 
     async def _run(self, work: Callable[[Database], T]) -> T:
         frame = sys._getframe()
-        while frame.f_back is not None and frame.f_back.f_locals.get("self") is self:
+        while frame.f_back is not None and frame.f_back.f_locals.get("self") in (self, self.runs):
             frame = frame.f_back
         self.round_trips[frame.f_code.co_name] += 1
         return await super()._run(work)

@@ -15,6 +15,7 @@ from tests.bench.programs.measuring import (
     IDLE_NODES,
     JOB_KEYS,
     LEAVES,
+    LOOP_ROUNDS,
     MANY_ENTITIES,
     NODES,
 )
@@ -36,6 +37,8 @@ __all__ = [
     "PROGRAMS",
     "ROWS",
     "SOURCES",
+    "UNEVEN_ROWS",
+    "WORKFLOW_GOAL_ROWS",
     "WORKFLOW_ROWS",
     "Figure",
     "Program",
@@ -51,6 +54,7 @@ Source = Literal[
     "baseline",
     "63433097",
     "f167fcea",
+    "6493cd84",
     "asyncio",
     "uvloop",
     "limit",
@@ -67,7 +71,7 @@ Source = Literal[
 Unit = Literal["/s", "KiB", "MiB", "s", "ms", "B/s"]
 SOURCES: tuple[Source, ...] = get_args(Source)
 LOOPS: tuple[Source, ...] = ("asyncio", "uvloop")
-COMMITS: tuple[Source, ...] = ("63433097", "f167fcea")
+COMMITS: tuple[Source, ...] = ("63433097", "f167fcea", "6493cd84")
 """Earlier commits of this repository. Their package runs the programs of today."""
 OPTIONAL_PACKAGES: dict[Source, str] = {
     "uvloop": "uvloop",
@@ -177,7 +181,11 @@ DBOS_WORKFLOWS = Program("dbos", "calls_dbos", ("workflows",))
 TEMPORAL_WORKFLOWS = Program("temporal", "calls_temporal", ("workflows",))
 OURS_COSTS = {work: Program("casty_trio", "workflow_costs", (work,)) for work in ("steps", "children", "agent", "short")}
 BOTH_QUEUES = Program("dbos", "jobs")  # it also measures casty_trio, so that both have the same server
-OURS_BACKLOGS = {keys: Program("casty_trio", "backlog", (keys,)) for keys in ("one", "many")}
+OURS_BACKLOGS = {keys: Program("casty_trio", "backlog", (keys,)) for keys in ("one", "many", "waiting")}
+OURS_SNAPSHOT = Program("casty_trio", "hard_loads", ("snapshot", "50000"))
+EARLIER_SNAPSHOT = Program("6493cd84", "hard_loads", ("snapshot", "5000"))  # all jobs would take too long
+OURS_ROUNDS = Program("casty_trio", "hard_loads", ("rounds",))
+OURS_UNEVEN = Program("casty_trio", "hard_loads", ("uneven",))
 
 # Programs that are compared run one after the other, so that a slow minute of the machine affects both.
 PROGRAMS = (
@@ -234,6 +242,9 @@ PROGRAMS = (
     *OURS_COSTS.values(),
     BOTH_QUEUES,
     *OURS_BACKLOGS.values(),
+    OURS_SNAPSHOT,
+    OURS_ROUNDS,
+    OURS_UNEVEN,
     OURS_MONITORED_CALLS,
 )
 
@@ -493,13 +504,24 @@ GOAL_ROWS = (
     goal_row("sharded_ask", "sharded behaviour in memory, one caller", OURS_CLIENT, ASK, 0.9, "63433097"),
     goal_row("sharded_ask_64", "sharded behaviour in memory, 64 callers", OURS_CLIENT, ASK_64, 0.9, "63433097"),
     goal_row("local_ask", "local ask", OURS_MESSAGES, ASK, 1.2, XOSCAR_LOCAL),
-    goal_row("workflow", "workflows of three steps, one caller", OURS_WORKFLOWS, "workflow_per_s", 1.0, DBOS_WORKFLOWS),
-    goal_row(
-        "workflow_64", "workflows of three steps, 64 callers", OURS_WORKFLOWS, "workflow_64_per_s", 0.8, RESTATE_WORKFLOWS
-    ),
     goal_row("large_read", "read of a state of 1 MB", OURS_LARGE_STATE, "read_per_s", 3.5, "f167fcea"),
 )
-"""The goals that refer to other frameworks and to earlier commits. Calls and workflows share the runs of their tables."""
+"""The goals that refer to other frameworks and to earlier commits. Calls share the run of their table."""
+
+WORKFLOW_GOAL_ROWS = (
+    goal_row("workflow", "workflows of three steps, one caller", OURS_WORKFLOWS, "workflow_per_s", 1.2, DBOS_WORKFLOWS),
+    goal_row("workflow_64", "the same, 64 callers", OURS_WORKFLOWS, "workflow_64_per_s", 2.0, RESTATE_WORKFLOWS),
+    goal_row("snapshot", "50 000 jobs beside an old snapshot", OURS_SNAPSHOT, "jobs_per_s", 1.0, EARLIER_SNAPSHOT),
+    goal_row("snapshot_end", "the last tenth of them", OURS_SNAPSHOT, "last_jobs_per_s", 1.0, EARLIER_SNAPSHOT),
+    goal_row("rounds", f"{LOOP_ROUNDS} rounds of a step and a sleep of 10 ms", OURS_ROUNDS, "rounds_per_s", 1.0, "6493cd84"),
+)
+"""The goals for workflows and jobs. The first two share the run of `WORKFLOW_ROWS`."""
+
+UNEVEN_ROWS = tuple(
+    row(f"jobs_{name}", title, goal, casty_trio=(OURS_UNEVEN, f"{name}_s"), limit=(OURS_UNEVEN, f"ideal_{name}_s"))
+    for name, title, goal in (("uneven", "uneven jobs on four nodes", 1.05), ("joining", "three of them join late", 1.15))
+)
+"""The time for short and long jobs. The limit is the computed time of a queue without any costs."""
 
 COST_ROWS = (
     *(
@@ -544,12 +566,16 @@ JOB_ROWS = tuple(
 BACKLOG_ROWS = tuple(
     row(
         f"backlog_{keys}_{name}",
-        f"{BACKLOGS[1]:_} queued, {described}: {title}".replace("_", " "),
+        f"{BACKLOGS[1]:_} {described}: {title}".replace("_", " "),
         goal,
         casty_trio=(OURS_BACKLOGS[keys], f"long_{key}"),
         limit=(OURS_BACKLOGS[keys], f"short_{key}"),
     )
-    for keys, described in (("one", "one key"), ("many", "a key for each"))
+    for keys, described in (
+        ("one", "queued, one key"),
+        ("many", "queued, a key for each"),
+        ("waiting", "wait for a message"),
+    )
     for name, key, title, goal in (
         ("time", "job_ms", "time for each job", BACKLOG_GOAL),
         ("cpu", "cpu_ms", "CPU time of the node for each job", BACKLOG_GOAL),
@@ -668,6 +694,8 @@ ROWS = (
     *CALL_ROWS,
     *WORKFLOW_ROWS,
     *GOAL_ROWS,
+    *WORKFLOW_GOAL_ROWS,
+    *UNEVEN_ROWS,
     *COST_ROWS,
     *JOB_ROWS,
     *BACKLOG_ROWS,

@@ -51,6 +51,10 @@ BACKLOG_START = "<!-- costs of a backlog: written by python -m tests.bench --upd
 BACKLOG_END = "<!-- end of costs of a backlog -->"
 MONITORING_START = "<!-- figures of monitoring: written by python -m tests.bench --update-docs, not by hand -->"
 MONITORING_END = "<!-- end of figures of monitoring -->"
+WORKFLOW_GOALS_START = "<!-- goals of workflows: written by python -m tests.bench --update-docs, not by hand -->"
+WORKFLOW_GOALS_END = "<!-- end of goals of workflows -->"
+UNEVEN_START = "<!-- figures of uneven jobs: written by python -m tests.bench --update-docs, not by hand -->"
+UNEVEN_END = "<!-- end of figures of uneven jobs -->"
 PEERS: dict[Source, str] = {
     "casty": "casty",
     "restate": "Restate",
@@ -76,6 +80,8 @@ COLUMNS: dict[Part, tuple[int, ...]] = {
     "calls": (0, 1, 2, 3, 4, 14, 15, 16, 17, 18),
     "workflows": (0, 1, 15, 19, 16, 20, 17, 21),
     "goals": (0, 1, 22, 23, 24, 4, 25),
+    "workflow_goals": (0, 1, 22, 23, 24, 4, 25),
+    "uneven": (0, 1, 2, 3, 4),
     "costs": (0, 1, 2, 3, 4),
     "jobs": (0, 1, 16, 20),
     "backlog": (0, 1, 2, 3, 4),
@@ -92,6 +98,8 @@ COMMENTS: dict[Part, tuple[str, str]] = {
     "calls": (CALLS_START, CALLS_END),
     "workflows": (WORKFLOWS_START, WORKFLOWS_END),
     "goals": (GOALS_START, GOALS_END),
+    "workflow_goals": (WORKFLOW_GOALS_START, WORKFLOW_GOALS_END),
+    "uneven": (UNEVEN_START, UNEVEN_END),
     "costs": (COSTS_START, COSTS_END),
     "jobs": (JOBS_START, JOBS_END),
     "backlog": (BACKLOG_START, BACKLOG_END),

@@ -17,6 +17,8 @@ from tests.bench.catalog import (
     JOB_ROWS,
     LOOP_ROWS,
     MONITORING_ROWS,
+    UNEVEN_ROWS,
+    WORKFLOW_GOAL_ROWS,
     WORKFLOW_ROWS,
     Row,
     Source,
@@ -30,7 +32,20 @@ RUNS = Path(__file__).parent / "runs"
 """The runs in docs/reference/performance.md: a file for each part of the page and Python version."""
 
 Part = Literal[
-    "python", "loops", "cluster", "crowd", "durable", "calls", "workflows", "goals", "costs", "jobs", "backlog", "monitoring"
+    "python",
+    "loops",
+    "cluster",
+    "crowd",
+    "durable",
+    "calls",
+    "workflows",
+    "goals",
+    "costs",
+    "jobs",
+    "workflow_goals",
+    "uneven",
+    "backlog",
+    "monitoring",
 ]
 """A part of docs/reference/performance.md. "python" has a table for each version."""
 
@@ -131,6 +146,8 @@ def store_run(run: Results) -> list[Part]:
     parts.update(dict.fromkeys((row.name for row in JOB_ROWS), "jobs"))
     parts.update(dict.fromkeys((row.name for row in BACKLOG_ROWS), "backlog"))
     parts.update(dict.fromkeys((row.name for row in MONITORING_ROWS), "monitoring"))
+    parts.update(dict.fromkeys((row.name for row in WORKFLOW_GOAL_ROWS), "workflow_goals"))
+    parts.update(dict.fromkeys((row.name for row in UNEVEN_ROWS), "uneven"))
     rows: dict[Part, list[RowResult]] = {part: [] for part in get_args(Part)}
     for row in run.rows:
         rows[parts.get(row.name, "python")].append(row)

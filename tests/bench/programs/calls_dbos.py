@@ -1,4 +1,4 @@
-"""Calls over HTTP to a counter that is a durable object of DBOS, or to a workflow, on PostgreSQL.
+"""Calls over HTTP to a counter that is a durable object of DBOS, or workflows without HTTP, on PostgreSQL.
 
 python -m tests.bench.programs.calls_dbos [workflows]
 
@@ -54,14 +54,8 @@ async def serve() -> None:
             with dbos.SetWorkflowID(request.headers.get("Idempotency-Key") or uuid.uuid4().hex):
                 return web.json_response(await Counter.ref(name).add(amount))
 
-    async def run_steps(request: web.Request) -> web.Response:
-        number = await request.json()
-        with dbos.SetWorkflowID(request.match_info["name"]):
-            return web.json_response(await steps(number))
-
     app = web.Application()
     app.router.add_post("/counter/{name}/add", add)
-    app.router.add_post("/steps/{name}/run", run_steps)
     runner, [port] = web.AppRunner(app), free_ports(1)
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", port).start()
@@ -69,7 +63,7 @@ async def serve() -> None:
     await asyncio.Event().wait()
 
 
-async def measure(port: int, *, workflows: bool) -> Result:
+async def measure(port: int) -> Result:
     async with aiohttp.ClientSession(f"http://127.0.0.1:{port}", raise_for_status=True) as http:
 
         async def add_one(name: str, key: str | None) -> int:
@@ -77,22 +71,33 @@ async def measure(port: int, *, workflows: bool) -> Result:
             async with http.post(f"/counter/{name}/add", json=1, headers=headers) as response:
                 return int(await response.read())
 
-        async def run_workflow(name: str, number: int) -> int:
-            async with http.post(f"/steps/{name}/run", json=number) as response:
-                return int(await response.read())
+        return await measure_counters({"": add_one})
 
-        return await (measure_workflows(run_workflow) if workflows else measure_counters({"": add_one}))
+
+async def run_workflow(name: str, number: int) -> int:
+    with dbos.SetWorkflowID(name):
+        return int(await steps(number))
+
+
+def launch(store: str) -> None:
+    dbos.DBOS(config={"name": "bench", "system_database_url": store, "log_level": "WARNING"})
+    dbos.DBOS.launch()
 
 
 def main() -> None:
-    with new_store("postgres") as store, server("-m", "tests.bench.programs.calls_dbos", "serve", store) as port:
-        print_result(asyncio.run(measure(int(port), workflows="workflows" in sys.argv)))
+    with new_store("postgres") as store:
+        if "workflows" in sys.argv:
+            launch(store)
+            print_result(asyncio.run(measure_workflows(run_workflow)))
+            dbos.DBOS.destroy()
+        else:
+            with server("-m", "tests.bench.programs.calls_dbos", "serve", store) as port:
+                print_result(asyncio.run(measure(int(port))))
 
 
 if __name__ == "__main__":
     if sys.argv[1:2] == ["serve"]:
-        dbos.DBOS(config={"name": "bench", "system_database_url": sys.argv[2], "log_level": "WARNING"})
-        dbos.DBOS.launch()
+        launch(sys.argv[2])
         asyncio.run(serve())
     else:
         main()
