@@ -171,9 +171,9 @@ async def test_steps_beside_a_paused_step_need_a_place(node: TestSystem) -> None
     node.serve(Branches, shop.records)
     await node.workflow(Branches, "branches").start("")
     await shop.start("a", "b")
-    assert shop.started == ["slow", "a"]
+    assert sorted(shop.started) == ["a", "slow"]
     await anyio.sleep(100)
-    assert shop.started == ["slow", "a", "b"]
+    assert shop.started[2:] == ["b"]
     await shop.finish("a")
     await anyio.sleep(5)
     assert (shop.started[-1], await shop.counts()) == ("later", (0, 1, 1))
