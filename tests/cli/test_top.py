@@ -57,7 +57,8 @@ class Cooling(Workflow[str, None]):
         self.rooms = rooms
 
     async def run(self, room: str) -> None:
-        self.rooms.remove(room)
+        if room not in self.rooms:
+            raise KeyError(room)
 
 
 def troubled_cluster() -> Overview:
@@ -155,7 +156,8 @@ async def test_command_resumes_all_paused_workflows_with_a_reason(run: Run, tmp_
         rooms.update(["cellar", "attic"])
         code, text = await run("resume", "Cooling", "--all", "--reason=cellar", "--force", "--accept-stored")
         await system.workflow(Cooling, "cellar").result()
-        assert (code, text.startswith("resumed 1 workflow;"), rooms) == (0, True, {"attic"})
+        assert (code, text.startswith("resumed 1 workflow;")) == (0, True)
+        assert await system.workflow(Cooling, "attic").status() == "paused"
 
 
 @pytest.mark.parametrize("arguments", [["Baking"], ["Baking/a", "--all"], ["Baking/a", "--reason=bank"]])

@@ -19,7 +19,7 @@ from starlette.requests import Request
 from starlette.types import Message
 from trio.testing import MockClock
 
-from casty_trio import Entity, SettingsError, web
+from casty_trio import ClusteredActorSystem, Entity, SettingsError, web
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
 from tests.workflows.jobs import Approval, Job, Office, Script, decline, fail, open_office, wait_for_approval
@@ -331,7 +331,14 @@ async def test_pause_is_sent_once_without_its_reason_and_the_stream_continues(of
 
 
 async def test_workflow_that_no_node_serves_has_no_end(room: Room) -> None:
-    async with TestSystem() as system, connect(system.workflow(Job, "job"), heartbeat=1_000) as browser:
+    async with TestSystem() as system:
+        await system.workflow(Job, "job").start("main")
+        async with connect(system.workflow(Job, "job"), heartbeat=30) as browser:
+            assert list(await browser.fields()) == [""]  # a heartbeat
+
+
+async def test_workflow_that_cannot_be_read_has_no_end(loop_name: str) -> None:
+    async with ClusteredActorSystem("no-store") as system, connect(system.workflow(Job, "job"), heartbeat=1_000) as browser:
         assert (await browser.fields(), await browser.fields()) == ({"retry": "10000"}, {})
 
 

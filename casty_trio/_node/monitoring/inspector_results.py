@@ -77,7 +77,7 @@ class Point(msgspec.Struct, frozen=True):
 
     Attributes:
         at: the end of the interval.
-        calls: handled messages per second; for the store, commits per second.
+        calls: handled messages, or attempts of steps, per second; for the store, commits per second.
         failures: failures per second.
         p50: the median of the durations of handlers, or of commits; None if there were none.
         p99: their 99th percentile.

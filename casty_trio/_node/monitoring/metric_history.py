@@ -77,6 +77,11 @@ class Samples:
 
 def _work_of(now: TypeReport, before: TypeReport | None, seconds: float) -> Work:
     before = before or TypeReport(name=now.name, kind=now.kind)
+    if now.workflows is not None:  # the attempts of steps take the place of calls
+        attempts, failed = _attempts(now)
+        previous_attempts, previously_failed = _attempts(before)
+        attempts -= previous_attempts
+        return Work(attempts.count / seconds, (failed - previously_failed) / seconds, 0, now.running, _or_none(attempts))
     if now.methods == before.methods:  # the type was idle
         durations = None
     else:
@@ -84,6 +89,12 @@ def _work_of(now: TypeReport, before: TypeReport | None, seconds: float) -> Work
     calls = max(0, now.handled - before.handled)
     failures = max(0, now.failures - before.failures)
     return Work(calls / seconds, failures / seconds, now.queued, now.running, durations)
+
+
+def _attempts(report: TypeReport) -> tuple[Histogram, int]:
+    """Return the durations of all attempts of a type's steps, and the number of failed ones."""
+    steps = () if report.workflows is None else report.workflows.steps
+    return sum((step.durations for step in steps), NO_DURATIONS), sum(step.attempts["failed"] for step in steps)
 
 
 def _handling(report: TypeReport) -> Histogram:

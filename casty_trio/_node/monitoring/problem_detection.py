@@ -195,7 +195,7 @@ def _of_workflows(reports: list[NodeReport]) -> Iterator[Problem]:
 
     types = [(each.name, each.workflows) for report in reports for each in report.types if each.workflows]
     for name, text in highest((each for report in reports for each in report.unserved_workflows.items()), "workflow"):
-        yield Problem("unserved", name, "", f"{text} that no node serves. Serve the class, or cancel its workflows")
+        yield Problem("unserved", name, "", f"{text} that no node serves. Serve the class, or cancel or delete them")
     for name, text in highest(((name, each.paused) for name, each in types), "paused workflow"):
         yield Problem("paused", name, "", text)
     for name, text in highest(((name, each.failing) for name, each in types), "workflow"):

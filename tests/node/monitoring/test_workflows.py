@@ -327,6 +327,17 @@ async def test_metrics_count_workflows_and_attempts_but_no_internal_methods() ->
         assert system.report().type("Purchase").methods == ()
 
 
+async def test_history_of_a_type_has_the_attempts_of_its_steps() -> None:
+    async with shop(Bank(failures=2)) as system:
+        await anyio.sleep(6)  # the first interval is shorter
+        await buy(system)
+        await anyio.sleep(11)
+        history = await system.inspector.history()
+    points = history.types["Purchase"]
+    assert sum(each.calls for each in points) * history.step == pytest.approx(4)
+    assert sum(each.failures for each in points) * history.step == pytest.approx(2)
+
+
 async def test_paused_workflow_is_a_problem_until_it_is_resumed() -> None:
     async def problems() -> list[str]:
         await anyio.sleep(6)
