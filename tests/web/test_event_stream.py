@@ -337,7 +337,7 @@ async def test_workflow_that_no_node_serves_has_no_end(room: Room) -> None:
             assert list(await browser.fields()) == [""]  # a heartbeat
 
 
-async def test_workflow_that_cannot_be_read_has_no_end(loop_name: str) -> None:
+async def test_workflow_that_cannot_be_read_has_no_end(room: Room) -> None:
     async with ClusteredActorSystem("no-store") as system, connect(system.workflow(Job, "job"), heartbeat=1_000) as browser:
         assert (await browser.fields(), await browser.fields()) == ({"retry": "10000"}, {})
 
