@@ -47,8 +47,8 @@ async def test_cancelled_workflow_never_leaves_its_queue(node: TestSystem, delay
 async def test_deleted_workflow_gives_its_place_back(autojump_clock: MockClock, deleted: str) -> None:
     """J3"""
     store = MemoryStore()
-    async with open_workshop(store, Queue(limit=1), Records()) as shop:
-        await shop.start("a", "b", "c")
+    async with open_workshop(store, Queue(limit=1, limit_per_key=1), Records()) as shop:
+        await shop.start("a", "b", "c", key="ann")
         await store.runs.apply([RunCommand("delete", "Task", deleted)])
         await anyio.sleep(30)
         await shop.finish("b" if deleted == "a" else "a")
@@ -97,7 +97,8 @@ async def test_resumed_workflow_waits_for_a_place_and_goes_first(node: TestSyste
     """J1, J4"""
     shop = Workshop(node, Queue(limit=2))
     getattr(shop.records, cause).add("a")
-    await shop.start("a", "b", "c")
+    await shop.start("a", "b")
+    await shop.start("c")
     await shop.start("urgent", priority=9)
     getattr(shop.records, cause).clear()
     await shop.task("a").resume()
