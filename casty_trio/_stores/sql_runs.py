@@ -214,7 +214,7 @@ class SqlRuns(RunStore):
         distinct = list(dict.fromkeys(keys))
         rows = await self._execute(f"{query} ORDER BY m.position", to_json(distinct))
         runs = _runs_with_mail([row[3:] for row in rows if row[3] is not None])
-        found = {distinct[n]: RunLookup(runs.get(number), bool(waits), now) for n, waits, now, number, *_ in rows}
+        found = {distinct[int(n)]: RunLookup(runs.get(number), bool(waits), now) for n, waits, now, number, *_ in rows}
         return [found[key] for key in keys]
 
     async def journal(self, number: int, after: int, limit: int) -> list[bytes]:
@@ -321,7 +321,7 @@ class SqlRuns(RunStore):
 
     async def change_queue(self, change: QueueChange) -> bool:
         columns = {"limit": "total_override", "limit_per_key": "per_key_override"}
-        values: dict[str, object] = dict.fromkeys(columns.values()) if change.resets else {}
+        values: dict[str, Any] = dict.fromkeys(columns.values()) if change.resets else {}
         values |= {columns[field]: limit or 0 for field, limit in change.overrides.items()}
         if change.is_paused is not None:
             values["is_paused"] = change.is_paused

@@ -150,7 +150,7 @@ def _node(options: argparse.Namespace, env: Env) -> int:
             announce(f"probes, metrics and the dashboard are at {http.url}")
         beat = stack.enter_context(open_monitor(options.frozen_after, options.ready_file))
         if options.loop != "trio":  # Python would wait for the thread of a step, while another node repeats that step
-            stack.push(lambda failure, *_: exit_despite_threads(current_step, 1 if failure else 0))
+            stack.push(lambda failure, _error, _traceback: exit_despite_threads(current_step, 1 if failure else 0))
         run_on(options.loop, partial(node.run, beat, server))
     return 0
 

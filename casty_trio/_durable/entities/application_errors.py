@@ -85,7 +85,7 @@ def application_error_in(error: BaseException) -> ApplicationError | None:
     return error if isinstance(error, ApplicationError) else None
 
 
-def fields_of(error: ApplicationError) -> dict[str, object]:
+def fields_of(error: Exception) -> dict[str, object]:
     """The attributes of an error by name, also those in slots."""
     classes = [each for each in type(error).__mro__ if "__slots__" in vars(each)]
     slots = [name for each in classes for name, member in vars(each).items() if inspect.ismemberdescriptor(member)]

@@ -175,10 +175,6 @@ class StoredCalls(Protocol):
         """
         ...
 
-    def result(self, target: EntityTarget, decode: Callable[[bytes], Any]) -> Coroutine[Any, Any, Any]:
-        """Wait for the end of another workflow, and return its decoded result."""
-        ...
-
 
 stored_calls: Final[ContextVar[StoredCalls | None]] = ContextVar("casty_trio.stored_calls", default=None)
 

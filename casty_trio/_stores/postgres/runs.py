@@ -12,7 +12,7 @@ it by a key, an array of keys, or the condition of one partial index.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import asdict
@@ -221,7 +221,7 @@ def _seconds(value: float | None) -> str | None:
     return None if value is None else str(float(value))  # JSON has no infinite numbers
 
 
-def _command(command: RunCommand, sender: int) -> dict[str, object]:
+def _command(command: RunCommand, sender: int) -> dict[str, Any]:
     """Return the fields of the type ``casty_command``."""
     fields = asdict(command)
     return fields | {name: _seconds(fields[name]) for name in ("delay", "not_before", "retention")} | {"sender": sender}

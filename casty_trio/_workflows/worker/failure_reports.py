@@ -71,7 +71,7 @@ class WorkflowFailureReporter:
         """Return a ref with the path of the workflow, by which events name it."""
         runtime = self._runtime
         address = ActorAddress(runtime.name, self.path)
-        return DeadLetterRef(lambda *_: address, runtime.check_thread, runtime.dead_letter)
+        return DeadLetterRef(lambda _path, _incarnation: address, runtime.check_thread, runtime.dead_letter)
 
     def report_long_calls(self, state: WorkflowState, now: float) -> None:
         """Warn about the calls to entities that have had no reply for `LONG_CALL` seconds."""
