@@ -40,6 +40,9 @@ MAX_SENT_ENTRIES: Final = 100
 MAX_EXPIRED_ENTRIES: Final = 100_000
 """The number of journal entries at which `RunStore.remove_expired` ends, because a statement has a time limit."""
 
+MAX_SERVED: Final = 1_000
+"""The number of turns that a worker remembers. The oldest ones are forgotten, and go first as before."""
+
 MAX_BLOCKED_KEYS: Final = 10
 
 STATUSES: Final[tuple[WorkflowStatus, ...]] = get_args(WorkflowStatus)
@@ -132,7 +135,7 @@ class StoredExchange(msgspec.Struct):
     Attributes:
         taken: the numbers of the taken runs.
         with_mail: the numbers of the worker's runs that have mail.
-        served: the queues, and the types without a queue, in the order of their last admissions by this worker.
+        served: the queues, and the types without a queue, in the order of their last turns at this worker.
     """
 
     result: ExchangeResult
@@ -175,7 +178,7 @@ class SqlRuns(RunStore):
         self, uid: int, commits: Sequence[RunCommit], take: Take | None, held: Sequence[int] | None = None
     ) -> ExchangeResult:
         stored = await self._exchange(uid, commits, take, held, self._served.get(uid, []))
-        self._served[uid] = stored.served
+        self._served[uid] = stored.served[-MAX_SERVED:]
         result = stored.result
         if stored.taken:
             query = f"SELECT {RUN_WITH_MAIL} FROM casty_run r {self._JOIN_MAIL} WHERE r.number {self._IN_NUMBERS}"

@@ -8,7 +8,18 @@ from __future__ import annotations
 from typing import Final
 
 from casty_trio._stores.runs.records import MAX_WOKEN
-from casty_trio._stores.runs.tables import HAS_TIMER, IN_LANE, IN_LINE, LANE, LIMITS, LINE, LINE_ORDER, MAX_MOVES, WAS_TRIED
+from casty_trio._stores.runs.tables import (
+    HAS_TIMER,
+    IN_LANE,
+    IN_LINE,
+    LANE,
+    LIMITS,
+    LINE,
+    LINE_ORDER,
+    MAX_MOVES,
+    NEW_EVERY,
+    WAS_TRIED,
+)
 
 NOW: Final = "date_part('epoch', now())"
 
@@ -17,7 +28,9 @@ NEXT_NUMBER: Final = "nextval('casty_run_number_seq')"
 QUEUE_LOCKS: Final = "'casty_queue'::regclass::int"
 """The first key of the advisory lock of a queue. The second one is the hash of its name."""
 
-WAITING: Final = f"{LINE_ORDER}, key, arrival, CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END"
+WAITING: Final = f"""{LINE_ORDER}, key, arrival,
+    CASE stage WHEN 'ready' THEN 's' || needs || ' ' ELSE '' END
+        || CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END"""
 """The columns of a run for the type ``casty_waiting``."""
 
 QUEUE_TYPES: Final = {
@@ -194,10 +207,15 @@ DECLARE _best casty_waiting; _run casty_waiting;
 BEGIN
     IF cardinality(_fronts) = 1 THEN RETURN _fronts[1]; END IF;
     SELECT * INTO _best FROM unnest(_fronts) ORDER BY array_position('{{woken,ready,returning}}', stage),
-        CASE WHEN stage NOT IN ('woken', 'ready') THEN array_position(_served, source) END NULLS FIRST, rank,
+        CASE stage WHEN 'ready' THEN rank END,
+        CASE WHEN stage <> 'woken' THEN array_position(_served, source) END NULLS FIRST, rank,
         CASE stage WHEN 'new' THEN greatest(number, (_gates[array_position(_queues, queue)]).keyless_turn) ELSE turn END,
         number
     LIMIT 1;
+    IF _best.stage = 'returning' AND mod((_gates[array_position(_queues, _best.queue)]).admitted + 1, {NEW_EVERY}) = 0 THEN
+        _fronts := ARRAY(SELECT f FROM unnest(_fronts) AS f WHERE queue = _best.queue AND stage IN ('new', 'first'));
+        IF cardinality(_fronts) > 0 THEN RETURN casty_choose(_fronts, _served, _queues, _gates); END IF;
+    END IF;
     IF _best.stage <> 'new' THEN RETURN _best; END IF;
     FOREACH _run IN ARRAY _fronts LOOP -- it is the turn of the runs without a key: their arrivals decide between their types
         IF (_run.stage, _run.source, _run.rank) = (_best.stage, _best.source, _best.rank)
@@ -296,7 +314,7 @@ BEGIN
             _places := _places || CASE WHEN _is_gated THEN _gate.admitted + 1 WHEN _run.queue = '' THEN 1 END;
             _used := _used || _use;
             _room := _room - (_run.stage <> 'woken')::int;
-            CONTINUE WHEN _run.stage IN ('woken', 'ready');
+            CONTINUE WHEN _run.stage = 'woken';
             _served := array_remove(_served, _run.source) || _run.source;
             CONTINUE WHEN NOT _is_gated;
             _gate.room := _gate.room - 1;

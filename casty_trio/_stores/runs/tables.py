@@ -35,6 +35,9 @@ from typing import Final
 MAX_MOVES: Final = 1_000
 """The maximum number of runs that one take moves into their lines, and of those that it passes over."""
 
+NEW_EVERY: Final = 10
+"""One of this many places of a queue goes to a new run first. Otherwise, retries that are always due would stop it."""
+
 SOON: Final = 0.01
 """Seconds after which a worker returns for the work that its take has left, because of `MAX_MOVES` or a lock."""
 

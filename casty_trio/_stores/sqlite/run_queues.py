@@ -18,6 +18,7 @@ from casty_trio._stores.runs.tables import (
     LINE,
     LINE_ORDER,
     MAX_MOVES,
+    NEW_EVERY,
     SOON,
     WAS_TRIED,
 )
@@ -74,7 +75,8 @@ class Waiting(NamedTuple):
     @property
     def source(self) -> str:
         """The name under which its queue, or its type without a queue, takes turns with the others."""
-        return f"q{self.queue}" if self.queue else f"t{self.kind}"
+        name = f"q{self.queue}" if self.queue else f"t{self.kind}"
+        return f"s{self.needs} {name}" if self.stage == "ready" else name  # each slot has turns of its own
 
 
 def next_turn(database: sqlite3.Connection) -> int:
@@ -234,13 +236,15 @@ class RunTaker:
 
     def _choose(self, candidates: list[Waiting]) -> Waiting:
         def order(run: Waiting) -> tuple[float, ...]:
-            served = self.served.index(run.source) if run.needs_place and run.source in self.served else -1
+            served = self.served.index(run.source) if run.stage != "woken" and run.source in self.served else -1
             turn = run.turn
             if run.stage == "new":
                 turn = max(run.number, self._queue(run.queue).keyless_turn if run.queue else 0)
-            return TIERS[run.stage], served, run.rank, turn, run.number
+            return TIERS[run.stage], run.rank if run.stage == "ready" else 0, served, run.rank, turn, run.number
 
         best = min(candidates, key=order)
+        if best.stage == "returning" and best.queue and (self._queue(best.queue).admitted + 1) % NEW_EVERY == 0:
+            best = min((run for run in candidates if run.is_new and run.queue == best.queue), key=order, default=best)
         # If it is the turn of the runs without a key, their arrivals decide between their types.
         rivals = (run for run in candidates if (run.stage, run.source) == (best.stage, best.source))
         return min(rivals, key=lambda run: (run.rank, run.turn, run.number))
@@ -258,6 +262,7 @@ class RunTaker:
             self._room_for_woken -= 1
             return []
         self._room -= 1
+        self.served = [*(each for each in self.served if each != run.source), run.source]
         if run.is_new:
             self._kinds[run.kind] -= 1
         elif run.needs in self._slots:
@@ -266,7 +271,6 @@ class RunTaker:
 
     def _admit(self, run: Waiting) -> int:
         """Count the admission of a run, and return its place."""
-        self.served = [*(each for each in self.served if each != run.source), run.source]
         if not run.queue:
             return 1
         queue = self._queue(run.queue)

@@ -18,6 +18,9 @@ from casty_trio._workflows.steps.decorator import RetryPolicy
 from casty_trio._workflows.worker.failure_reports import WorkflowFailureReporter
 from casty_trio.errors import NonRetryableError, RetryAfter, StepFailedError
 
+MIN_DELAY: Final = 0.001
+"""Seconds. A retry that is due in the transaction of its failure would keep its place, and so stop its queue (J4)."""
+
 STEP_REMEDY: Final = "Correct the cause, and call resume()"
 
 
@@ -39,14 +42,14 @@ class StepRetries(NamedTuple):
         failure = self.state.failures.setdefault(attempt.number, StepFailure())
         failure.calls = failed.calls or failure.calls
         if isinstance(error, RetryAfter):
-            failure.due = self.now + max(0.0, error.seconds)
+            failure.due = self.now + max(MIN_DELAY, error.seconds)
             return None
         failure.attempts = attempt.attempt
         failure.since = failure.since or self.now
         cause = self.state.last_failure = short_text(describe_error(error))
         is_final = failed.is_mistake or any(isinstance(each, NonRetryableError) for each in leaf_errors(error))
         if not is_final and attempt.attempt < policy.attempts:
-            failure.due = self.now + policy.backoff.delay(attempt.attempt, rng)
+            failure.due = self.now + max(MIN_DELAY, policy.backoff.delay(attempt.attempt, rng))
             self.defer(self.reporter.report_failure, attempt, error, "is repeated")
         elif attempt.work.options.on_failure == "raise" and not failed.is_mistake:
             self.defer(self.reporter.report_failure, attempt, error, "was the last one")

@@ -64,6 +64,7 @@ class Model:
         self.runs: dict[str, Run] = {}
         self.limits: dict[str, QueueLimits] = {}
         self.paused: set[str] = set()
+        self.admitted = Counter[str]()
 
     def apply(self, command: RunCommand) -> Verdict:
         run = self.runs.get(command.id)
@@ -142,6 +143,7 @@ class Model:
                 self._check_order(run, other)
             if not run.is_woken:
                 used.update(["all", run.kind if run.is_new else run.needs])
+                self.admitted[run.queue] += not run.has_place
                 run.has_place = True
             if run.has_place:
                 run.status = "running"
@@ -150,10 +152,15 @@ class Model:
         assert self._allowed(take, used) == []
 
     def _check_order(self, run: Run, other: Run) -> None:
-        assert run.tier <= other.tier
+        if run.queue and self.admitted[run.queue] % 10 == 9 and {run.tier, other.tier} == {RETURNING, NEW}:
+            assert run.is_new or run.queue != other.queue
+        else:
+            assert run.tier <= other.tier
         is_same_source = (run.queue or run.kind) == (other.queue or other.kind)
         if run.tier == other.tier == READY:
-            assert (-run.priority, run.due) <= (-other.priority, other.due)
+            assert run.priority >= other.priority
+            if is_same_source and (run.priority, run.needs) == (other.priority, other.needs):
+                assert run.due <= other.due
         elif run.tier == other.tier == RETURNING and is_same_source:
             assert run.due <= other.due
         elif run.tier == other.tier == NEW and is_same_source:

@@ -160,6 +160,26 @@ async def test_queues_and_keys_take_turns_across_exchanges(store: SqlStore) -> N
     assert [ids(await take(store, room=replace(TAKE, limit=1))) for _ in lanes] == [*"0536142"]
 
 
+async def test_queues_take_turns_at_a_slot_whatever_they_admit(store: SqlStore) -> None:
+    rows = await take(store, *(start(name, queue=queue) for name, queue in zip("abcxy", "pppqq", strict=True)))
+    await store.runs.exchange(1, [commit(row, releases=True, due=ord(row.id), needs="thread") for row in rows], None)
+    room = replace(TAKE, slots={"thread": 1})
+    taken = [ids(await take(store, start(str(number), queue="q"), room=room)) for number in range(5)]
+    assert taken == ["a0", "x1", "b2", "y3", "c4"]
+
+
+@pytest.mark.parametrize("key", ["", "x"])
+async def test_each_tenth_place_goes_to_a_new_run_if_one_waits(store: SqlStore, key: str) -> None:
+    await store.runs.register(WorkerRow(1, ("job",)), {"jobs": QueueLimits(1)})
+    [row] = await take(store, start("a", key=key), start("b", key=key))
+    order = ""
+    for _ in range(20):
+        order += row.id
+        change = commit(row, releases=True, due=1, keeps_place=False) if row.id == "a" else end(row)
+        [row] = (await store.runs.exchange(1, [change], TAKE)).taken
+    assert order == "a" * 9 + "b" + "a" * 10
+
+
 async def test_keys_take_turns_after_delays_that_have_ended_together(store: SqlStore) -> None:
     await store.runs.register(WorkerRow(1, ("job",)), {"jobs": QueueLimits(1, 1)})
     await store.runs.apply([start(name, key=key, delay=1e6) for name, key in zip("abcd", "xxyy", strict=True)])
