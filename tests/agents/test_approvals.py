@@ -172,7 +172,7 @@ async def test_cancellation_interrupts_the_approved_tool() -> None:
         assert (await ticket.status(), shop.requests) == ("cancelled", 2)
 
 
-class TwoOrders(Support, num_shards=1):
+class TwoOrders(Support):
     async def run(self, order: str) -> str:
         return " / ".join(each.output for each in await self.ctx.gather(self.agent.run(order), self.agent.run("18")))
 
