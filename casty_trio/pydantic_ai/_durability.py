@@ -47,6 +47,7 @@ class CastyDurability(BaseDurabilityCapability[AgentDepsT]):
     Parameters:
         requests: the options of `step` for requests, such as ``{"timeout": 600, "rate": Rate(500, per=60)}``. With
             ``on_failure="raise"``, ``run`` gets the error of the model, with its class, instead of a pause.
+            By default, each step of an agent has 16 attempts, which last about ten minutes.
         tools: the same for the calls of tools. A tool overrides them with ``metadata={"casty_trio": {...}}``.
         drafts: whether the text is published while the model writes it; see `follow_drafts`. The channel is the id of the
             workflow. For another one, pass a function that takes the ``RunContext``, and returns its name.

@@ -17,7 +17,7 @@ from pydantic_ai.providers.openai import OpenAIProvider
 
 from casty_trio import ClusteredActorSystem, web
 from casty_trio.pydantic_ai import follow_drafts
-from casty_trio.settings import ShardingSettings
+from casty_trio.settings import WorkflowSettings
 from examples.chat.agent import REPLY_TIME, Conversation, Line, NotFound, Tenant, Turn, create_agent
 
 DATABASE_URL = os.environ.get("DATABASE_URL", "chat.db")
@@ -27,7 +27,7 @@ MODEL_URL = os.environ.get("OPENAI_BASE_URL", "http://127.0.0.1:8001/v1")
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[dict[str, object]]:
-    settings = ShardingSettings(leave_timeout=REPLY_TIME + 10)  # a node that leaves finishes its replies
+    settings = WorkflowSettings(stop_timeout=REPLY_TIME + 10)  # a node that leaves finishes its replies
     async with (
         AsyncOpenAI(base_url=MODEL_URL, api_key=os.environ.get("OPENAI_API_KEY", "none"), max_retries=0) as client,
         httpx2.AsyncClient(base_url=os.environ.get("TOOLS_URL", "http://127.0.0.1:8001/tools")) as tools,

@@ -13,7 +13,7 @@ from examples.imports import team
 outbox = Outbox(team.DATABASE_URL)
 
 # Any function can be a step. A plain `def` runs in a thread.
-parse = step(attempts=1, on_failure="raise", limit_per_node=2)(team.parse)
+parse = step(attempts=2, on_failure="raise", limit_per_node=2)(team.parse)
 
 
 class Job(NamedTuple):

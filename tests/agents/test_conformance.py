@@ -18,7 +18,8 @@ from pydantic_ai import Agent
 from pydantic_ai.durable_exec.conformance import DurableEngineSuite, EngineRun
 
 from casty_trio import ClusteredActorSystem, Workflow
-from casty_trio._stores.records import StateCommit
+from casty_trio._stores.runs.records import ExchangeResult, RunCommit, Take
+from casty_trio._stores.sqlite.runs import SqliteRuns
 from casty_trio.pydantic_ai import CastyDurability
 from casty_trio.stores import SqliteStore
 
@@ -44,6 +45,20 @@ class RunAgent(Workflow[str, None]):
         await self.ctx.step(REPORT, report, key="")
 
 
+class CopiedRuns(SqliteRuns):
+    def __init__(self, store: CopiedStore) -> None:
+        super().__init__(store)
+        self._add_copy = store.add_copy
+
+    async def exchange(
+        self, uid: int, commits: Sequence[RunCommit], take: Take | None, held: Sequence[int] | None = None
+    ) -> ExchangeResult:
+        result = await super().exchange(uid, commits, take, held)
+        if commits:
+            self._add_copy()
+        return result
+
+
 class CopiedStore(SqliteStore):
     """Keeps a copy of itself after each commit, as a crash would leave it. The copies have no members to wait for."""
 
@@ -51,24 +66,23 @@ class CopiedStore(SqliteStore):
         super().__init__(file)
         self.file = file
         self.copies: list[bytes] = []
+        self.runs = CopiedRuns(self)
 
-    async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
-        results = await super().commit(commits)
+    def add_copy(self) -> None:
         with closing(sqlite3.connect(self.file)) as source, closing(sqlite3.connect(":memory:")) as copy:
             source.backup(copy)
             copy.executescript("DELETE FROM casty_member; DELETE FROM casty_cluster")
             image = bytearray(copy.serialize())
         image[18:20] = b"\x01\x01"  # the copy has no write-ahead log
         self.copies.append(bytes(image))
-        return results
 
 
 def steps_in(image: bytes, kind: str, agent_name: str) -> list[str]:
     """The names of the agent's steps whose entries in the journal are of a kind."""
     with closing(sqlite3.connect(":memory:")) as database:
         database.deserialize(image)
-        rows = database.execute("SELECT event FROM casty_event WHERE kind = 'RunAgent' ORDER BY position").fetchall()
-    entries: list[dict[str, Any]] = [msgspec.msgpack.decode(event)[-1] for (event,) in rows]
+        rows = database.execute("SELECT entries FROM casty_journal ORDER BY position").fetchall()
+    entries: list[dict[str, Any]] = [msgspec.msgpack.decode(each) for (row,) in rows for each in msgspec.msgpack.decode(row)]
     return [each["name"].removeprefix(agent_name) for each in entries if each["kind"] == kind and each["name"] != REPORT]
 
 
@@ -99,7 +113,8 @@ class Engine:
             async with ClusteredActorSystem("agents", store=store) as system:
                 system.serve(RunAgent, agent, outputs)
                 workflow = system.workflow(RunAgent, "run")
-                await (workflow.resume() if image else workflow.start(prompt))
+                if not image:
+                    await workflow.start(prompt)
                 await workflow.result()
         self._runs.append((agent, prompt, store.copies))
         units, failed = (steps_in(store.copies[-1], kind, agent.name or "") for kind in ("ok", "error"))

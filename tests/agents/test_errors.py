@@ -74,6 +74,12 @@ async def test_wrong_key_pauses_immediately_and_resume_repeats_no_tool(entity_sy
     assert (await replayed_result(entity_system, workflow), len(refunds), len(script.requests)) == ("done", 1, 3)
 
 
+async def test_outage_pauses_after_16_attempts_in_about_ten_minutes_by_default(entity_system: TestSystem) -> None:
+    workflow = await start(entity_system, agent_of(Script(OUTAGE)))
+    await entity_system.advance(15 * 60)
+    assert "attempt 16 of the step support.request" in (await workflow.info()).reason
+
+
 async def test_outage_pauses_after_the_last_attempt(entity_system: TestSystem) -> None:
     script = Script(OUTAGE, OUTAGE, OUTAGE, "done")
     workflow = await start(entity_system, agent_of(script, requests={"attempts": 3}))

@@ -182,7 +182,7 @@ class Cluster:
 
     def finished(self) -> set[bytes]:
         """The tokens in the journals."""
-        return set(TOKEN.findall(b"".join(event for (event,) in query(self.store, "SELECT event FROM casty_event"))))
+        return set(TOKEN.findall(b"".join(row for (row,) in query(self.store, "SELECT entries FROM casty_journal"))))
 
     async def hold(self, holds: dict[tuple[str, str], int]) -> None:
         """Let the agents run up to these places, and wait until their readers have the text so far."""

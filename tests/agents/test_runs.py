@@ -238,7 +238,7 @@ async def test_conversation_of_200_turns_stores_at_most_three_times_its_size(tmp
         await system.workflow(Conversation, "c").start(200)
         conversation = await system.workflow(Conversation, "c").result()
     with closing(sqlite3.connect(tmp_path / "store.db")) as database:
-        [(journal,)] = database.execute("SELECT sum(length(event)) FROM casty_event")
+        [(journal,)] = database.execute("SELECT sum(length(entries)) FROM casty_journal")
     assert journal <= 3 * len(conversation)
 
 

@@ -13,7 +13,7 @@ import anyio
 import pytest
 import trio
 
-from casty_trio import ApplicationError, Entity, Workflow, WorkflowCancelled, step
+from casty_trio import ApplicationError, Entity, Queue, Workflow, WorkflowCancelled, step
 from casty_trio.errors import UsageError, WaitTimeoutError, WorkflowPausedError
 from casty_trio.testing import CrashingSystem, ScenarioSystem, TestSystem, WorkflowCheckError, check_workflow
 
@@ -379,6 +379,52 @@ def test_scope_ends_a_step_that_hangs() -> None:
 
     async def scenario(system: CrashingSystem) -> None:
         assert await result_of(system, Impatient) == "too late"
+
+    check_workflow(scenario)
+
+
+@pytest.mark.extended
+def test_step_with_one_attempt_passes_without_an_idempotency_key() -> None:
+    class Once(Payment):
+        @step(attempts=1)
+        async def book(self, text: str) -> str:
+            self.bank.book(text)
+            return text
+
+    check_workflow(paying(Once))
+
+
+@pytest.mark.long
+def test_slow_step_of_a_child_moves_no_clock() -> None:
+    class Slow(Payment):
+        @step
+        async def wait(self) -> None:
+            await anyio.sleep(30)
+
+        async def run(self, amount: int) -> str:
+            started = self.ctx.now()
+            await (self.ctx.child(Slow, 0) if amount else self.wait())
+            return str(self.ctx.now() - started)
+
+    async def scenario(system: CrashingSystem) -> None:
+        assert await result_of(system, Slow) == "0:00:00"
+
+    check_workflow(scenario)
+
+
+@pytest.mark.long
+def test_queue_with_a_back_off_passes() -> None:
+    class Queued(Payment, queue=Queue(limit=1)):
+        async def run(self, amount: int) -> str:
+            await self.ctx.sleep(2)
+            return await self.book(f"{amount} at {self.ctx.now()}")
+
+    async def scenario(system: CrashingSystem) -> object:
+        system.serve(Queued, Bank(outages=1))
+        payments = [system.workflow(Queued, name) for name in "ab"]
+        for amount, payment in enumerate(payments):
+            await payment.start(amount)
+        return [await payment.result() for payment in payments]
 
     check_workflow(scenario)
 

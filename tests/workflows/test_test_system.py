@@ -10,7 +10,7 @@ import anyio
 import pytest
 
 from casty_trio import Backoff, Workflow, WorkflowHandle, step
-from casty_trio.errors import WaitTimeoutError, WorkflowPausedError
+from casty_trio.errors import UnknownWorkflowError, WaitTimeoutError, WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem, UnexpectedFailureError, virtual_time
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]
@@ -98,6 +98,51 @@ async def test_result_says_what_the_workflow_waits_for(entity_system: TestSystem
     await entity_system.settle()
     with pytest.raises(WaitTimeoutError, match=r"still waits for receive Answer.*advance\(\)"):
         await survey.result()
+
+
+class Unlucky(Workflow[None, None]):
+    @step
+    async def connect(self) -> None:
+        raise ConnectionError
+
+    async def run(self, argument: None) -> None:
+        await self.connect()
+
+
+async def test_advance_passes_a_day_of_back_offs(entity_system: TestSystem, actor_failures: ActorFailures) -> None:
+    actor_failures.allow(WorkflowPausedError)
+    entity_system.serve(Unlucky)
+    unlucky = entity_system.workflow(Unlucky, "u")
+    await unlucky.start()
+    await entity_system.advance(timedelta(hours=12))
+    assert await unlucky.status() == "running"
+    await entity_system.advance(timedelta(days=2))
+    assert await unlucky.status() == "paused"
+
+
+async def test_advance_ends_the_retention(entity_system: TestSystem) -> None:
+    survey = await start(entity_system, Mailer())
+    await entity_system.advance(timedelta(days=7.9))
+    assert await survey.status() == "completed"
+    await entity_system.advance(timedelta(days=0.2))
+    with pytest.raises(UnknownWorkflowError):
+        await survey.status()
+
+
+async def test_workflows_have_the_time_of_the_system(entity_system: TestSystem) -> None:
+    await entity_system.advance(timedelta(days=30))
+    before = entity_system.now()
+    survey = await start(entity_system, Mailer())
+    assert before <= (await survey.info()).started <= entity_system.now()
+
+
+async def test_result_of_a_class_that_is_not_served_says_so(
+    entity_system: TestSystem, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("casty_trio.testing._system.RESULT_TIMEOUT", 0.0)
+    await entity_system.workflow(Unlucky, "u").start()
+    with pytest.raises(WaitTimeoutError, match="waits for a node that serves it"):
+        await entity_system.workflow(Unlucky, "u").result()
 
 
 class Blocking(Workflow[None, bool]):
