@@ -305,6 +305,10 @@ BEGIN
         SELECT owner, last_commit, mail_count, mail_seen, queue, key FROM casty_run WHERE number = w.number FOR UPDATE
     ) AS r ON true LOOP
         _commit := _run.w;
+        IF _commit.entry_count > 0 AND _run.mail_count > _commit.mail_seen THEN
+            PERFORM FROM casty_mail WHERE run = _commit.number AND position > _commit.mail_seen AND action = 'cancel';
+            _commit.checks_mail := _commit.checks_mail OR FOUND;
+        END IF;
         _verdicts := _verdicts || CASE WHEN _run.last_commit = _commit.token THEN 'accepted'
             WHEN (_run.owner, _run.last_commit) IS DISTINCT FROM (_uid, _commit.last_commit) THEN 'lost'
             WHEN _commit.checks_mail AND _run.mail_count > _commit.mail_seen THEN 'mail' ELSE 'accepted' END;

@@ -179,7 +179,7 @@ class RunCommit(msgspec.Struct, kw_only=True):
         state: None keeps the state, the mail and the counts of unread messages as they are.
         entries: the new entries of the journal.
         mail_seen: the mail up to this number is consumed. Newer mail wakes a released run.
-        checks_mail: whether newer mail refuses the commit.
+        checks_mail: whether newer mail refuses the commit. A newer ``cancel`` refuses each commit with entries.
         unread: the number of messages in the state that ``run`` has not received; ``unread_bytes`` is their size.
         commands: for other runs, or this one; they are applied in order, after the changes of this row.
         messages: for entities.

@@ -125,7 +125,7 @@ class RunChanges:
                 verdicts.append("accepted")
             elif run is None or (run.owner, run.last_commit) != (uid, commit.last_commit):
                 verdicts.append("lost")
-            elif commit.checks_mail and run.mail_count > commit.mail_seen:
+            elif run.mail_count > commit.mail_seen and (commit.checks_mail or self._overtakes_cancel(commit)):
                 verdicts.append("mail")
             else:
                 verdicts.append("accepted")
@@ -151,6 +151,10 @@ class RunChanges:
         self._execute("DELETE FROM casty_run WHERE number = ?", number)
         self._execute("DELETE FROM casty_journal WHERE run = ?", number)
         self._execute("DELETE FROM casty_mail WHERE run = ?", number)
+
+    def _overtakes_cancel(self, commit: RunCommit) -> bool:
+        query = "SELECT 1 FROM casty_mail WHERE run = ? AND position > ? AND action = 'cancel'"
+        return bool(commit.entries and self._value(query, commit.number, commit.mail_seen))
 
     def _start(self, command: RunCommand, previous: _Run | None) -> Verdict:
         if previous is not None:

@@ -60,6 +60,7 @@ class RunInputs:
             return self._end_now(transaction, mail, End("cancelled", decode_outcome(row.kind, None)))
         if is_cancelled_by_force(mail):
             return self._end_now(transaction, mail, forced_end(row.kind))
+        transaction.is_cancel_pending = not transaction.state.cancels and any(each.action == "cancel" for each in mail)
         await self._load(transaction, mail)
         transaction.has_more_mail = True
         transaction.take_results()
@@ -135,6 +136,7 @@ class RunInputs:
             if state.phase is Phase.PAUSED or state.set_aside:
                 await self._try_again(transaction, Order())
             if is_first:
+                transaction.is_cancel_pending = False
                 transaction.record(JournalEntry("cancel", transaction.now))
 
     async def _reply(self, transaction: WorkflowTransaction, mail: Mail) -> None:

@@ -94,6 +94,7 @@ class WorkflowTransaction:
         entries: the new entries.
         after_commit: the functions to call when the commit is stored.
         has_more_mail: whether further mail follows, before which no new timeout may fire.
+        is_cancel_pending: whether that mail cancels ``run``. No operation starts before it (F6).
         has_missed_mail: whether a ``receive`` has ended without a message.
     """
 
@@ -107,6 +108,7 @@ class WorkflowTransaction:
         self.entries: list[JournalEntry] = []
         self.after_commit: list[Callable[[], object]] = []
         self.has_more_mail: bool = False
+        self.is_cancel_pending: bool = False
         self.has_missed_mail: bool = False
         self.attempts: StepAttempts = parts.attempts
         self.reporter: WorkflowFailureReporter = parts.reporter
@@ -224,11 +226,13 @@ class WorkflowTransaction:
         self.append(JournalEntry("resume", self.now, numbers=numbers, is_forced=True))
 
     def _must_wait(self) -> bool:
-        """Whether new operations have to wait: for a place in the queue, or for the thread or clean-up of an ended step.
+        """Whether new operations have to wait: for a place, a cancellation, or the thread or clean-up of an ended step.
 
         A compensation must not overtake that work.
         """
-        return not self.row.has_place or any(number not in self.run.journal.open for number in self.attempts.lingering)
+        if self.is_cancel_pending or not self.row.has_place:
+            return True
+        return any(number not in self.run.journal.open for number in self.attempts.lingering)
 
     def _is_full(self) -> bool:
         """Pause the workflow if its journal has reached ``journal_limit``. Returns whether it has to pause."""

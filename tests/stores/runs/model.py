@@ -104,7 +104,8 @@ class Model:
         return verdicts
 
     def _store(self, run: Run, commit: RunCommit, due: float) -> CommitVerdict:
-        if commit.checks_mail and len(run.mail) > commit.mail_seen:
+        unseen = [action for action, _ in run.mail[commit.mail_seen :]]
+        if (commit.checks_mail and unseen) or (commit.entries and "cancel" in unseen):
             return "mail"
         if commit.moves_to:
             run.queue, run.key = commit.moves_to

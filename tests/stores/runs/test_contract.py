@@ -123,6 +123,13 @@ async def test_commit_needs_the_claim_and_a_member(store: SqlStore) -> None:
     assert (removed.verdicts, removed.is_member) == (["lost"], False)
 
 
+async def test_unseen_cancellation_refuses_new_entries(store: SqlStore) -> None:
+    rows = await take(store, start("a"), start("b"))
+    await store.runs.apply([RunCommand("cancel", rows[0].kind, "a"), RunCommand("send", rows[1].kind, "b")])
+    result = await store.runs.exchange(1, [commit(row, entries=[b"entry"]) for row in rows], None)
+    assert result.verdicts == ["mail", "accepted"]
+
+
 async def test_crashes_are_counted_unless_the_worker_was_stopping(store: SqlStore) -> None:
     async def replace_worker(uid: int) -> list[tuple[int, int, int]]:
         await add_member(store, uid + 1, removed=(uid,))
