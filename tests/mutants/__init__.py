@@ -312,6 +312,12 @@ MUTANTS = [
         ("Worker.__init__", "lambda: self._is_stopping", "lambda: False"),
     ),
     _mutant(
+        "F6-stored",
+        "a step starts after cancel() has returned",
+        "workflows/worker/test_stored_cancellation.py::test_no_step_starts_after_a_cancellation_is_stored",
+        ("RunChanges.commit", "self._overtakes_cancel(commit)", "False"),
+    ),
+    _mutant(
         "F6-shield",
         "the steps of a compensation are cancelled, too",
         "workflows/test_clean_up.py::test_clean_up_ignores_the_scope_that_has_caused_it",

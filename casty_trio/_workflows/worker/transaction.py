@@ -94,7 +94,7 @@ class WorkflowTransaction:
         entries: the new entries.
         after_commit: the functions to call when the commit is stored.
         has_more_mail: whether further mail follows, before which no new timeout may fire.
-        is_cancel_pending: whether that mail cancels ``run``. No operation starts before it (F6).
+        is_cancel_pending: whether that mail cancels ``run``. Until then, it only receives earlier messages (F6).
         has_missed_mail: whether a ``receive`` has ended without a message.
     """
 
@@ -230,9 +230,10 @@ class WorkflowTransaction:
 
         A compensation must not overtake that work.
         """
-        if self.is_cancel_pending or not self.row.has_place:
+        execution = self.run.execution
+        if self.is_cancel_pending and execution is not None and any(each.kind != "receive" for each in execution.wanted):
             return True
-        return any(number not in self.run.journal.open for number in self.attempts.lingering)
+        return not self.row.has_place or any(number not in self.run.journal.open for number in self.attempts.lingering)
 
     def _is_full(self) -> bool:
         """Pause the workflow if its journal has reached ``journal_limit``. Returns whether it has to pause."""
