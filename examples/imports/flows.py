@@ -12,7 +12,7 @@ from examples.imports import team
 
 outbox = Outbox(team.DATABASE_URL)
 
-# Any function can be a step. A plain `def` runs in a thread.
+# Any function can be a step. A plain `def` runs in a thread. With attempts=1, a crash would pause the document.
 parse = step(attempts=2, on_failure="raise", limit_per_node=2)(team.parse)
 
 

@@ -13,9 +13,9 @@ from pydantic_ai.providers.openai import OpenAIProvider
 
 from casty_trio import ClusteredActorSystem, Workflow, current_workflow
 from casty_trio.pydantic_ai import DRAFTS, CastyDurability
-from casty_trio.settings import ShardingSettings
+from casty_trio.settings import WorkflowSettings
 
-SETTINGS = ShardingSettings(leave_timeout=1)
+SETTINGS = WorkflowSettings(stop_timeout=1)
 """A node that stops waits so long for its steps, which the test holds."""
 
 

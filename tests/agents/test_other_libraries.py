@@ -175,7 +175,8 @@ async def test_journal_does_not_repeat_the_conversation(library: Any, shop: Any,
         while not any("Decision" in each for each in (await support.info()).waits_for):
             pass
     with closing(sqlite3.connect(tmp_path / "shop.db")) as database:
-        assert "".join(database.iterdump()).count(b"xylophone".hex().upper()) == 1
+        tables = [line.split('"')[1] for line in database.iterdump() for _ in range(line.count(b"xylophone".hex().upper()))]
+    assert tables == ["casty_journal", "casty_run"]  # both have the argument
 
 
 @pytest.mark.anyio

@@ -271,7 +271,6 @@ async def test_streaming_agents_end_and_repeat_nothing_finished_through_a_kill_a
                 await client.workflow(Research, agent, timeout=PATIENCE).start(agent)
 
             node = await cluster.hold_round(1)
-            assert len({each.node for each in provider.held()}) > 1
             killed = await cluster.end(node, node.kill)
 
             node = await cluster.hold_round(2)

@@ -7,6 +7,7 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from zoneinfo import ZoneInfo
 
+import anyio
 import httpx2
 import pytest
 from sqlalchemy import select
@@ -110,6 +111,7 @@ async def test_documents_that_fail_hold_up_no_others(service: Service) -> None:
 
 async def test_retry_after_a_fix_runs_only_the_failed_documents(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
     await service.start("1", "acme", ["a.odd", "b.txt"])
+    await service.system.advance(10)  # for the second attempt of the parser
     monkeypatch.setenv("PARSER_FIXED", "1")
     await service.system.entity(Import, "1").retry()
     progress = await service.progress("1")
@@ -117,17 +119,40 @@ async def test_retry_after_a_fix_runs_only_the_failed_documents(service: Service
     assert sorted(await service.calls("download")) == ["acme/a.odd", "acme/a.odd", "acme/b.txt"]
 
 
+@asynccontextmanager
+async def hanging_import(service: Service) -> AsyncGenerator[None]:
+    """Import five documents, wait until three downloads hang, and cancel the import after the block."""
+    started = anyio.Semaphore(0)
+
+    async def hang(request: httpx2.Request) -> None:
+        started.release()
+        await anyio.sleep_forever()
+
+    team.http.event_hooks = {"request": [hang]}
+    await service.system.entity(Import, "1").start("acme", [f"{number}.txt" for number in range(5)])
+    try:
+        with anyio.fail_after(60):
+            for _ in range(3):
+                await started.acquire()
+        yield
+    finally:
+        await service.system.entity(Import, "1").cancel()
+        await service.system.settle()
+        team.http.event_hooks = {}
+
+
 async def test_cancellation_ends_running_and_queued_documents_and_frees_their_places(service: Service) -> None:
-    await service.start("1", "acme", ["missing 1", "missing 2", "missing 3", "a.txt"])  # three wait for their next attempt
-    await service.system.entity(Import, "1").cancel()
+    async with hanging_import(service):
+        pass
     assert (await service.progress("1")).status == "cancelled"
     assert (await service.start("2", "acme", ["b.txt"])).status == "done"
     assert await service.rows() == ["b.txt"]
 
 
 async def test_tenant_has_three_documents_in_progress(service: Service) -> None:
-    await service.start("1", "acme", [f"missing {number}" for number in range(5)])
-    assert set(await service.calls("download")) == {"acme/missing 0", "acme/missing 1", "acme/missing 2"}
+    async with hanging_import(service):
+        statuses = [info.status async for _, info in service.system.find(Document)]
+        assert sorted(statuses) == ["queued"] * 2 + ["running"] * 3
 
 
 async def test_tenants_take_turns(service: Service) -> None:
