@@ -184,7 +184,7 @@ class CrashingStore(MemoryStore):
     def __init__(self, started: float) -> None:
         super().__init__()
         self.clock.epoch = started
-        self.crashing_runs: CrashingRuns = CrashingRuns(self)
+        self.crashing_runs: CrashingRuns = CrashingRuns(self, self._run)
         self.runs = self.crashing_runs
 
     def _new_clock(self) -> MemoryClock:

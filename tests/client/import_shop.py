@@ -89,4 +89,5 @@ def simulated(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
         runs.clear()
         simulate(scenario, seed=shop)
 
-    return pytest.mark.parametrize("shop", [1])(run)  # the seed, which `run` replaces by a `Shop`
+    marked: Callable[..., None] = pytest.mark.parametrize("shop", [1])(run)  # the seed, which `run` replaces by a `Shop`
+    return marked

@@ -153,7 +153,7 @@ class StoreConnection(SqliteTables):
     def __init__(self, server: StoreServer, node: str) -> None:
         self._server = server
         self._node = node
-        self.runs = SqliteRuns(self)
+        self.runs = SqliteRuns(self, self._run)
 
     def __repr__(self) -> str:
         return "the store"

@@ -11,7 +11,7 @@ import anyio
 import pytest
 
 from casty_trio import ClusteredActorSystem, MemoryStore
-from tests.workflows.jobs import Job, Plan
+from tests.workflows.jobs import Job, Office, Plan, result_of
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
@@ -79,3 +79,21 @@ async def test_result_of_an_ended_workflow_takes_one_read() -> None:
         store.trips.clear()
         assert await node.workflow(Job, "job").result() == ["A", "B", "C"]
         assert store.trips == ["read"]
+
+
+async def test_locked_row_holds_up_only_its_own_workflow(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+    exchange = office.node.store.runs.exchange
+
+    async def wait_for_the_lock(uid: int, commits: Any, *rest: Any) -> Any:
+        if any(each.number == 1 for each in commits):
+            await anyio.sleep(2)
+            raise TimeoutError
+        return await exchange(uid, commits, *rest)
+
+    monkeypatch.setattr(office.node.store.runs, "exchange", wait_for_the_lock)
+    await office.start(lambda job: job.act("a"))
+    await office.node.workflow(Job, "other").start("main")
+    assert await result_of(office.node.workflow(Job, "other")) == "A"
+    assert office.plan.attempts == ["a"]
+    monkeypatch.undo()
+    assert await office.result() == "A"

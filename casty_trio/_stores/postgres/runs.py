@@ -19,8 +19,8 @@ from msgspec.structs import asdict
 
 from casty_trio._stores.postgres.run_changes import CHANGE_FUNCTIONS, CHANGE_TYPES
 from casty_trio._stores.postgres.run_queues import NOW, QUEUE_FUNCTIONS, QUEUE_LOCKS, QUEUE_TYPES
-from casty_trio._stores.runs.records import CommandResult, RunCommand, RunCommit, Take
-from casty_trio._stores.runs.tables import HAS_MAIL, LOST_WORKERS, SOON, run_tables
+from casty_trio._stores.runs.records import CommandResult, ExchangeResult, RunCommand, RunCommit, Take
+from casty_trio._stores.runs.tables import HAS_MAIL, IS_QUEUED, LOST_WORKERS, SOON, run_tables
 from casty_trio._stores.sql_runs import EXPIRED, SqlRuns, StoredExchange, message_rows, storable_text, to_json, uid_list
 
 # Free space lets a commit stay in its page. By default, a million sleeping runs would put the vacuum off for too long.
@@ -178,6 +178,32 @@ END $$;
 
 RUN_FUNCTIONS: Final = TYPES + QUEUE_FUNCTIONS + CHANGE_FUNCTIONS + LOCKS + APPLY + EXCHANGE
 
+# A caller on a quiet cluster waits for single starts and commits, in which the fixed costs of the functions would dominate.
+# These two statements change nothing, and return no row, unless the case is plain. The functions then decide.
+START_ONE: Final = f"""
+INSERT INTO casty_run (kind, id, run_id, queue, priority, start, retention, rank, started, changed, arrival, turn, stage)
+SELECT w.*, -priority, {NOW}, {NOW}, {NOW}, {NOW}, 'new'
+FROM (VALUES (?::text, ?::text, ?::text, ?::text, ?::bigint, ?::bytea, ?::float8)) AS w(kind, id, run_id, name, priority)
+WHERE w.name = '' OR (
+    (SELECT true FROM casty_queue q WHERE q.name = w.name)
+    AND (SELECT 1 FROM casty_run WHERE {IS_QUEUED} AND queue = w.name AND arrival > {NOW} ORDER BY arrival LIMIT 1) IS NULL
+)
+ON CONFLICT (kind, id) DO NOTHING RETURNING 1
+"""
+
+CONTINUE_ONE: Final = f"""
+WITH changed AS (
+    UPDATE casty_run SET last_commit = ?, state = ?, entries = entries + ?::int, is_busy = ?, changed = {NOW}, due = NULL,
+        needs = '', unread = ?, unread_bytes = ?
+    WHERE number = ?::bigint AND (owner + 0, last_commit, mail_count) = (?::bigint, ?::bigint, mail_seen)
+        AND (status || tried_by, crashes, is_hung) = ('running', 0, false) AND failing_since IS NULL
+        AND (SELECT true FROM casty_writer WHERE uid = owner)
+        AND (SELECT 1 FROM casty_run WHERE {HAS_MAIL} AND owner = ?::bigint LIMIT 1) IS NULL
+    RETURNING number, entries
+)
+INSERT INTO casty_journal SELECT number, entries, ?::bytea FROM changed RETURNING {NOW}
+"""
+
 REMOVE_EXPIRED: Final = f"SELECT casty_remove_runs(ARRAY({EXPIRED.format(now=NOW, lock='FOR UPDATE SKIP LOCKED')}))"
 
 
@@ -195,6 +221,8 @@ class PostgresRuns(SqlRuns):
     _LOCK_QUEUE = f"SELECT pg_advisory_xact_lock({QUEUE_LOCKS}, hashtext(%(name)s))"
 
     async def apply(self, commands: Sequence[RunCommand]) -> list[CommandResult]:
+        if len(commands) == 1 and await self._start_one(commands[0]):
+            return [CommandResult("done")]
         [(results,)] = await self._execute("SELECT casty_apply(?::json)", to_json([_command(each, 0) for each in commands]))
         return [CommandResult(verdict, int(owner)) for verdict, owner in (each.split() for each in results)]
 
@@ -205,6 +233,8 @@ class PostgresRuns(SqlRuns):
     async def _exchange(
         self, uid: int, commits: Sequence[RunCommit], take: Take | None, held: Sequence[int] | None, served: list[str]
     ) -> StoredExchange:
+        if len(commits) == 1 and take is None and held is None and (rows := await self._continue_one(uid, commits[0])):
+            return StoredExchange(result=ExchangeResult(now=rows[0][0], verdicts=["accepted"]), served=served)
         [(stored,)] = await self._execute(
             "SELECT casty_exchange(?::bigint, ?::json, ?::json, ?::jsonb, ?::bigint[], ?::text[])::text",
             uid,
@@ -215,6 +245,20 @@ class PostgresRuns(SqlRuns):
             served,
         )
         return msgspec.json.decode(stored, type=StoredExchange)
+
+    async def _start_one(self, start: RunCommand) -> bool:
+        values = {name: getattr(start, name) for name in ("kind", "id", "run_id", "queue", "priority", "body", "retention")}
+        return start == RunCommand("start", **values) and bool(await self._execute(START_ONE, *values.values()))
+
+    async def _continue_one(self, uid: int, commit: RunCommit) -> list[tuple[Any, ...]]:
+        stays = commit.keeps_place and not (commit.releases or commit.moves_to) and commit.outcome is None
+        has_trouble = commit.reason or commit.is_hung or commit.tried_by or commit.failing_since is not None
+        only_appends = commit.entries and commit.state is not None and not (commit.commands or commit.messages)
+        if not (stays and only_appends and commit.status == "running") or has_trouble:
+            return []
+        values = commit.token, commit.state, len(commit.entries), commit.is_busy, commit.unread, commit.unread_bytes
+        claim = commit.number, uid, commit.last_commit
+        return await self._execute(CONTINUE_ONE, *values, *claim, uid, msgspec.msgpack.encode(commit.entries))
 
 
 def _seconds(value: float | None) -> str | None:

@@ -1,23 +1,31 @@
 """`SqliteRuns`: the `RunStore` of `SqliteStore` and `MemoryStore`."""
 
-# The runs are a part of their store, whose connection is hidden from programs only.
-# pyright: reportPrivateUsage=false
-
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import Any, Protocol, TypeVar
 
 from casty_trio._stores.runs.records import CommandResult, ExchangeResult, RunCommand, RunCommit, Take
 from casty_trio._stores.runs.tables import HAS_MAIL, LOST_WORKERS
 from casty_trio._stores.sql_runs import EXPIRED, SqlRuns, StoredExchange
+from casty_trio._stores.sql_store import SqlStore
 from casty_trio._stores.sqlite.run_changes import RunChanges
 from casty_trio._stores.sqlite.run_queues import RunTaker
 
-if TYPE_CHECKING:
-    from casty_trio._stores.sqlite.store import Database, SqliteTables
+T = TypeVar("T")
+
+
+class OpenDatabase(Protocol):
+    connection: sqlite3.Connection
+
+    def read(self, work: Callable[[Any], T]) -> T: ...
+    def transact(self, work: Callable[[sqlite3.Connection], T]) -> T: ...
+
+
+class RunWithDatabase(Protocol):
+    def __call__(self, work: Callable[[OpenDatabase], T], /) -> Awaitable[T]: ...
 
 
 class SqliteRuns(SqlRuns):
@@ -32,12 +40,15 @@ class SqliteRuns(SqlRuns):
     _JOIN_EACH = "CROSS JOIN casty_run AS found ON found.number IN ({})"
     _LOCK_QUEUE = ""
 
-    def __init__(self, store: SqliteTables) -> None:
+    def __init__(self, store: SqlStore, run: RunWithDatabase) -> None:
         super().__init__(store)
-        self._tables = store
+        self._run = run
+
+    async def _transaction(self, work: Callable[[sqlite3.Connection], T]) -> T:
+        return await self._run(lambda database: database.transact(work))
 
     async def apply(self, commands: Sequence[RunCommand]) -> list[CommandResult]:
-        return await self._tables._transaction(lambda database: [*map(RunChanges(database, _now(database)).apply, commands)])
+        return await self._transaction(lambda database: [*map(RunChanges(database, _now(database)).apply, commands)])
 
     async def remove_expired(self, limit: int) -> int:
         def remove(database: sqlite3.Connection) -> int:
@@ -48,12 +59,12 @@ class SqliteRuns(SqlRuns):
             return len(rows)
 
         has_expired = await self._execute(f"SELECT 1 FROM casty_run WHERE expires <= {self._NOW} LIMIT 1")
-        return await self._tables._transaction(remove) if has_expired else 0
+        return await self._transaction(remove) if has_expired else 0
 
     async def _exchange(
         self, uid: int, commits: Sequence[RunCommit], take: Take | None, held: Sequence[int] | None, served: list[str]
     ) -> StoredExchange:
-        return await self._tables._run(_Exchange(uid, commits, take, held, served).run)
+        return await self._run(_Exchange(uid, commits, take, held, served).run)
 
 
 @dataclass
@@ -64,10 +75,10 @@ class _Exchange:
     held: Sequence[int] | None
     served: list[str]
 
-    def run(self, database: Database) -> StoredExchange:
+    def run(self, database: OpenDatabase) -> StoredExchange:
         return (None if self.commits else database.read(self._poll)) or database.transact(self._write)
 
-    def _poll(self, opened: Database) -> StoredExchange | None:
+    def _poll(self, opened: OpenDatabase) -> StoredExchange | None:
         """Return the result without a transaction; None if there is something to change."""
         database = opened.connection
         stored = self._check_claims(database)

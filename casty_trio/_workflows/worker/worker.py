@@ -99,6 +99,7 @@ class Worker:
         self._types: dict[str, ServedType] = {}
         self._starting: list[HostedRun] = []  # their steps have not reached the limits yet
         self._commits = BatchQueue[_PendingCommit](lambda pending: pending.commit.number)
+        self._postponed: dict[_PendingCommit, int] = {}
         self._registered: object = None
         self._is_stopping = False
         self._is_woken = False
@@ -151,6 +152,7 @@ class Worker:
         while self.runs:
             self.runs.popitem()[1].abandon()
         self._commits.clear()
+        self._postponed.clear()
         self._changed.unpark_all()
 
     # --- Stopping -----------------------------------------------------------------------------------------------------
@@ -260,6 +262,8 @@ class Worker:
         except StoreUnavailableError as error:
             if batch and self._commits.failed(batch, error):
                 self._finish(batch[0], RefusalError(f"the store refuses its change: {error}"))
+            elif len(batch) == 1:
+                self._postpone(batch[0], current_time() - started)
             self._poll_soon()
             return
         self._clock_offset = result.now - current_time()
@@ -277,6 +281,18 @@ class Worker:
             with suppress(StoreUnavailableError):
                 if await self._calls.attempt("remove_expired", partial(store.remove_expired, BATCH)) == BATCH:
                     self._poll_soon()
+
+    def _postpone(self, pending: _PendingCommit, seconds: float) -> None:
+        """Leave a commit out for as long as its failure has taken, so that a locked row does not stop all others."""
+
+        def put_back() -> None:
+            if pending in self._postponed:
+                self._commits[pending] = self._postponed.pop(pending)
+                self._poll_soon()
+
+        if pending in self._commits:
+            self._postponed[pending] = self._commits.pop(pending)
+            self._runtime.call_later(seconds, put_back)
 
     async def _register(self) -> None:
         # The last declaration of a queue counts. It is repeated when the members change, so that a rollback takes effect.
@@ -311,7 +327,7 @@ class Worker:
         return Take(limit, dict.fromkeys(self._types, limit), slots, current_time() >= self._paused_at)
 
     def _after_take(self, take: Take, result: ExchangeResult) -> None:
-        self._may_find_work = bool(result.taken) or not take.limit
+        self._may_find_work = len(result.taken) >= take.limit or any(row.needs for row in result.taken)
         if not take.limit and self._starting and self._limits.free_steps():
             self._is_woken = self._is_woken or bool(result.verdicts)  # these runs may turn out to need no slot
         self._next_due = math.inf if result.next_due is None else result.next_due
@@ -331,7 +347,7 @@ class Worker:
             self._finish(pending, verdict)
             if verdict == "lost" or (verdict == "accepted" and _leaves(pending.commit)):
                 self.runs.pop(pending.commit.number, None)  # not in its task: this exchange may have taken it again
-        in_doubt = {pending.commit.number for pending in self._commits} if result.lost else ()
+        in_doubt = {pending.commit.number for pending in (*self._commits, *self._postponed)} if result.lost else ()
         for number in result.lost:
             if number in self.runs and number not in in_doubt:
                 self.runs.pop(number).abandon()
