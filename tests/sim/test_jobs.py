@@ -30,6 +30,11 @@ def test_queues_and_schedules_keep_their_guarantees_under_faults() -> None:
     assert [name for name in FIGURES if not figures[name]] == []
 
 
+def test_lone_node_that_is_replaced_during_a_pause_starts_no_step() -> None:
+    """F1. In this seed, the first node is paused directly after a commit, before the others have joined."""
+    assert run_plan(jobs, SWARM.plan(186)).figures["runs of lost nodes"] > 0
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(300))
 def test_queues_and_schedules_keep_their_guarantees_in_many_seeds(seed: int) -> None:

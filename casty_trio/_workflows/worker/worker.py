@@ -36,6 +36,9 @@ from casty_trio.errors import StoreUnavailableError
 
 POLL_INTERVAL: Final = 1.0
 
+CONFIRMED_FOR: Final = 3.0
+"""Seconds for which an exchange shows a lone node that it is a member. A new node needs longer to replace it (C11)."""
+
 PAUSED_INTERVAL: Final = 10.0
 """Seconds between two searches for the runs that other processes could not continue."""
 
@@ -110,6 +113,7 @@ class Worker:
         self._due_at = math.inf
         self._next_due = math.inf  # the same, in the time of the store
         self._clock_offset = 0.0
+        self._confirmed_at = -math.inf  # the start of the last exchange that has found this node among the members
         self._wakeup = ParkingLot()
         self._changed = ParkingLot()
         steps = StepNode(self._runtime, limits, self._start_task, self._wait_confirmed, lambda: self._is_stopping)
@@ -270,6 +274,7 @@ class Worker:
         if not (result.is_member and self._is_member(uid)):
             self.abandon_runs()
             return
+        self._confirmed_at = started
         is_in_vain = not (is_poll or batch or result.taken or result.mail)
         self._rests_until = current_time() + min(REST_FACTOR * (current_time() - started), MAX_REST) * is_in_vain
         self._distribute(batch, result)
@@ -412,6 +417,9 @@ class Worker:
         return pending.result
 
     async def _wait_confirmed(self) -> None:
+        # A lone node sends no heartbeats, so the cluster cannot notice that it was paused.
+        since = current_time() - CONFIRMED_FOR
+        await self._wait_until(lambda: len(self._cluster.by_uid) > 1 or self._confirmed_at >= since)
         while self._cluster.is_unconfirmed():
             await self._cluster.wait_confirmed()
 
