@@ -68,7 +68,7 @@ def calls() -> Drawing:
 
 def workflows() -> Drawing:
     panels = {"peers_workflow": "1 caller", "peers_workflow_64": "64 callers"}
-    return chart("workflows", "Workflows of three steps, per second", STORES, panels)
+    return chart("workflows", "Workflows of three steps, per second", "casty_trio and DBOS use PostgreSQL.", panels)
 
 
 def local() -> Drawing:
