@@ -49,9 +49,13 @@ async def test_so_many_attempts_run_and_the_others_wait_in_order(limit_per_node:
     """J5: the wait is no part of the timeout."""
     service = Service({"limit_per_node": limit_per_node, "timeout": 1.5, "attempts": 1}, work=take_a_second)
     async with node(service) as system:
-        ids = await start_all(system, 12)
+        ids = [str(number) for number in range(12)]
+        for each in ids:
+            await system.workflow(Calls, each).start(1)
+            await anyio.sleep(0.07)  # workflows that start together call their steps in any order
+        await system.settle()
         assert (service.max_running, await statuses(system, ids)) == (limit, ["completed"] * 12)
-        assert all(abs(int(each) - place) < limit for place, each in enumerate(service.callers))
+        assert service.callers == ids
         assert not step_report(system).waiting.get(label)
 
 

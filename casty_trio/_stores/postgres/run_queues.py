@@ -17,6 +17,7 @@ from casty_trio._stores.runs.tables import (
     LINE,
     LINE_ORDER,
     MAX_MOVES,
+    MAY_OVERTAKE,
     NEW_EVERY,
     WAS_TRIED,
 )
@@ -259,7 +260,7 @@ END $$;
 TAKE: Final = f"""
 -- Merges the lines. A line for which there is no room drops out. _has_rest says that the worker should return soon.
 CREATE OR REPLACE FUNCTION casty_take(
-    _uid bigint, _take jsonb, INOUT _served text[], OUT _taken bigint[], OUT _has_rest boolean
+    _uid bigint, _take jsonb, _has_due_timers boolean, INOUT _served text[], OUT _taken bigint[], OUT _has_rest boolean
 ) LANGUAGE plpgsql AS $$
 DECLARE
     _kinds text[] := ARRAY(SELECT jsonb_object_keys(_take->'kinds'));
@@ -285,6 +286,9 @@ BEGIN
             CONTINUE; -- the gate has a say in the choice
         END IF;
         _gate := _gates[array_position(_queues, _run.queue)];
+        IF _has_due_timers AND _is_gated AND _run.stage = 'new' THEN
+            IF ({MAY_OVERTAKE.format(queue="_run.queue", now=NOW, arrival="_run.arrival")}) THEN _gate.room := 0; END IF;
+        END IF;
         IF _is_gated AND _gate.room <= 0 THEN
             _fronts := ARRAY(SELECT f FROM unnest(_fronts) AS f WHERE queue <> _run.queue);
             CONTINUE;

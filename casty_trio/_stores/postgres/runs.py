@@ -137,7 +137,7 @@ BEGIN
             PERFORM casty_end_timers();
             _next_due := casty_first_timer();
         END IF;
-        _result := casty_take(_uid, _take, _served);
+        _result := casty_take(_uid, _take, _next_due <= {NOW}, _served);
         _taken := _taken || _result._taken;
         _served := _result._served;
         IF _result._has_rest OR _next_due <= {NOW} THEN _next_due := {NOW} + {SOON}; END IF;

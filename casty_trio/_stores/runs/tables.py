@@ -61,6 +61,14 @@ LIMITS: Final = "nullif(coalesce(total_override, total), 0), nullif(coalesce(per
 
 ENDED: Final = "stage = 'ended', owner = 0, place = NULL, due = NULL, failing_since = NULL, is_hung = false, tried_by = ''"
 
+MAY_OVERTAKE: Final = f"""
+SELECT count(*) = {MAX_MOVES} OR count(*) FILTER (WHERE stage = 'delayed' AND queue = {{queue}}) > 0 FROM (
+    SELECT stage, queue FROM casty_run WHERE {HAS_TIMER} AND due <= {{now}} AND due < {{arrival}}
+    ORDER BY due LIMIT {MAX_MOVES}
+) AS late
+"""
+"""Whether a new run has to wait, because an earlier one of its queue may be due, but not in its line yet (J2)."""
+
 OWNERS: Final = """
 WITH RECURSIVE owners(uid) AS (
     SELECT (SELECT owner FROM casty_run WHERE stage = 'held' ORDER BY owner LIMIT 1)

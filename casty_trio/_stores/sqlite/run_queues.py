@@ -18,6 +18,7 @@ from casty_trio._stores.runs.tables import (
     LINE,
     LINE_ORDER,
     MAX_MOVES,
+    MAY_OVERTAKE,
     NEW_EVERY,
     SOON,
     WAS_TRIED,
@@ -174,12 +175,21 @@ class RunTaker:
         fronts = {run[:4]: run for run in self._fronts()}
         while self._passed_over < MAX_MOVES and (candidates := list(filter(self._has_room, fronts.values()))):
             run = self._choose(candidates)
+            if self._may_overtake(run):
+                self._queue(run.queue).room = 0
+                continue
             for line in dict.fromkeys(each[:4] for each in (run, *self._try(run))):
                 fronts.pop(line, None)
                 if front := self._first(f"({LINE}) = (?, ?, ?, ?)", *line):
                     fronts[line] = front
         for number in self._untried():
             self._hold(number, None)
+
+    def _may_overtake(self, run: Waiting) -> bool:
+        if run.stage != "new" or not run.queue:
+            return False
+        query = MAY_OVERTAKE.format(queue="?", now="?", arrival="?")
+        return bool(self._database.execute(query, (run.queue, self._now, run.arrival)).fetchone()[0])
 
     def _first_timer(self) -> float:
         [times] = self._database.execute(f"SELECT ({FIRST_DUE}), ({FIRST_NEEDS_UNTIL})")

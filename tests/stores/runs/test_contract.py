@@ -29,6 +29,7 @@ from casty_trio._stores.runs.records import (
     Take,
     WorkerRow,
 )
+from casty_trio._stores.runs.tables import MAX_MOVES
 from casty_trio._stores.sql_store import SqlStore
 from tests.stores.postgres import new_database, pgbouncer
 from tests.stores.runs.rows import TAKE, add_member, commit, empty_store, end, start
@@ -185,6 +186,14 @@ async def test_each_tenth_place_goes_to_a_new_run_if_one_waits(store: SqlStore, 
         change = commit(row, releases=True, due=1, keeps_place=False) if row.id == "a" else end(row)
         [row] = (await store.runs.exchange(1, [change], TAKE)).taken
     assert order == "a" * 9 + "b" + "a" * 10
+
+
+async def test_later_start_does_not_overtake_a_delayed_one_behind_many_due_timers(store: SqlStore) -> None:
+    """J2."""
+    others = [start(str(n), kind="other", queue="", delay=1e6) for n in range(2 * MAX_MOVES)]
+    await store.runs.apply([*others, start("a", delay=1e6), start("b")])
+    await store._execute("UPDATE casty_run SET due = 1, arrival = 1 WHERE id <> 'b'")
+    assert [ids((await store.runs.exchange(1, [], TAKE)).taken) for _ in range(3)] == ["", "", "ab"]
 
 
 async def test_keys_take_turns_after_delays_that_have_ended_together(store: SqlStore) -> None:
