@@ -41,7 +41,7 @@ ACTIVITY: Final = frozenset({"casty_message", "casty_outbox", "casty_running"})
 """The tables that make nodes act by themselves: messages, timers, the outbox and remembered entities."""
 
 DORMANT_RUN: Final = {"stage": "CASE stage WHEN 'ended' THEN stage ELSE 'sleeping' END", "owner": "0", "due": "NULL"}
-"""The columns of ``casty_run`` in a copy without `ACTIVITY`. Only new mail wakes such a run."""
+"""The columns of ``casty_run`` in a copy without `ACTIVITY`. Only a new event wakes such a run."""
 
 COUNTERS: Final = frozenset({"casty_age", "casty_removed"})
 """The tables that may have rows in an empty store."""

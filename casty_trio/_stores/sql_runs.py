@@ -17,11 +17,11 @@ from casty_trio._stores.records import StateClaim
 from casty_trio._stores.runs.contract import RunStore
 from casty_trio._stores.runs.records import (
     ExchangeResult,
-    Mail,
     QueueChange,
     QueueLimits,
     QueueRow,
     RunCommit,
+    RunEvent,
     RunLookup,
     RunQuery,
     RunRow,
@@ -47,7 +47,7 @@ MAX_BLOCKED_KEYS: Final = 10
 
 STATUSES: Final[tuple[WorkflowStatus, ...]] = get_args(WorkflowStatus)
 
-FIELDS: Final = tuple(name for name in RunRow.__struct_fields__ if name != "mail")
+FIELDS: Final = tuple(name for name in RunRow.__struct_fields__ if name != "events")
 
 
 def _columns(**expressions: str) -> str:
@@ -55,14 +55,14 @@ def _columns(**expressions: str) -> str:
     return ", ".join({"has_place": "r.place > 0", **expressions}.get(name, f"r.{name}") for name in FIELDS)
 
 
-MAIL_COLUMNS: Final = "m.position, m.at, m.action, m.body, m.call_id, m.verdict"
+EVENT_COLUMNS: Final = "m.position, m.at, m.action, m.body, m.call_id, m.verdict"
 
-ONLY_ONCE: Final = "CASE WHEN m.position IS NULL OR m.position = r.mail_seen + 1 THEN r.{} END"
+ONLY_ONCE: Final = "CASE WHEN m.position IS NULL OR m.position = r.events_seen + 1 THEN r.{} END"
 
-RUN_WITH_MAIL: Final = (
-    f"{_columns(**{name: ONLY_ONCE.format(name) for name in ('start', 'state', 'outcome')})}, {MAIL_COLUMNS}"
+RUN_WITH_EVENTS: Final = (
+    f"{_columns(**{name: ONLY_ONCE.format(name) for name in ('start', 'state', 'outcome')})}, {EVENT_COLUMNS}"
 )
-"""The columns of a run and of one of its mails. Only the row with the first mail has the large values."""
+"""The columns of a run and of one of its events. Only the row with the first event has the large values."""
 
 KINDS: Final = """
 WITH RECURSIVE kinds(name) AS (
@@ -134,13 +134,13 @@ class StoredExchange(msgspec.Struct):
 
     Attributes:
         taken: the numbers of the taken runs.
-        with_mail: the numbers of the worker's runs that have mail.
+        with_events: the numbers of the worker's runs that have events.
         served: the queues, and the types without a queue, in the order of their last turns at this worker.
     """
 
     result: ExchangeResult
     taken: list[int] = []
-    with_mail: list[int] = []
+    with_events: list[int] = []
     served: list[str] = []
 
 
@@ -152,8 +152,8 @@ class SqlRuns(RunStore):
     """Follows a column, and compares it with the numbers of a JSON array."""
     _RUNS_BY_KEY: ClassVar[str]
     """Turns a JSON array of types and ids into the rows ``w(n, kind, id)``, each with its run ``r`` or with NULLs."""
-    _JOIN_MAIL: ClassVar[str]
-    """Adds the mail ``m`` to the run ``r``."""
+    _JOIN_EVENTS: ClassVar[str]
+    """Adds the event ``m`` to the run ``r``."""
     _JOIN_EACH: ClassVar[str]
     """Adds the rows ``found(number)`` of a query that refers to the previous tables."""
     _LOCK_QUEUE: ClassVar[str]
@@ -181,16 +181,16 @@ class SqlRuns(RunStore):
         self._served[uid] = stored.served[-MAX_SERVED:]
         result = stored.result
         if stored.taken:
-            query = f"SELECT {RUN_WITH_MAIL} FROM casty_run r {self._JOIN_MAIL} WHERE r.number {self._IN_NUMBERS}"
-            runs = _runs_with_mail(await self._execute(f"{query} ORDER BY m.position", to_json(stored.taken)))
+            query = f"SELECT {RUN_WITH_EVENTS} FROM casty_run r {self._JOIN_EVENTS} WHERE r.number {self._IN_NUMBERS}"
+            runs = _runs_with_events(await self._execute(f"{query} ORDER BY m.position", to_json(stored.taken)))
             result.taken = [runs[number] for number in stored.taken if number in runs and runs[number].owner == uid]
         if short := [row.number for row in result.taken if 0 < row.entries <= MAX_SENT_ENTRIES]:
             for number, _, entries in await self._journal_rows(f"run {self._IN_NUMBERS}", to_json(short)):
                 result.journals.setdefault(number, []).extend(entries)
-        if others := sorted({*stored.with_mail} - {*stored.taken}):
-            query = f"SELECT run, {MAIL_COLUMNS} FROM casty_mail m WHERE run {self._IN_NUMBERS} ORDER BY run, position"
-            for number, *mail in await self._execute(query, to_json(others)):
-                result.mail.setdefault(number, []).append(Mail(*mail))
+        if others := sorted({*stored.with_events} - {*stored.taken}):
+            query = f"SELECT run, {EVENT_COLUMNS} FROM casty_run_event m WHERE run {self._IN_NUMBERS} ORDER BY run, position"
+            for number, *event in await self._execute(query, to_json(others)):
+                result.events.setdefault(number, []).append(RunEvent(*event))
         return result
 
     async def register(self, worker: WorkerRow, queues: Mapping[str, QueueLimits]) -> None:
@@ -213,10 +213,10 @@ class SqlRuns(RunStore):
 
     async def read(self, keys: Sequence[tuple[str, str]]) -> list[RunLookup]:
         command = "SELECT 1 FROM casty_outbox o WHERE o.kind = w.kind AND o.id = w.id AND channel + 0 = 0 LIMIT 1"
-        query = f"SELECT w.n, ({command}), {self._NOW}, {RUN_WITH_MAIL} FROM {self._RUNS_BY_KEY} {self._JOIN_MAIL}"
+        query = f"SELECT w.n, ({command}), {self._NOW}, {RUN_WITH_EVENTS} FROM {self._RUNS_BY_KEY} {self._JOIN_EVENTS}"
         distinct = list(dict.fromkeys(keys))
         rows = await self._execute(f"{query} ORDER BY m.position", to_json(distinct))
-        runs = _runs_with_mail([row[3:] for row in rows if row[3] is not None])
+        runs = _runs_with_events([row[3:] for row in rows if row[3] is not None])
         found = {distinct[int(n)]: RunLookup(runs.get(number), bool(waits), now) for n, waits, now, number, *_ in rows}
         return [found[key] for key in keys]
 
@@ -394,13 +394,13 @@ def _run_row(columns: Sequence[Any]) -> RunRow:
     return RunRow(**values)
 
 
-def _runs_with_mail(rows: Sequence[tuple[Any, ...]]) -> dict[int, RunRow]:
-    """Convert rows of `RUN_WITH_MAIL`, in the order of the mail, to runs by their numbers."""
+def _runs_with_events(rows: Sequence[tuple[Any, ...]]) -> dict[int, RunRow]:
+    """Convert rows of `RUN_WITH_EVENTS`, in the order of the events, to runs by their numbers."""
     runs: dict[int, RunRow] = {}
     for row in rows:
         number = row[0]
         if number not in runs:
             runs[number] = _run_row(row)
         if row[len(FIELDS)] is not None:
-            runs[number].mail.append(Mail(*row[len(FIELDS) :]))
+            runs[number].events.append(RunEvent(*row[len(FIELDS) :]))
     return runs

@@ -5,7 +5,7 @@
 - one row for each actor,
 - one row for each event of an event-sourced actor,
 - one row for each indexed field of a state,
-- one row for each run of a workflow, with its journal and its mail; see `RunStore`,
+- one row for each run of a workflow, with its journal and its events; see `RunStore`,
 - one row for each message that waits for an actor: from another durable actor, or from its own timer.
 
 A *claim* keeps out previous owners, such as a node that was paused. Each load of an actor writes a new random number into

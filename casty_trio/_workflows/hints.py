@@ -44,7 +44,7 @@ class Hint(msgspec.Struct, omit_defaults=True):
 
     Attributes:
         has_work: whether any worker may find a run to take.
-        owners: the nodes whose runs have got mail.
+        owners: the nodes whose runs have got events.
         changed: the workflows that may have ended or paused.
         awaited: the types for whose ends the sender waits.
         missed: the awaited types whose ends the sender has not reported until now.
@@ -92,7 +92,7 @@ class RunHints:
         node.handlers[FrameKind.RUN_HINT] = self._on_frame
 
     def wake(self, uid: int) -> None:
-        """Wake the worker of a node, because one of its runs has mail."""
+        """Wake the worker of a node, because one of its runs has events."""
         if uid == self._runtime.uid:
             self.on_hint()
             return

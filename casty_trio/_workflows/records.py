@@ -138,7 +138,7 @@ class Phase(Enum):
     | Phase | Meaning |
     | --- | --- |
     | `WORKING` | steps run, or have to start |
-    | `WAITING` | only mail and timers can wake ``run`` |
+    | `WAITING` | only events and timers can wake ``run`` |
     | `PAUSED` | ``run`` cannot continue |
     | `ENDED` | it has an outcome |
     """
@@ -332,7 +332,7 @@ def info_of(row: RunRow, now: float) -> WorkflowInfo:
         waits_for = ["the end of its delay"]
     else:
         waits_for = [f"a place in the queue {row.queue}" if row.queue else "a node that serves it"]
-    unread = [each.encoded for each in state.inbox] + [each.body for each in row.mail if each.action == "send"]
+    unread = [each.encoded for each in state.inbox] + [each.body for each in row.events if each.action == "send"]
     return WorkflowInfo(
         row.status,
         datetime.fromtimestamp(row.started, UTC),

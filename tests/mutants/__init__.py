@@ -1617,7 +1617,7 @@ MUTANTS += [
         "F2-wake-up-simulated",
         "a message that arrives during a release wakes nobody",
         SIMULATED_JOBS,
-        ("RunChanges._next_stage", "run.mail_count > max(...)", "False"),
+        ("RunChanges._next_stage", "run.event_count > max(...)", "False"),
     ),
     _mutant(
         "F1-claim-simulated",

@@ -56,7 +56,7 @@ async def deliver(store: StateStore) -> None:
 async def mail_of(store: StateStore, name: str) -> list[bytes]:
     [found] = await store.runs.read([("Review", name)])
     assert found.row is not None
-    return [each.body for each in found.row.mail]
+    return [each.body for each in found.row.events]
 
 
 async def test_only_an_accepted_commit_appends_its_commands(store: StateStore) -> None:

@@ -141,7 +141,7 @@ async def add_runs(store: SqlStore) -> None:
     await store.runs.apply([start("ended"), *keyed, *[RunCommand("send", "job", "held", b"note")] * 2])
     held, ended = (await store.runs.exchange(9, [], TAKE)).taken
     watches = [RunCommand("watch", "job", name, call_id=name) for name in ("ended", "behind")]
-    await store.runs.exchange(9, [end(ended), commit(held, entries=[b"entry"], mail_seen=1, commands=watches)], None)
+    await store.runs.exchange(9, [end(ended), commit(held, entries=[b"entry"], events_seen=1, commands=watches)], None)
     await store.runs.change_queue(QueueChange("other", QueueLimits(), True, {"limit": 1, "limit_per_key": 1}))
     await store._execute("UPDATE casty_queue SET is_hidden = is_paused")
     await store._execute(

@@ -559,7 +559,8 @@ async def test_postgres_store_does_not_create_its_tables_again() -> None:
         connection.execute(
             "DROP TABLE casty_writer, casty_cluster, casty_member, casty_store, casty_entity, casty_event, casty_tag, "
             "casty_message, casty_reply, casty_age, casty_running, casty_head, casty_removed, casty_deletion, "
-            "casty_outbox, casty_erasure, casty_index, casty_run, casty_journal, casty_mail, casty_waiter, casty_queue, "
+            "casty_outbox, casty_erasure, casty_index, casty_run, casty_journal, casty_run_event, "
+            "casty_waiter, casty_queue, "
             "casty_worker"
         )
         with pytest.raises(StoreLayoutError, match="tables are missing or empty"):

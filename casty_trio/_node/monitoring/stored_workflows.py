@@ -139,7 +139,7 @@ class StoredWorkflows:
         summary = _summary(row, now)
         if isinstance(outcome, Raised) and not summary.reason:
             summary = replace(summary, reason=outcome.text)
-        inbox = [each.encoded for each in state.inbox] + [each.body for each in row.mail if each.action == "send"]
+        inbox = [each.encoded for each in state.inbox] + [each.body for each in row.events if each.action == "send"]
         return WorkflowDetail(
             summary,
             argument=_value(argument, MAX_STATE_LENGTH) if argument else None,
@@ -187,7 +187,7 @@ def _without(remedy: str, reason: str) -> str:
 def _summary(row: RunRow, now: float) -> WorkflowRow:
     start, state = _records_of(row)
     reason, remedy = _reason_and_remedy(row, state)
-    is_cancelled = bool(state.cancels) or any(each.action == "cancel" for each in row.mail)
+    is_cancelled = bool(state.cancels) or any(each.action == "cancel" for each in row.events)
     return WorkflowRow(
         row.id,
         row.status,

@@ -1,7 +1,7 @@
 """The functions with which PostgreSQL applies commands and commits to runs.
 
 They mirror `_stores.sqlite.run_changes`. `_stores.postgres.runs` has the rules for locks and plans. A function that may add
-mail returns ``_notified``: the owners of the recipients, with 0 for none.
+events returns ``_notified``: the owners of the recipients, with 0 for none.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ CHANGE_TYPES: Final = {
         held_queues text[], queue text, key text, priority bigint, delay float8, not_before float8, retention float8,
         reuse_id boolean, token text, fingerprint text, keep bigint, message bigint, position bigint, sender bigint""",
     "casty_commit": """number bigint, last_commit bigint, token bigint, status text, reason text, state text,
-        entries text, entry_count integer, mail_seen integer, checks_mail boolean, unread integer, unread_bytes integer,
+        entries text, entry_count integer, events_seen integer, checks_events boolean, unread integer, unread_bytes integer,
         messages json, outcome text, retention float8, releases boolean, due float8, needs text, needs_until float8,
         keeps_place boolean, moves_to text[], is_busy boolean, has_progress boolean, failing_since float8,
         is_hung boolean, tried_by text""",
@@ -31,15 +31,15 @@ RUN: Final = (
     "number, run_id, stage, queue, key, place, owner, retention, unread, unread_bytes, state IS NOT NULL AS has_state"
 )
 
-MAIL: Final = f"""
-CREATE OR REPLACE FUNCTION casty_add_mail(_number bigint, _action text, _body bytea, _call_id text, _verdict text)
+EVENTS: Final = f"""
+CREATE OR REPLACE FUNCTION casty_add_event(_number bigint, _action text, _body bytea, _call_id text, _verdict text)
 RETURNS bigint[] LANGUAGE plpgsql AS $$
 DECLARE _run record;
 BEGIN
-    UPDATE casty_run SET mail_count = mail_count + 1 WHERE number = _number AND stage <> 'ended'
-    RETURNING mail_count, stage, queue, key, owner INTO _run;
+    UPDATE casty_run SET event_count = event_count + 1 WHERE number = _number AND stage <> 'ended'
+    RETURNING event_count, stage, queue, key, owner INTO _run;
     IF NOT FOUND THEN RETURN NULL; END IF;
-    INSERT INTO casty_mail VALUES (_number, _run.mail_count, {NOW}, _action, _call_id, _verdict, coalesce(_body, ''));
+    INSERT INTO casty_run_event VALUES (_number, _run.event_count, {NOW}, _action, _call_id, _verdict, coalesce(_body, ''));
     IF _run.stage IN ('sleeping', 'ready', 'returning', 'blocked') THEN
         UPDATE casty_run SET stage = 'woken', rank = 0, turn = {NOW} WHERE number = _number;
     END IF;
@@ -56,7 +56,7 @@ BEGIN
         SELECT waiter, call_id, (SELECT outcome FROM casty_run WHERE number = run)
         FROM gone ORDER BY array_position(_numbers, run), waiter, call_id
     LOOP
-        _notified := _notified || casty_add_mail(_each.waiter, 'reply', _each.outcome, _each.call_id, _verdict);
+        _notified := _notified || casty_add_event(_each.waiter, 'reply', _each.outcome, _each.call_id, _verdict);
     END LOOP;
 END $$;
 
@@ -74,7 +74,7 @@ BEGIN
         IF NOT FOUND THEN _verdict := 'full'; END IF;
     END IF;
     IF _verdict IS NOT NULL THEN
-        RETURN casty_add_mail(_command.sender, 'reply', _run.outcome, _command.call_id, _verdict);
+        RETURN casty_add_event(_command.sender, 'reply', _run.outcome, _command.call_id, _verdict);
     END IF;
     INSERT INTO casty_waiter VALUES (_run.number, _command.sender, _command.call_id) ON CONFLICT DO NOTHING;
     RETURN NULL;
@@ -145,14 +145,14 @@ CREATE OR REPLACE FUNCTION casty_remove_runs(_numbers bigint[]) RETURNS integer 
 BEGIN
     DELETE FROM casty_run WHERE number = ANY(_numbers);
     DELETE FROM casty_journal WHERE run = ANY(_numbers);
-    DELETE FROM casty_mail WHERE run = ANY(_numbers);
+    DELETE FROM casty_run_event WHERE run = ANY(_numbers);
     RETURN cardinality(_numbers);
 END $$;
 
 CREATE OR REPLACE FUNCTION casty_is_full(_number bigint, _count integer, _size bigint) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
     RETURN _count + count(*) >= {MAX_UNREAD} OR _size + coalesce(sum(length(body)), 0) > {MAX_UNREAD_BYTES}
-    FROM casty_mail WHERE run = _number AND action = 'send';
+    FROM casty_run_event WHERE run = _number AND action = 'send';
 END $$;
 
 CREATE OR REPLACE FUNCTION casty_change(_command casty_command, OUT _verdict text, OUT _owner bigint, OUT _notified bigint[])
@@ -193,7 +193,7 @@ BEGIN
         PERFORM casty_review_keys(_run.queue, ARRAY[_run.key]);
         _notified := casty_notify_waiters(ARRAY[_run.number], 'ended');
     ELSIF _action = 'send' OR (_action <> 'watch' AND _run.place IS NOT NULL) THEN
-        _notified := casty_add_mail(
+        _notified := casty_add_event(
             _run.number, _action, _body, CASE _action WHEN 'reply' THEN _command.call_id ELSE '' END, NULL
         );
     END IF;
@@ -229,7 +229,7 @@ BEGIN
         IF (_command.waits OR _command.action = 'watch') AND _result._verdict IN ('done', 'ended') THEN
             _notified := _notified || casty_watch(_command);
         ELSIF _command.call_id <> '' AND _command.action <> 'reply' THEN
-            _notified := _notified || casty_add_mail(_command.sender, 'reply', '', _command.call_id, _result._verdict);
+            _notified := _notified || casty_add_event(_command.sender, 'reply', '', _command.call_id, _result._verdict);
         END IF;
     END LOOP;
 END $$;
@@ -238,7 +238,7 @@ END $$;
 COMMITS: Final = f"""
 -- Where a run waits after a commit. The columns of a run that continues stay the same, so no index is written.
 CREATE OR REPLACE FUNCTION casty_next_stage(
-    _commit casty_commit, _priority bigint, _is_new boolean, _has_mail boolean, INOUT _queue text, INOUT _key text,
+    _commit casty_commit, _priority bigint, _is_new boolean, _has_events boolean, INOUT _queue text, INOUT _key text,
     INOUT _place bigint, INOUT _owner bigint, INOUT _rank bigint, INOUT _turn float8, INOUT _arrival float8, OUT _stage text
 ) LANGUAGE plpgsql AS $$
 BEGIN
@@ -260,9 +260,9 @@ BEGIN
     IF NOT _commit.releases THEN RETURN; END IF;
     _owner := 0;
     _arrival := coalesce(_commit.due, {NOW});
-    _turn := CASE WHEN _has_mail THEN {NOW} ELSE _arrival END;
-    _rank := CASE WHEN _place > 0 AND NOT _has_mail THEN -_priority ELSE 0 END;
-    _stage := CASE WHEN _has_mail THEN 'woken' WHEN (_commit.due <= {NOW}) IS NOT true THEN 'sleeping'
+    _turn := CASE WHEN _has_events THEN {NOW} ELSE _arrival END;
+    _rank := CASE WHEN _place > 0 AND NOT _has_events THEN -_priority ELSE 0 END;
+    _stage := CASE WHEN _has_events THEN 'woken' WHEN (_commit.due <= {NOW}) IS NOT true THEN 'sleeping'
         WHEN _place > 0 THEN 'ready' ELSE 'returning' END;
 END $$;
 
@@ -273,18 +273,20 @@ BEGIN
     WITH changed AS (
         UPDATE casty_run r SET changed = {NOW}, (
             queue, key, place, owner, rank, turn, arrival, stage, last_commit, status, reason, entries, due, needs,
-            needs_until, is_busy, failing_since, is_hung, tried_by, state, unread, unread_bytes, mail_seen, outcome, expires,
+            needs_until, is_busy, failing_since, is_hung, tried_by, state, unread, unread_bytes, events_seen,
+            outcome, expires,
             crashes, crowd, lone_crashes
         ) = (
             SELECT n.*, w.token, CASE WHEN _stage IN ('new', 'first') THEN 'queued' ELSE w.status END, w.reason,
                 r.entries + w.entry_count, w.due, w.needs, w.needs_until, w.is_busy, w.failing_since, w.is_hung, w.tried_by,
                 coalesce(decode(w.state, 'base64'), r.state), coalesce(w.unread, r.unread),
-                coalesce(w.unread_bytes, r.unread_bytes), greatest(r.mail_seen, w.mail_seen * (w.state IS NOT NULL)::int),
+                coalesce(w.unread_bytes, r.unread_bytes),
+                greatest(r.events_seen, w.events_seen * (w.state IS NOT NULL)::int),
                 decode(w.outcome, 'base64'), CASE _stage WHEN 'ended' THEN {NOW} + w.retention END,
                 r.crashes * (NOT has_progress)::int, r.crowd * (NOT has_progress)::int,
                 r.lone_crashes * (NOT has_progress)::int
             FROM unnest(ARRAY[_commits[array_position(_numbers, r.number)]]) AS w, casty_next_stage(
-                w, r.priority, r.state IS NULL AND w.state IS NULL, r.mail_count > greatest(w.mail_seen, r.mail_seen),
+                w, r.priority, r.state IS NULL AND w.state IS NULL, r.event_count > greatest(w.events_seen, r.events_seen),
                 r.queue, r.key, r.place, r.owner, r.rank, r.turn, r.arrival
             ) AS n
         ) WHERE number = ANY(_numbers)
@@ -302,16 +304,16 @@ CREATE OR REPLACE FUNCTION casty_commit_runs(
 DECLARE _commit casty_commit; _run record; _accepted casty_commit[]; _ended bigint[]; _queues text[]; _keys text[];
 BEGIN
     FOR _run IN SELECT w, r.* FROM unnest(_commits) AS w LEFT JOIN LATERAL (
-        SELECT owner, last_commit, mail_count, mail_seen, queue, key FROM casty_run WHERE number = w.number FOR UPDATE
+        SELECT owner, last_commit, event_count, events_seen, queue, key FROM casty_run WHERE number = w.number FOR UPDATE
     ) AS r ON true LOOP
         _commit := _run.w;
-        IF _commit.entry_count > 0 AND _run.mail_count > _commit.mail_seen THEN
-            PERFORM FROM casty_mail WHERE run = _commit.number AND position > _commit.mail_seen AND action = 'cancel';
-            _commit.checks_mail := _commit.checks_mail OR FOUND;
+        IF _commit.entry_count > 0 AND _run.event_count > _commit.events_seen THEN
+            PERFORM FROM casty_run_event WHERE run = _commit.number AND position > _commit.events_seen AND action = 'cancel';
+            _commit.checks_events := _commit.checks_events OR FOUND;
         END IF;
         _verdicts := _verdicts || CASE WHEN _run.last_commit = _commit.token THEN 'accepted'
             WHEN (_run.owner, _run.last_commit) IS DISTINCT FROM (_uid, _commit.last_commit) THEN 'lost'
-            WHEN _commit.checks_mail AND _run.mail_count > _commit.mail_seen THEN 'mail' ELSE 'accepted' END;
+            WHEN _commit.checks_events AND _run.event_count > _commit.events_seen THEN 'events' ELSE 'accepted' END;
         CONTINUE WHEN _verdicts[cardinality(_verdicts)] <> 'accepted' OR _run.last_commit = _commit.token;
         _accepted := _accepted || _commit;
         _stored := _stored || _commit.number;
@@ -320,8 +322,9 @@ BEGIN
             _queues := _queues || _run.queue;
             _keys := _keys || _run.key;
         END IF;
-        IF _commit.state IS NOT NULL AND _commit.mail_seen > _run.mail_seen THEN
-            DELETE FROM casty_mail WHERE run = _commit.number AND position BETWEEN _run.mail_seen AND _commit.mail_seen;
+        IF _commit.state IS NOT NULL AND _commit.events_seen > _run.events_seen THEN
+            DELETE FROM casty_run_event
+            WHERE run = _commit.number AND position BETWEEN _run.events_seen AND _commit.events_seen;
         END IF;
         IF _commit.messages IS NOT NULL THEN
             INSERT INTO casty_message (kind, id, message, channel, name, due)
@@ -353,4 +356,4 @@ BEGIN
 END $$;
 """
 
-CHANGE_FUNCTIONS: Final = MAIL + STARTS + COMMANDS + COMMITS
+CHANGE_FUNCTIONS: Final = EVENTS + STARTS + COMMANDS + COMMITS

@@ -295,7 +295,7 @@ BEGIN
         END IF;
         _fronts := array_remove(_fronts, _run);
 
-        IF _run.stage = 'woken' THEN _use := 'mail'; _limit := {MAX_WOKEN};
+        IF _run.stage = 'woken' THEN _use := 'events'; _limit := {MAX_WOKEN};
         ELSIF _run.stage IN ('new', 'first') THEN _use := 'kind ' || _run.kind; _limit := _take->'kinds'->_run.kind;
         ELSE _use := 'slot ' || _run.needs; _limit := _take->'slots'->_run.needs;
         END IF;

@@ -20,7 +20,7 @@ from msgspec.structs import asdict
 from casty_trio._stores.postgres.run_changes import CHANGE_FUNCTIONS, CHANGE_TYPES
 from casty_trio._stores.postgres.run_queues import NOW, QUEUE_FUNCTIONS, QUEUE_LOCKS, QUEUE_TYPES
 from casty_trio._stores.runs.records import CommandResult, ExchangeResult, RunCommand, RunCommit, Take
-from casty_trio._stores.runs.tables import HAS_MAIL, IS_QUEUED, LOST_WORKERS, SOON, run_tables
+from casty_trio._stores.runs.tables import HAS_EVENTS, IS_QUEUED, LOST_WORKERS, SOON, run_tables
 from casty_trio._stores.sql_runs import EXPIRED, SqlRuns, StoredExchange, message_rows, storable_text, to_json, uid_list
 
 # Free space lets a commit stay in its page. By default, a million sleeping runs would put the vacuum off for too long.
@@ -115,7 +115,7 @@ CREATE OR REPLACE FUNCTION casty_exchange_locked(
     _lost_workers bigint[]
 ) RETURNS json LANGUAGE plpgsql {SHORT_WAITS} AS $$
 DECLARE
-    _lost bigint[]; _taken bigint[]; _verdicts text[]; _stored bigint[]; _notified bigint[]; _with_mail bigint[];
+    _lost bigint[]; _taken bigint[]; _verdicts text[]; _stored bigint[]; _notified bigint[]; _with_events bigint[];
     _next_due float8; _result record;
 BEGIN
     IF _held IS NOT NULL THEN SELECT * INTO _lost, _taken FROM casty_check_claims(_uid, _commits, _held); END IF;
@@ -124,13 +124,13 @@ BEGIN
         IF cardinality(_commands) > 0 THEN
             _notified := _notified || casty_send(ARRAY(SELECT w FROM unnest(_commands) AS w WHERE sender = ANY(_stored)));
         END IF;
-        _with_mail := ARRAY(SELECT DISTINCT run FROM casty_mail WHERE run = ANY(ARRAY(
+        _with_events := ARRAY(SELECT DISTINCT run FROM casty_run_event WHERE run = ANY(ARRAY(
             SELECT number FROM unnest(_commits) WITH ORDINALITY
             WHERE outcome IS NOT NULL AND _verdicts[ordinality] = 'accepted'
         )));
     END IF;
     IF _lost_workers <> '{{}}' THEN PERFORM casty_free_runs(uid) FROM unnest(_lost_workers) AS uid; END IF;
-    _with_mail := _with_mail || ARRAY(SELECT number FROM casty_run WHERE {HAS_MAIL} AND owner = _uid);
+    _with_events := _with_events || ARRAY(SELECT number FROM casty_run WHERE {HAS_EVENTS} AND owner = _uid);
     IF _take <> 'null' THEN
         _next_due := casty_first_timer();
         IF _next_due <= {NOW} THEN
@@ -143,7 +143,7 @@ BEGIN
         IF _result._has_rest OR _next_due <= {NOW} THEN _next_due := {NOW} + {SOON}; END IF;
     END IF;
     RETURN json_strip_nulls(json_build_object(
-        'taken', _taken, 'with_mail', _with_mail, 'served', _served, 'result', json_build_object(
+        'taken', _taken, 'with_events', _with_events, 'served', _served, 'result', json_build_object(
             'now', {NOW}, 'verdicts', _verdicts, 'lost', _lost, 'next_due', nullif(_next_due, 'Infinity'),
             'owners', ARRAY(SELECT DISTINCT uid FROM unnest(_notified) AS uid WHERE uid NOT IN (0, _uid)),
             'has_woken', 0 = ANY(_notified)
@@ -195,10 +195,10 @@ CONTINUE_ONE: Final = f"""
 WITH changed AS (
     UPDATE casty_run SET last_commit = ?, state = ?, entries = entries + ?::int, is_busy = ?, changed = {NOW}, due = NULL,
         needs = '', unread = ?, unread_bytes = ?
-    WHERE number = ?::bigint AND (owner + 0, last_commit, mail_count) = (?::bigint, ?::bigint, mail_seen)
+    WHERE number = ?::bigint AND (owner + 0, last_commit, event_count) = (?::bigint, ?::bigint, events_seen)
         AND (status || tried_by, crashes, is_hung) = ('running', 0, false) AND failing_since IS NULL
         AND (SELECT true FROM casty_writer WHERE uid = owner)
-        AND (SELECT 1 FROM casty_run WHERE {HAS_MAIL} AND owner = ?::bigint LIMIT 1) IS NULL
+        AND (SELECT 1 FROM casty_run WHERE {HAS_EVENTS} AND owner = ?::bigint LIMIT 1) IS NULL
     RETURNING number, entries
 )
 INSERT INTO casty_journal SELECT number, entries, ?::bytea FROM changed RETURNING {NOW}
@@ -215,8 +215,9 @@ class PostgresRuns(SqlRuns):
     _RUNS_BY_KEY = """
         (SELECT n - 1 AS n, e->>0 AS kind, e->>1 AS id FROM json_array_elements(?::json) WITH ORDINALITY AS a(e, n)) AS w
         LEFT JOIN LATERAL (SELECT * FROM casty_run WHERE (kind, id) = (w.kind, w.id) LIMIT 1) AS r ON true"""
-    _JOIN_MAIL = """
-        LEFT JOIN LATERAL (SELECT * FROM casty_mail WHERE run = r.number AND position > r.mail_seen OFFSET 0) AS m ON true"""
+    _JOIN_EVENTS = """
+        LEFT JOIN LATERAL (SELECT * FROM casty_run_event WHERE run = r.number AND position > r.events_seen OFFSET 0) AS m
+        ON true"""
     _JOIN_EACH = "CROSS JOIN LATERAL ({}) AS found"
     _LOCK_QUEUE = f"SELECT pg_advisory_xact_lock({QUEUE_LOCKS}, hashtext(%(name)s))"
 

@@ -5,7 +5,7 @@ commit, until it releases the run or is removed from the table of members.
 
 A worker takes runs of its types, in this order:
 
-1. Runs with new mail that have been taken before. They need no place in their queue, and get none.
+1. Runs with new events that have been taken before. They need no place in their queue, and get none.
 2. Due runs that have a place or no queue, by priority, turn and due time. The runs of a lost node are due.
 3. Due runs that have given up their place, by their due times, as far as their queues have room.
 4. New runs whose delay is over, in the order of J2, as far as their queues have room. For each tenth place of a queue,
@@ -82,7 +82,7 @@ class RunStore(ABC):
 
     @abstractmethod
     async def find(self, query: RunQuery) -> list[RunRow]:
-        """Return the next runs that match, without their mail and outcome; fewer than the limit if they are large."""
+        """Return the next runs that match, without their events and outcome; fewer than the limit if they are large."""
 
     @abstractmethod
     async def count(self, limit: int) -> dict[str, dict[WorkflowStatus, int]]:

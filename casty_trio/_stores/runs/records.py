@@ -19,7 +19,7 @@ MAX_WAITERS: Final = 1_000
 """The maximum number of runs that wait for the outcome of one run."""
 
 MAX_WOKEN: Final = 100
-"""The maximum number of runs that one exchange takes only because they have mail."""
+"""The maximum number of runs that one exchange takes only because they have events."""
 
 Action: TypeAlias = Literal["start", "send", "cancel", "resume", "reply", "watch", "delete"]
 """The changes of a run that need no claim.
@@ -27,11 +27,11 @@ Action: TypeAlias = Literal["start", "send", "cancel", "resume", "reply", "watch
 | Action | Effect |
 | --- | --- |
 | ``start`` | adds a run; ``body`` is its `RunRow.start` |
-| ``send`` | adds mail, within `MAX_UNREAD` and `MAX_UNREAD_BYTES` |
-| ``cancel`` | adds mail; a run without a state and an owner ends as cancelled instead, without an outcome |
-| ``resume``, ``reply`` | adds mail, unless the run has never been taken |
+| ``send`` | adds an event, within `MAX_UNREAD` and `MAX_UNREAD_BYTES` |
+| ``cancel`` | adds an event; a run without a state and an owner ends as cancelled instead, without an outcome |
+| ``resume``, ``reply`` | adds an event, unless the run has never been taken |
 | ``watch`` | lets the sender wait for the outcome; only in a commit |
-| ``delete`` | removes the run with its journal and its mail, and frees its place; its waiters get ``unknown`` |
+| ``delete`` | removes the run with its journal and its events, and frees its place; its waiters get ``unknown`` |
 """
 
 Verdict: TypeAlias = Literal["done", "exists", "unknown", "ended", "full", "blocked", "mismatch", "skipped"]
@@ -99,11 +99,11 @@ class CommandResult(msgspec.Struct, frozen=True):
     owner: int = 0
 
 
-class Mail(WithEncodedValues, frozen=True):
+class RunEvent(WithEncodedValues, frozen=True):
     """A message, a cancellation, a resume or a reply that waits for the worker of a run.
 
     Attributes:
-        number: counts the mail of the run, from 1.
+        number: counts the events of the run, from 1.
         at: the time at which it was stored.
         body: that of the command; or the `RunRow.outcome` of the awaited run, which is empty if there is none.
         verdict: for a reply of the store itself, the verdict of the command; ``ended`` with an outcome. Otherwise None.
@@ -130,8 +130,8 @@ class RunRow(msgspec.Struct, kw_only=True):
         owner: the uid of the node that has taken it; 0 for none.
         last_commit: the `RunCommit.token` of its last commit; 0 before the first.
         has_place: whether it counts towards the limit of its queue. Always true for a taken run without a queue.
-        mail_count: the number of its newest mail, read or not.
-        mail: the mail that no commit has consumed, in order.
+        event_count: the number of its newest event, read or not.
+        events: the events that no commit has consumed, in order.
         crashes: how often its node was lost while it was busy, since its last progress.
         crowd: the number of busy runs in the last of these crashes. From its second crash on, only those count that have
             been in an earlier crash, too.
@@ -161,8 +161,8 @@ class RunRow(msgspec.Struct, kw_only=True):
     failing_since: float | None = None
     is_hung: bool = False
     tried_by: tuple[int, ...] = ()
-    mail_count: int = 0
-    mail: list[Mail] = []
+    event_count: int = 0
+    events: list[RunEvent] = []
     crashes: int = 0
     crowd: int = 0
     lone_crashes: int = 0
@@ -176,17 +176,17 @@ class RunCommit(msgspec.Struct, kw_only=True):
         last_commit: the token of the previous commit.
         token: a random number. If the row has it already, the commit counts as accepted, and changes nothing.
         reason: why the run is paused or has failed.
-        state: None keeps the state, the mail and the counts of unread messages as they are.
+        state: None keeps the state, the events and the counts of unread messages as they are.
         entries: the new entries of the journal.
-        mail_seen: the mail up to this number is consumed. Newer mail wakes a released run.
-        checks_mail: whether newer mail refuses the commit. A newer ``cancel`` refuses each commit with entries.
+        events_seen: the events up to this number are consumed. A newer one wakes a released run.
+        checks_events: whether a newer event refuses the commit. A newer ``cancel`` refuses each commit with entries.
         unread: the number of messages in the state that ``run`` has not received; ``unread_bytes`` is their size.
         commands: for other runs, or this one; they are applied in order, after the changes of this row.
         messages: for entities.
         outcome: ends the run. It loses its owner and its place, and its waiters get this value.
         retention: seconds after the end at which the run is deleted; may be infinite.
         releases: whether the run gives up its owner.
-        due: the time from which a released run is taken again; None if only mail wakes it. A time that has passed stays
+        due: the time from which a released run is taken again; None if only an event wakes it. A time that has passed stays
             due, even if the clock jumps back.
         needs: the name of the slot for which a released run waits; see `Take.slots`.
         needs_until: the time at which the store clears ``needs``, so that a timeout of the run can fire.
@@ -206,8 +206,8 @@ class RunCommit(msgspec.Struct, kw_only=True):
     reason: str = ""
     state: bytes | None = None
     entries: list[bytes] = []
-    mail_seen: int = 0
-    checks_mail: bool = False
+    events_seen: int = 0
+    checks_events: bool = False
     unread: int = 0
     unread_bytes: int = 0
     commands: list[RunCommand] = []
@@ -227,15 +227,15 @@ class RunCommit(msgspec.Struct, kw_only=True):
     tried_by: tuple[int, ...] = ()
 
 
-CommitVerdict: TypeAlias = Literal["accepted", "lost", "mail"]
-"""``lost`` means that the claim is not valid, and ``mail`` refers to `RunCommit.checks_mail`. Both have no effect."""
+CommitVerdict: TypeAlias = Literal["accepted", "lost", "events"]
+"""``lost`` means that the claim is not valid, and ``events`` refers to `RunCommit.checks_events`. Both have no effect."""
 
 
 class Take(msgspec.Struct, frozen=True):
     """The room that a worker has for further runs.
 
     Attributes:
-        limit: the maximum number of due and new runs. Up to `MAX_WOKEN` runs with mail come in addition.
+        limit: the maximum number of due and new runs. Up to `MAX_WOKEN` runs with events come in addition.
         kinds: the types that the worker serves, each with the maximum number of its new runs.
         slots: the maximum number of due runs for each value of `RunCommit.needs`. Other values have no limit.
         paused: whether to take also the runs whose `RunCommit.tried_by` lacks this worker. They count towards ``limit``,
@@ -252,15 +252,15 @@ class ExchangeResult(msgspec.Struct, kw_only=True):
     """The reply of the store to a worker.
 
     Attributes:
-        now: a time during the call. ``mail`` contains all mail that was confirmed before it.
+        now: a time during the call. ``events`` contains all events that were confirmed before it.
         is_member: False if the node is not in the table of members. Then all commits are lost, and nothing is taken.
         verdicts: one for each commit.
         taken: the runs that the worker has now, too, in the order of their admission.
         journals: the entries of taken runs, by their numbers. The worker reads those that are missing or incomplete.
-        mail: the unconsumed mail of the worker's other runs, and of those that it has just ended, by their numbers.
+        events: the unconsumed events of the worker's other runs, and of those that it has just ended, by their numbers.
         lost: the runs in ``held`` that did not belong to the worker before this call.
-        owners: the other nodes whose runs have got mail.
-        has_woken: whether a run without an owner has got mail.
+        owners: the other nodes whose runs have got events.
+        has_woken: whether a run without an owner has got events.
         next_due: the earliest time after ``now`` at which a run becomes due; None if there is none, or no take.
     """
 
@@ -269,7 +269,7 @@ class ExchangeResult(msgspec.Struct, kw_only=True):
     verdicts: list[CommitVerdict] = []
     taken: list[RunRow] = []
     journals: dict[int, list[bytes]] = {}
-    mail: dict[int, list[Mail]] = {}
+    events: dict[int, list[RunEvent]] = {}
     lost: list[int] = []
     owners: list[int] = []
     has_woken: bool = False

@@ -10,7 +10,7 @@ The ``stage`` of a run says what it waits for:
 | ``behind`` | is new, and waits for other runs of its key | ``first`` |
 | ``held`` | has an owner | ``ended``, or one of the following |
 | ``sleeping`` | waits for its due time, if it has one | ``woken``, ``ready``, ``returning`` |
-| ``woken`` | has new mail | ``held`` |
+| ``woken`` | has new events | ``held`` |
 | ``ready`` | is due, and has a place or no queue | ``held``, ``woken`` |
 | ``returning`` | is due, and needs a place again | ``held``, ``woken``, ``blocked`` |
 | ``blocked`` | is due, and its key has no room | ``returning``, ``woken`` |
@@ -46,7 +46,7 @@ IN_LINE: Final = "stage IN ('woken', 'ready', 'returning', 'new', 'first')"
 IN_LANE: Final = "key <> '' AND stage IN ('delayed', 'first', 'behind', 'blocked')"
 IS_QUEUED: Final = "queue <> '' AND stage IN ('new', 'first', 'behind', 'returning', 'blocked')"
 HAS_TIMER: Final = "stage IN ('delayed', 'sleeping') AND due IS NOT NULL"
-HAS_MAIL: Final = "owner <> 0 AND mail_count > mail_seen"
+HAS_EVENTS: Final = "owner <> 0 AND event_count > events_seen"
 WAS_TRIED: Final = "tried_by <> '' AND stage = 'sleeping'"
 IS_TROUBLED: Final = "(failing_since IS NOT NULL OR is_hung)"
 
@@ -82,7 +82,7 @@ SELECT uid FROM ({OWNERS}) AS found UNION SELECT uid FROM casty_worker EXCEPT SE
 """
 
 FREED_STAGE: Final = """CASE WHEN place > 0 THEN 'ready'
-    WHEN mail_count > mail_seen OR status = 'paused' THEN 'woken' ELSE 'returning' END"""
+    WHEN event_count > events_seen OR status = 'paused' THEN 'woken' ELSE 'returning' END"""
 """The stage of a run whose node was lost."""
 
 LAST_NUMBER: Final = """
@@ -104,7 +104,7 @@ INDEXES: Final = {
     "place": "(queue, place) WHERE queue <> '' AND place IS NOT NULL",
     "key": "(queue, key, place) WHERE key <> '' AND place IS NOT NULL",
     "owner": "(owner) WHERE stage = 'held'",
-    "mail": f"(owner) WHERE {HAS_MAIL}",
+    "unseen": f"(owner) WHERE {HAS_EVENTS}",
     "tried": f"(number) WHERE {WAS_TRIED}",
     "troubled": f"(number) WHERE {IS_TROUBLED}",
     "expires": "(expires) WHERE expires IS NOT NULL",
@@ -122,7 +122,7 @@ def run_tables(serial_key: str, blob: str) -> list[str]:
     number {serial_key}, owner {number}, last_commit {number},
     priority {number}, rank {number}, turn float8 NOT NULL, arrival float8 NOT NULL,
     started float8 NOT NULL, changed float8 NOT NULL, retention float8 NOT NULL,
-    entries {count}, mail_count {count}, mail_seen {count},
+    entries {count}, event_count {count}, events_seen {count},
     unread {count}, unread_bytes {count},
     crashes {count}, crowd {count}, lone_crashes {count},
     is_busy {flag}, is_hung {flag},
@@ -136,7 +136,7 @@ def run_tables(serial_key: str, blob: str) -> list[str]:
         f"""CREATE TABLE IF NOT EXISTS casty_journal ( -- a row has the entries of one commit, up to the entry `position`
     run bigint, position integer, entries {blob} NOT NULL, PRIMARY KEY (run, position)
 )""",
-        f"""CREATE TABLE IF NOT EXISTS casty_mail (
+        f"""CREATE TABLE IF NOT EXISTS casty_run_event (
     run bigint, position integer, at float8 NOT NULL, action text NOT NULL, call_id text NOT NULL, verdict text,
     body {blob} NOT NULL, PRIMARY KEY (run, position)
 )""",

@@ -37,7 +37,7 @@ INSERT INTO casty_message (kind, id, message, error, channel, name, due, set_asi
 
 IS_FULL: Final = f"""
 SELECT unread + count(body) >= {MAX_UNREAD} OR unread_bytes + total(length(body)) + ? > {MAX_UNREAD_BYTES}
-FROM casty_run LEFT JOIN casty_mail ON run = number AND action = 'send' WHERE number = ?
+FROM casty_run LEFT JOIN casty_run_event ON run = number AND action = 'send' WHERE number = ?
 """
 
 OTHER_WAITERS: Final = "SELECT count(DISTINCT waiter) FROM casty_waiter WHERE run = ? AND waiter <> ?"
@@ -71,8 +71,8 @@ class _Run(NamedTuple):
     owner: int
     last_commit: int
     entries: int
-    mail_count: int
-    mail_seen: int
+    event_count: int
+    events_seen: int
     retention: float
     has_state: bool
 
@@ -84,7 +84,7 @@ class RunChanges:
     """The changes of one transaction.
 
     Attributes:
-        notified: the owners of the runs that have got mail; 0 for a run without one.
+        notified: the owners of the runs that have got events; 0 for a run without one.
     """
 
     def __init__(self, database: sqlite3.Connection, now: float) -> None:
@@ -125,13 +125,13 @@ class RunChanges:
                 verdicts.append("accepted")
             elif run is None or (run.owner, run.last_commit) != (uid, commit.last_commit):
                 verdicts.append("lost")
-            elif run.mail_count > commit.mail_seen and (commit.checks_mail or self._overtakes_cancel(commit)):
-                verdicts.append("mail")
+            elif run.event_count > commit.events_seen and (commit.checks_events or self._overtakes_cancel(commit)):
+                verdicts.append("events")
             else:
                 verdicts.append("accepted")
                 accepted.append((run, commit))
                 self._store(run, commit)
-        # Mail follows all rows, so that no commit of the batch refuses another one.
+        # Events follow all rows, so that no commit of the batch refuses another one.
         for run, commit in accepted:
             if commit.outcome is not None:
                 self._end(run, commit.outcome, commit.retention)
@@ -150,11 +150,11 @@ class RunChanges:
     def remove(self, number: int) -> None:
         self._execute("DELETE FROM casty_run WHERE number = ?", number)
         self._execute("DELETE FROM casty_journal WHERE run = ?", number)
-        self._execute("DELETE FROM casty_mail WHERE run = ?", number)
+        self._execute("DELETE FROM casty_run_event WHERE run = ?", number)
 
     def _overtakes_cancel(self, commit: RunCommit) -> bool:
-        query = "SELECT 1 FROM casty_mail WHERE run = ? AND position > ? AND action = 'cancel'"
-        return bool(commit.entries and self._value(query, commit.number, commit.mail_seen))
+        query = "SELECT 1 FROM casty_run_event WHERE run = ? AND position > ? AND action = 'cancel'"
+        return bool(commit.entries and self._value(query, commit.number, commit.events_seen))
 
     def _start(self, command: RunCommand, previous: _Run | None) -> Verdict:
         if previous is not None:
@@ -201,16 +201,16 @@ class RunChanges:
             self._update(run, {"status": "cancelled", "reason": "", "changed": self._now})
             self._end(run, None, run.retention)
         elif action == "send" or (action != "watch" and run.place is not None):
-            self._add_mail(run.number, action, command.body, command.call_id if action == "reply" else "")
+            self._add_event(run.number, action, command.body, command.call_id if action == "reply" else "")
         return "done"
 
-    def _add_mail(self, number: int, action: Action, body: bytes, call_id: str, verdict: Verdict | None = None) -> None:
+    def _add_event(self, number: int, action: Action, body: bytes, call_id: str, verdict: Verdict | None = None) -> None:
         run = self._by_number(number)
         if run is None or run.stage == "ended":
             return
-        mail = run.mail_count + 1, self._now, action, call_id, verdict, body
-        self._execute("INSERT INTO casty_mail VALUES (?, ?, ?, ?, ?, ?, ?)", number, *mail)
-        self._update(run, {"mail_count": run.mail_count + 1})
+        event = run.event_count + 1, self._now, action, call_id, verdict, body
+        self._execute("INSERT INTO casty_run_event VALUES (?, ?, ?, ?, ?, ?, ?)", number, *event)
+        self._update(run, {"event_count": run.event_count + 1})
         self.notified.add(run.owner)
         if run.stage in ("sleeping", "ready", "returning", "blocked"):
             self._update(run, {"stage": "woken", "rank": 0, "turn": self._now})
@@ -228,7 +228,7 @@ class RunChanges:
         for waiter, call_id in sorted(
             self._execute("DELETE FROM casty_waiter WHERE run = ? RETURNING waiter, call_id", run.number)
         ):
-            self._add_mail(waiter, "reply", outcome, call_id, verdict)
+            self._add_event(waiter, "reply", outcome, call_id, verdict)
 
     def _store(self, run: _Run, commit: RunCommit) -> None:
         values: dict[str, object] = {
@@ -250,9 +250,9 @@ class RunChanges:
             self._execute("INSERT INTO casty_journal VALUES (?, ?, ?)", run.number, values["entries"], entries)
         if commit.state is not None:
             values.update(state=commit.state, unread=commit.unread, unread_bytes=commit.unread_bytes)
-            if commit.mail_seen > run.mail_seen:
-                values.update(mail_seen=commit.mail_seen)
-                self._execute("DELETE FROM casty_mail WHERE run = ? AND position <= ?", run.number, commit.mail_seen)
+            if commit.events_seen > run.events_seen:
+                values.update(events_seen=commit.events_seen)
+                self._execute("DELETE FROM casty_run_event WHERE run = ? AND position <= ?", run.number, commit.events_seen)
         if commit.has_progress:
             values.update(crashes=0, crowd=0, lone_crashes=0)
         values |= self._next_stage(run, commit) if commit.outcome is None else {"stage": "ended"}
@@ -280,7 +280,7 @@ class RunChanges:
         if commit.releases:
             time = self._now if commit.due is None else commit.due
             values.update(owner=0, stage="sleeping", rank=-run.priority if place else 0, turn=time, arrival=time)
-            if run.mail_count > max(commit.mail_seen, run.mail_seen):
+            if run.event_count > max(commit.events_seen, run.events_seen):
                 values.update(stage="woken", rank=0, turn=self._now)
                 self.notified.add(0)
             elif commit.due is not None and commit.due <= self._now:
@@ -295,22 +295,22 @@ class RunChanges:
             if (command.waits or command.action == "watch") and verdict in ("done", "ended"):
                 self._watch(sender.number, command)
             elif command.call_id and command.action != "reply":
-                self._add_mail(sender.number, "reply", b"", command.call_id, verdict)
+                self._add_event(sender.number, "reply", b"", command.call_id, verdict)
 
     def _watch(self, waiter: int, command: RunCommand) -> None:
         run = self._by_id(command)
         if run is None:
-            self._add_mail(waiter, "reply", b"", command.call_id, "unknown")
+            self._add_event(waiter, "reply", b"", command.call_id, "unknown")
         elif run.stage == "ended":
             outcome = self._value("SELECT outcome FROM casty_run WHERE number = ?", run.number)
-            self._add_mail(waiter, "reply", outcome or b"", command.call_id, "ended")
+            self._add_event(waiter, "reply", outcome or b"", command.call_id, "ended")
         elif command.action == "watch" and run.queue and run.queue in command.held_queues:
-            self._add_mail(waiter, "reply", b"", command.call_id, "blocked")
+            self._add_event(waiter, "reply", b"", command.call_id, "blocked")
         elif (
             self._value(OTHER_WAITERS, run.number, waiter) >= MAX_WAITERS
             and not self._execute(FORGET_WAITERS, run.number).rowcount
         ):
-            self._add_mail(waiter, "reply", b"", command.call_id, "full")
+            self._add_event(waiter, "reply", b"", command.call_id, "full")
         else:
             self._execute("INSERT OR IGNORE INTO casty_waiter VALUES (?, ?, ?)", run.number, waiter, command.call_id)
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
 from casty_trio._stores.runs.records import CommandResult, ExchangeResult, RunCommand, RunCommit, Take
-from casty_trio._stores.runs.tables import HAS_MAIL, LOST_WORKERS
+from casty_trio._stores.runs.tables import HAS_EVENTS, LOST_WORKERS
 from casty_trio._stores.sql_runs import EXPIRED, SqlRuns, StoredExchange
 from casty_trio._stores.sql_store import SqlStore
 from casty_trio._stores.sqlite.run_changes import RunChanges
@@ -36,7 +36,7 @@ class SqliteRuns(SqlRuns):
     _RUNS_BY_KEY = """
         (SELECT key AS n, json_extract(value, '$[0]') AS kind, json_extract(value, '$[1]') AS id FROM json_each(?)) AS w
         LEFT JOIN casty_run r ON r.kind = w.kind AND r.id = w.id"""
-    _JOIN_MAIL = "LEFT JOIN casty_mail m ON m.run = r.number"
+    _JOIN_EVENTS = "LEFT JOIN casty_run_event m ON m.run = r.number"
     _JOIN_EACH = "CROSS JOIN casty_run AS found ON found.number IN ({})"
     _LOCK_QUEUE = ""
 
@@ -91,7 +91,7 @@ class _Exchange:
             if taker.has_work():
                 return None
             stored.result.next_due = taker.next_due()
-        stored.with_mail = self._with_mail(database)
+        stored.with_events = self._with_events(database)
         return stored
 
     def _write(self, database: sqlite3.Connection) -> StoredExchange:
@@ -105,10 +105,12 @@ class _Exchange:
         result.has_woken = 0 in changes.notified
         for uid in self._lost_workers(database):
             changes.free_runs_of(uid)
-        stored.with_mail = self._with_mail(database)
+        stored.with_events = self._with_events(database)
         for commit, verdict in zip(self.commits, result.verdicts, strict=True):
             if commit.outcome is not None and verdict == "accepted":
-                stored.with_mail += _numbers(database, "SELECT run FROM casty_mail WHERE run = ? LIMIT 1", commit.number)
+                stored.with_events += _numbers(
+                    database, "SELECT run FROM casty_run_event WHERE run = ? LIMIT 1", commit.number
+                )
         if self.take is not None:
             taker = RunTaker(database, result.now, self.uid, self.take, self.served)
             taker.take()
@@ -141,8 +143,8 @@ class _Exchange:
     def _lost_workers(self, database: sqlite3.Connection) -> list[int]:
         return [] if self.held is None else _numbers(database, LOST_WORKERS)
 
-    def _with_mail(self, database: sqlite3.Connection) -> list[int]:
-        return _numbers(database, f"SELECT number FROM casty_run WHERE {HAS_MAIL} AND owner = ?", self.uid)
+    def _with_events(self, database: sqlite3.Connection) -> list[int]:
+        return _numbers(database, f"SELECT number FROM casty_run WHERE {HAS_EVENTS} AND owner = ?", self.uid)
 
 
 def _numbers(database: sqlite3.Connection, query: str, *arguments: object) -> list[int]:

@@ -273,15 +273,15 @@ def _is_under_way(row: RunRow | None) -> bool:
     """Whether a run continues by itself. A paused one does if its worker has yet to see a resume or a cancellation."""
     if row is None or row.status in ENDED_STATUSES:
         return False
-    return row.status != "paused" or any(mail.action in ("resume", "cancel") for mail in row.mail)
+    return row.status != "paused" or any(event.action in ("resume", "cancel") for event in row.events)
 
 
 def _expects_reaction(found: RunLookup, asked: float) -> bool:
-    """Whether a worker is about to handle a start or mail from shortly before the time ``asked``."""
+    """Whether a worker is about to handle a start or an event from shortly before the time ``asked``."""
     row = found.row
     if row is None or row.status in ENDED_STATUSES:
         return False
     if row.state is None and not row.owner and (row.queue or (row.due or 0.0) > found.now):
         return False
-    times = [mail.at for mail in row.mail] + ([row.started] if row.state is None else [])
+    times = [event.at for event in row.events] + ([row.started] if row.state is None else [])
     return any(found.now - REACTION_TIME < time <= asked for time in times)

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from casty_trio._base.event_loop import ParkingLot, StopScope
 from casty_trio._base.failures import describe_error
 from casty_trio._durable.engine.store_calls import RefusalError, StoreCalls
-from casty_trio._stores.runs.records import CommitVerdict, Mail, RunCommit, RunRow
+from casty_trio._stores.runs.records import CommitVerdict, RunCommit, RunEvent, RunRow
 from casty_trio._workflows.records import Phase, RunOutcome, WorkflowState, encode_record, short_text
 from casty_trio._workflows.replay.execution import PauseReason
 from casty_trio._workflows.steps.attempts import StepAttempts, StepNode, StepOwner
@@ -120,10 +120,10 @@ class HostedRun:
         self._is_notified = True
         self._wakeup.unpark()
 
-    def add_mail(self, mail: list[Mail]) -> None:
-        if new := [each for each in mail if each.number > self.row.mail_count]:
-            self.row.mail += new
-            self.row.mail_count = new[-1].number
+    def add_events(self, events: list[RunEvent]) -> None:
+        if new := [each for each in events if each.number > self.row.event_count]:
+            self.row.events += new
+            self.row.event_count = new[-1].number
             self.notify()
 
     def check_clock(self) -> None:
@@ -172,38 +172,38 @@ class HostedRun:
         while True:
             self._is_notified = False
             commit = self._new_commit()
-            mail = list(self.row.mail)
+            events = list(self.row.events)
             transaction = await self._loader.new_transaction(commit, max(self._node.now(), self._reached))
-            end = await self._inputs.apply(transaction, mail)
+            end = await self._inputs.apply(transaction, events)
             complete(transaction, end, self._node.is_member, may_start_steps=not self._node.steps.is_stopping())
-            # Mail that was stored in time wins against a timeout or the end (F4). A repetition has seen all such mail.
+            # An event that was stored in time wins against a timeout or the end (F4). A repetition has seen all such events.
             has_ended = commit.outcome is not None
-            reasons = has_ended, transaction.has_missed_mail
-            commit.checks_mail = all(reasons) if is_repetition else any(reasons)
+            reasons = has_ended, transaction.has_missed_events
+            commit.checks_events = all(reasons) if is_repetition else any(reasons)
             if not has_ended:
                 self._stay_or_release(transaction)
             commit.state = encode_record(transaction.state)
             verdict = await self._commit(commit)
-            if is_repetition := verdict == "mail":
+            if is_repetition := verdict == "events":
                 self._loader.roll_back()
                 continue
             if verdict == "accepted":
-                self._after_commit(transaction, mail)
+                self._after_commit(transaction, events)
             if verdict == "lost" or has_ended or commit.releases:
                 return
             await self._wait()
 
-    def _after_commit(self, transaction: WorkflowTransaction, mail: list[Mail]) -> None:
+    def _after_commit(self, transaction: WorkflowTransaction, events: list[RunEvent]) -> None:
         row = self.row
         for effect in transaction.after_commit:
             effect()
         if row.outcome is not None:
-            self._reporter.report_unread([each.body for each in row.mail if each.action == "send"])
-        if row.outcome is not None or row.status == "paused" or any(each.action != "reply" for each in mail):
+            self._reporter.report_unread([each.body for each in row.events if each.action == "send"])
+        if row.outcome is not None or row.status == "paused" or any(each.action != "reply" for each in events):
             self._node.publish(row)
         if transaction.commit.has_progress:
             self._turn.close()
-        if not any(each.action == "cancel" for each in row.mail):  # otherwise, the next transaction may cancel them
+        if not any(each.action == "cancel" for each in row.events):  # otherwise, the next transaction may cancel them
             self.attempts.start_planned()
 
     async def _wait(self) -> None:
@@ -242,7 +242,7 @@ class HostedRun:
         elif self.attempts.active:
             return
         elif commit.status == "queued" or (state.phase is Phase.WORKING and is_stopping):
-            due = min(self.row.due or now, now)  # mail does not cost it its turn
+            due = min(self.row.due or now, now)  # an event does not cost it its turn
         elif not is_stopping and self._is_short_wait(transaction, due):
             self.wakes_at = min(due, self._stays_until)
             return
@@ -256,19 +256,19 @@ class HostedRun:
         has_place = self.row.has_place and transaction.commit.keeps_place
         if transaction.running is None or not has_place or transaction.commit.tried_by or self._node.is_crowded():
             return False
-        expects_mail = bool(transaction.run.receives or transaction.run.journal.open_calls)
-        return transaction.store_time < self._stays_until and (expects_mail or due <= self._stays_until)
+        expects_events = bool(transaction.run.receives or transaction.run.journal.open_calls)
+        return transaction.store_time < self._stays_until and (expects_events or due <= self._stays_until)
 
     async def _may_start(self) -> bool:
         """Release the run unchanged, and return False, if it has to wait for its queue, for its turn or for another node."""
         row = self.row
         is_new = row.state is None
-        if is_cancelled_by_force(row.mail) or (is_new and any(each.action == "cancel" for each in row.mail)):
+        if is_cancelled_by_force(row.events) or (is_new and any(each.action == "cancel" for each in row.events)):
             return True
         commit = self._new_commit()
         if is_new and (lane := self._declared_lane()) != (row.queue, row.key):
             commit.moves_to = lane
-            commit.checks_mail = True
+            commit.checks_events = True
         elif not is_new or (row.has_place and not self._node.steps.is_stopping()):
             if row.crashes < 2 or row.lone_crashes >= MAX_LONE_CRASHES:
                 return True
@@ -280,7 +280,7 @@ class HostedRun:
         commit.status = "queued" if is_new else row.status
         commit.releases = True
         commit.due = min(row.due or math.inf, self._node.now())
-        return await self._commit(commit) == "mail" and await self._may_start()
+        return await self._commit(commit) == "events" and await self._may_start()
 
     def _declared_lane(self) -> tuple[str, str]:
         """The queue and the key by the class of this node. The starter may have had another release, or no class."""
@@ -302,7 +302,7 @@ class HostedRun:
         self.attempts.cancel_all()
         commit = self._new_commit()
         commit.releases = True
-        if is_cancelled_by_force(self.row.mail):
+        if is_cancelled_by_force(self.row.events):
             commit.status = "cancelled"
             commit.outcome = encode_record(RunOutcome.of(forced_end(self.row.kind).outcome))
         else:
@@ -325,7 +325,7 @@ class HostedRun:
             token=self._node.calls.new_number(),
             status=row.status,
             reason=row.reason,
-            mail_seen=row.mail_count,
+            events_seen=row.event_count,
             retention=float(self._served.type.options.retention),
         )
 
@@ -344,7 +344,7 @@ class HostedRun:
         row.has_place &= commit.keeps_place
         if commit.state is not None:
             row.state = commit.state
-            row.mail = [each for each in row.mail if each.number > commit.mail_seen]
+            row.events = [each for each in row.events if each.number > commit.events_seen]
         if commit.has_progress:
             row.crashes = row.lone_crashes = 0
         return verdict

@@ -1,6 +1,6 @@
-"""Passes to a transaction what has happened since the last one: results of steps, mail, and timers, in that order.
+"""Passes to a transaction what has happened since the last one: results of steps, events, and timers, in that order.
 
-A timer that was due before some mail was stored goes before that mail. So an outage changes the winner of no race (F4).
+A timer that was due before an event was stored goes before that event. So an outage changes the winner of no race (F4).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 from casty_trio._durable.engine.store_calls import StoreCalls
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.messages import Refused, Reply, Returned
-from casty_trio._stores.runs.records import Mail
+from casty_trio._stores.runs.records import RunEvent
 from casty_trio._workflows.commands import error_of, unknown_workflow
 from casty_trio._workflows.journal import call_prefix
 from casty_trio._workflows.records import (
@@ -53,23 +53,23 @@ class RunInputs:
         self._set_aside = set_aside
         self._check_calls_at = 0.0
 
-    async def apply(self, transaction: WorkflowTransaction, mail: list[Mail]) -> End | None:
+    async def apply(self, transaction: WorkflowTransaction, events: list[RunEvent]) -> End | None:
         """Let ``run`` respond to its inputs. Returns the outcome if the workflow ends without ``run``."""
         row = transaction.row
-        if row.state is None and any(each.action == "cancel" for each in mail):
-            return self._end_now(transaction, mail, End("cancelled", decode_outcome(row.kind, None)))
-        if is_cancelled_by_force(mail):
-            return self._end_now(transaction, mail, forced_end(row.kind))
-        transaction.is_cancel_pending = not transaction.state.cancels and any(each.action == "cancel" for each in mail)
-        await self._load(transaction, mail)
-        transaction.has_more_mail = True
+        if row.state is None and any(each.action == "cancel" for each in events):
+            return self._end_now(transaction, events, End("cancelled", decode_outcome(row.kind, None)))
+        if is_cancelled_by_force(events):
+            return self._end_now(transaction, events, forced_end(row.kind))
+        transaction.is_cancel_pending = not transaction.state.cancels and any(each.action == "cancel" for each in events)
+        await self._load(transaction, events)
+        transaction.has_more_events = True
         transaction.take_results()
         transaction.respond()
-        for each in mail:
+        for each in events:
             transaction.fire_timers(math.nextafter(each.at, 0.0))
             await self._deliver(transaction, each)
             transaction.respond()
-        transaction.has_more_mail = False
+        transaction.has_more_events = False
         transaction.end_backoffs()
         transaction.fire_timers(transaction.now)
         transaction.respond()
@@ -77,14 +77,14 @@ class RunInputs:
         return None
 
     def next_due(self, transaction: WorkflowTransaction) -> float:
-        """Return the next time at which the run has to wake without mail; infinity for none."""
+        """Return the next time at which the run has to wake without events; infinity for none."""
         state = transaction.state
         if state.phase is Phase.PAUSED:
             return math.inf
         checks = self._check_calls_at if state.calls and not state.set_aside else 0.0
         return min(filter(None, [state.timer, checks, *(each.due for each in state.failures.values())]), default=math.inf)
 
-    async def _load(self, transaction: WorkflowTransaction, mail: list[Mail]) -> None:
+    async def _load(self, transaction: WorkflowTransaction, events: list[RunEvent]) -> None:
         row = transaction.row
         state = transaction.state
         if row.lone_crashes >= MAX_LONE_CRASHES:
@@ -93,7 +93,7 @@ class RunInputs:
             self._loader.launch(transaction)
         elif row.tried_by and self._gateway.runtime.uid not in row.tried_by:  # this process may have other code
             await self._try_again(transaction, Order())
-        elif transaction.run.execution is None and state.phase is not Phase.PAUSED and _concerns_run(transaction, mail):
+        elif transaction.run.execution is None and state.phase is not Phase.PAUSED and _concerns_run(transaction, events):
             await self._loader.replay(transaction)
 
     async def _try_again(self, transaction: WorkflowTransaction, order: Order) -> None:
@@ -110,27 +110,27 @@ class RunInputs:
                 transaction, force=order.force and is_paused, accept_stored=order.accept_stored and is_paused
             )
 
-    def _end_now(self, transaction: WorkflowTransaction, mail: list[Mail], end: End) -> End:
+    def _end_now(self, transaction: WorkflowTransaction, events: list[RunEvent], end: End) -> End:
         transaction.run.close()
         transaction.take_results()
         transaction.messenger.cancel_children(transaction.run.journal, force=True)
-        transaction.state.inbox += [Message(each.body) for each in mail if each.action == "send"]
+        transaction.state.inbox += [Message(each.body) for each in events if each.action == "send"]
         transaction.state.cancels = 1
         return end
 
-    # --- Mail ---------------------------------------------------------------------------------------------------------
+    # --- Events -------------------------------------------------------------------------------------------------------
 
-    async def _deliver(self, transaction: WorkflowTransaction, mail: Mail) -> None:
+    async def _deliver(self, transaction: WorkflowTransaction, event: RunEvent) -> None:
         state = transaction.state
-        if mail.action == "send":
-            transaction.add_message(mail.body, mail.at)
-        elif mail.action == "reply":
-            await self._reply(transaction, mail)
-        elif mail.action == "resume":
+        if event.action == "send":
+            transaction.add_message(event.body, event.at)
+        elif event.action == "reply":
+            await self._reply(transaction, event)
+        elif event.action == "resume":
             state.tried_by = ()
-            await self._try_again(transaction, _order_of(mail))
+            await self._try_again(transaction, _order_of(event))
             transaction.end_backoffs(resumes=True)
-        elif not (state.cancels and _order_of(mail).is_from_parent):
+        elif not (state.cancels and _order_of(event).is_from_parent):
             is_first = not state.cancels
             state.cancels = 1
             if state.phase is Phase.PAUSED or state.set_aside:
@@ -139,32 +139,32 @@ class RunInputs:
                 transaction.is_cancel_pending = False
                 transaction.record(JournalEntry("cancel", transaction.now))
 
-    async def _reply(self, transaction: WorkflowTransaction, mail: Mail) -> None:
+    async def _reply(self, transaction: WorkflowTransaction, event: RunEvent) -> None:
         """Pass the reply of an entity or another workflow to ``run``. A refused call pauses the workflow."""
-        if (number := transaction.run.journal.open_calls.get(mail.call_id)) is None:
+        if (number := transaction.run.journal.open_calls.get(event.call_id)) is None:
             return  # it was cancelled meanwhile
         transaction.state.set_aside = False  # the next check looks again
         operation = transaction.run.journal.operations[number]
-        outcome = await self._outcome_of(operation, mail)
+        outcome = await self._outcome_of(operation, event)
         if isinstance(outcome, Refused):
             transaction.run.pause = PauseReason(f"its call of {operation.name} was refused: {outcome.reason}")
             transaction.record(JournalEntry("refused", transaction.now, number, operation.name))
         else:
             transaction.end_operation(number, outcome)
 
-    async def _outcome_of(self, operation: Operation, mail: Mail) -> Reply:
+    async def _outcome_of(self, operation: Operation, event: RunEvent) -> Reply:
         errors = self._gateway.errors
         name = "/".join(operation.target) if operation.target else operation.name.rpartition(".")[0]
         kind, _, workflow_id = name.partition("/")
-        if mail.verdict is None:
-            return self._gateway.codec.decode(mail.body) if mail.body else await self._read_info(kind, workflow_id)
-        if (error := error_of("send" if operation.kind == "call" else "watch", name, mail.verdict)) is not None:
+        if event.verdict is None:
+            return self._gateway.codec.decode(event.body) if event.body else await self._read_info(kind, workflow_id)
+        if (error := error_of("send" if operation.kind == "call" else "watch", name, event.verdict)) is not None:
             return errors.encode(error)
         if operation.kind == "call":
-            return Returned(encode_record(mail.verdict == "done"))
-        if mail.verdict == "exists":
+            return Returned(encode_record(event.verdict == "done"))
+        if event.verdict == "exists":
             return errors.encode(WorkflowExistsError(f"the workflow {name} exists: leave id= out, or choose another one"))
-        return blocked_queue(kind) if mail.verdict == "blocked" else decode_outcome(kind, mail.body)
+        return blocked_queue(kind) if event.verdict == "blocked" else decode_outcome(kind, event.body)
 
     async def _read_info(self, kind: str, workflow_id: str) -> Reply:
         [found] = await self._calls.retry(partial(self._calls.store.runs.read, [(kind, workflow_id)]))
@@ -192,21 +192,21 @@ class RunInputs:
                 transaction.reporter.report_long_calls(state, now)
 
 
-def _concerns_run(transaction: WorkflowTransaction, mail: list[Mail]) -> bool:
+def _concerns_run(transaction: WorkflowTransaction, events: list[RunEvent]) -> bool:
     """Whether a waiting ``run`` has something to do. A message that it does not await only goes into its inbox."""
     state = transaction.state
     may_receive = state.open_count > len(state.open) or any(each.kind == "receive" for each in state.open)
     times = [state.timer, *(each.due for each in state.failures.values())]
     is_due = any(0 < each <= transaction.now for each in times)
-    return state.phase is Phase.WORKING or is_due or any(each.action != "send" or may_receive for each in mail)
+    return state.phase is Phase.WORKING or is_due or any(each.action != "send" or may_receive for each in events)
 
 
-def _order_of(mail: Mail) -> Order:
-    return decode_record(Order, mail.body) if mail.body else Order()
+def _order_of(event: RunEvent) -> Order:
+    return decode_record(Order, event.body) if event.body else Order()
 
 
-def is_cancelled_by_force(mail: list[Mail]) -> bool:
-    return any(each.action == "cancel" and _order_of(each).force for each in mail)
+def is_cancelled_by_force(events: list[RunEvent]) -> bool:
+    return any(each.action == "cancel" and _order_of(each).force for each in events)
 
 
 def forced_end(type_name: str) -> End:

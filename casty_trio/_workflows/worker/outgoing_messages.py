@@ -36,7 +36,7 @@ class WorkflowMessenger:
         self._after_commit = after_commit
 
     def send(self, operation: Operation, work: CallWork | RunCommand | None, call_id: str) -> None:
-        """Send the message of a new operation. Its reply comes as mail with the same ``call_id``."""
+        """Send the message of a new operation. Its reply comes as an event with the same ``call_id``."""
         if isinstance(work, CallWork):
             self._call(work, call_id)
         elif work is None:  # `info`: an empty reply lets the next transaction read it, also after a crash

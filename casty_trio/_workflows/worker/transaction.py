@@ -93,9 +93,9 @@ class WorkflowTransaction:
         now: the time of its entries. Unlike ``store_time``, it never goes back.
         entries: the new entries.
         after_commit: the functions to call when the commit is stored.
-        has_more_mail: whether further mail follows, before which no new timeout may fire.
-        is_cancel_pending: whether that mail cancels ``run``. Until then, it only receives earlier messages (F6).
-        has_missed_mail: whether a ``receive`` has ended without a message.
+        has_more_events: whether further events follow, before which no new timeout may fire.
+        is_cancel_pending: whether one of them cancels ``run``. Until then, it only receives earlier messages (F6).
+        has_missed_events: whether a ``receive`` has ended without a message.
     """
 
     def __init__(self, state: WorkflowState, run: LoadedRun, parts: RunParts, commit: RunCommit, now: float) -> None:
@@ -107,9 +107,9 @@ class WorkflowTransaction:
         self.now: float = max(now, run.journal.entries[-1].at) if run.journal.entries else now
         self.entries: list[JournalEntry] = []
         self.after_commit: list[Callable[[], object]] = []
-        self.has_more_mail: bool = False
+        self.has_more_events: bool = False
         self.is_cancel_pending: bool = False
-        self.has_missed_mail: bool = False
+        self.has_missed_events: bool = False
         self.attempts: StepAttempts = parts.attempts
         self.reporter: WorkflowFailureReporter = parts.reporter
         self.messenger: WorkflowMessenger = WorkflowMessenger(
@@ -163,7 +163,7 @@ class WorkflowTransaction:
         if (failure := self.state.failures.pop(number, None)) is not None:
             entry.usage = failure.usage
         self.run.startable.pop(number, None)
-        self.has_missed_mail |= self.run.receives.pop(number, None) is not None and outcome is None
+        self.has_missed_events |= self.run.receives.pop(number, None) is not None and outcome is None
         if number in self.attempts.unstarted:
             self.defer(self.attempts.unstarted.discard, number)
         self.record(entry)
@@ -276,7 +276,7 @@ class WorkflowTransaction:
                 continue
             elif execution.wants_something and not self._must_wait():
                 self.open_wanted(self.append(JournalEntry("more", self.now)))
-            elif self.now in execution.loop.timers and not self.has_more_mail and len(self.entries) < MAX_IMMEDIATE:
+            elif self.now in execution.loop.timers and not self.has_more_events and len(self.entries) < MAX_IMMEDIATE:
                 self._fire(self.now)
             else:
                 return

@@ -147,7 +147,7 @@ class Worker:
         return math.inf if delay and self.standing_clock is not None else delay
 
     def wake(self) -> None:
-        """Start an exchange soon, because there may be work or mail."""
+        """Start an exchange soon, because there may be work or events."""
         self._is_woken = True
         self._wakeup.unpark()
 
@@ -275,7 +275,7 @@ class Worker:
             self.abandon_runs()
             return
         self._confirmed_at = started
-        is_in_vain = not (is_poll or batch or result.taken or result.mail)
+        is_in_vain = not (is_poll or batch or result.taken or result.events)
         self._rests_until = current_time() + min(REST_FACTOR * (current_time() - started), MAX_REST) * is_in_vain
         self._distribute(batch, result)
         if take is not None:
@@ -341,10 +341,10 @@ class Worker:
             self._paused_at = current_time() + PAUSED_INTERVAL
 
     def _distribute(self, batch: list[_PendingCommit], result: ExchangeResult) -> None:
-        """Pass mail and verdicts to the runs, start the taken ones, and send hints to the other nodes."""
-        for number, mail in result.mail.items():
+        """Pass events and verdicts to the runs, start the taken ones, and send hints to the other nodes."""
+        for number, events in result.events.items():
             if number in self.runs:
-                self.runs[number].add_mail(mail)
+                self.runs[number].add_events(events)
         if batch:
             self._commits.succeeded(batch)
         self._send_hints([pending.commit for pending in batch], result)

@@ -30,8 +30,8 @@ class Run:
     is_woken: bool = False
     has_state: bool = False
     has_place: bool = False
-    mail_seen: int = 0
-    mail: list[tuple[Action, Verdict | None]] = field(default_factory=list[tuple[Action, Verdict | None]])
+    events_seen: int = 0
+    events: list[tuple[Action, Verdict | None]] = field(default_factory=list[tuple[Action, Verdict | None]])
     waiters: list[Run] = field(default_factory=list["Run"])
     overtaken_by: set[str] = field(default_factory=set[str])
 
@@ -43,9 +43,9 @@ class Run:
     def tier(self) -> int:
         return WOKEN if self.is_woken else NEW if self.is_new else READY if self.has_place else RETURNING
 
-    def add_mail(self, action: Action, verdict: Verdict | None = None) -> None:
+    def add_event(self, action: Action, verdict: Verdict | None = None) -> None:
         if not self.has_ended:
-            self.mail.append((action, verdict))
+            self.events.append((action, verdict))
             self.is_woken = not (self.owner or self.is_new)
 
     def end(self, status: str) -> None:
@@ -55,7 +55,7 @@ class Run:
 
     def notify(self, verdict: Verdict) -> None:
         while self.waiters:
-            self.waiters.pop().add_mail("reply", verdict)
+            self.waiters.pop().add_event("reply", verdict)
 
 
 class Model:
@@ -84,7 +84,7 @@ class Model:
             run.end("cancelled")
             run.notify("ended")
         elif command.action == "send" or (command.action != "watch" and not run.is_new):
-            run.add_mail(command.action)
+            run.add_event(command.action)
         return "done"
 
     def commit(self, batch: list[tuple[Run, RunCommit, float]]) -> list[CommitVerdict]:
@@ -100,13 +100,13 @@ class Model:
                 if verdict == "done" and (command.waits or command.action == "watch"):
                     self.runs[command.id].waiters.append(run)
                 else:
-                    run.add_mail("reply", verdict)
+                    run.add_event("reply", verdict)
         return verdicts
 
     def _store(self, run: Run, commit: RunCommit, due: float) -> CommitVerdict:
-        unseen = [action for action, _ in run.mail[commit.mail_seen :]]
-        if (commit.checks_mail and unseen) or (commit.entries and "cancel" in unseen):
-            return "mail"
+        unseen = [action for action, _ in run.events[commit.events_seen :]]
+        if (commit.checks_events and unseen) or (commit.entries and "cancel" in unseen):
+            return "events"
         if commit.moves_to:
             run.queue, run.key = commit.moves_to
             run.end("queued")
@@ -114,7 +114,7 @@ class Model:
             return "accepted"
         run.status = commit.status
         run.has_state = True
-        run.mail_seen = commit.mail_seen
+        run.events_seen = commit.events_seen
         run.has_place &= commit.keeps_place or not run.queue
         if commit.outcome is not None:
             run.end(commit.status)
@@ -122,7 +122,7 @@ class Model:
             run.owner = 0
             run.due = due
             run.needs = commit.needs
-            run.is_woken = len(run.mail) > run.mail_seen
+            run.is_woken = len(run.events) > run.events_seen
         return "accepted"
 
     def lose(self, uid: int) -> None:
@@ -131,7 +131,7 @@ class Model:
                 run.owner = 0
                 run.due = self.now
                 run.needs = ""
-                run.is_woken = not run.has_place and len(run.mail) > run.mail_seen
+                run.is_woken = not run.has_place and len(run.events) > run.events_seen
 
     def check_take(self, uid: int, take: Take, ids: list[str]) -> None:
         used = Counter[str]()

@@ -56,7 +56,7 @@ async def connected(database: str) -> AsyncGenerator[SqlStore]:
 async def empty_store(database: str) -> AsyncGenerator[SqlStore]:
     """Open a store without runs, whose members are 1 and 2. An empty name gives a `MemoryStore`."""
     async with connected(database) as store:
-        for table in ("run", "journal", "mail", "waiter", "queue", "worker", "member", "reply", "outbox", "message"):
+        for table in ("run", "journal", "run_event", "waiter", "queue", "worker", "member", "reply", "outbox", "message"):
             await store._execute(f"DELETE FROM casty_{table}")
         for uid in (1, 2):
             await add_member(store, uid)

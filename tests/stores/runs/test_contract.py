@@ -87,7 +87,7 @@ async def test_waiters_are_limited_and_those_that_are_gone_do_not_count(store: S
     watch = RunCommand("watch", "job", "b", call_id="1")
     commands = [watch, RunCommand("delete", "job", "0"), watch, replace(watch, held_queues=("jobs",))]
     result = await store.runs.exchange(1, [commit(a, commands=commands)], None)
-    assert [mail.verdict for mail in result.mail[a.number]] == ["full", "blocked"]
+    assert [event.verdict for event in result.events[a.number]] == ["full", "blocked"]
 
 
 async def check_repeated_exchange(store: SqlStore) -> None:
@@ -128,7 +128,7 @@ async def test_unseen_cancellation_refuses_new_entries(store: SqlStore) -> None:
     rows = await take(store, start("a"), start("b"))
     await store.runs.apply([RunCommand("cancel", rows[0].kind, "a"), RunCommand("send", rows[1].kind, "b")])
     result = await store.runs.exchange(1, [commit(row, entries=[b"entry"]) for row in rows], None)
-    assert result.verdicts == ["mail", "accepted"]
+    assert result.verdicts == ["events", "accepted"]
 
 
 async def test_crashes_are_counted_unless_the_worker_was_stopping(store: SqlStore) -> None:

@@ -30,7 +30,9 @@ async def run_jobs(store: SqlStore, name: str) -> None:
     await runs.apply([RunCommand("send", "job", name, token=name), RunCommand("cancel", "job", f"{name}3")])
     rows = (await runs.exchange(1, [], TAKE, [])).taken
     watch = RunCommand("watch", "job", name, call_id="1")
-    waits = [commit(row, entries=[b"1"], releases=True, due=1.0, mail_seen=row.mail_count, commands=[watch]) for row in rows]
+    waits = [
+        commit(row, entries=[b"1"], releases=True, due=1.0, events_seen=row.event_count, commands=[watch]) for row in rows
+    ]
     rows = (await runs.exchange(1, waits, TAKE)).taken
     assert (await runs.exchange(1, [end(row) for row in rows], TAKE)).verdicts == ["accepted"] * 2
     await runs.read([("job", name)])

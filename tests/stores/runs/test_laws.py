@@ -62,8 +62,8 @@ class History:
         release = commit(row, releases=True, due=now + wait, needs=rng.choice(["", "", "slot"]))
         change = rng.choice([commit(row), end(row), release, release])
         change.keeps_place = rng.random() < 0.4
-        change.mail_seen = rng.choice([run.mail_seen, len(run.mail), len(run.mail)])
-        change.checks_mail = rng.random() < 0.5
+        change.events_seen = rng.choice([run.events_seen, len(run.events), len(run.events)])
+        change.checks_events = rng.random() < 0.5
         if rng.random() < 0.2:
             change.commands = [replace(self.command("watch", "watch"), call_id=str(next(TOKENS)))]
         return run, change, self.model.now - 0.5 + wait
@@ -82,8 +82,8 @@ class History:
         take = Take(rng.choice([0, 1, 3, 9]), kinds, {"slot": rng.randrange(2)})
         result = await self.store.runs.exchange(uid, [change for _, change, _ in batch], take)
         assert result.verdicts == self.model.commit(batch)
-        with_mail = [run for run in self.model.runs.values() if run.owner == uid and run.mail[run.mail_seen :]]
-        assert {self.rows[run.id].number for run in with_mail} <= result.mail.keys()
+        with_events = [run for run in self.model.runs.values() if run.owner == uid and run.events[run.events_seen :]]
+        assert {self.rows[run.id].number for run in with_events} <= result.events.keys()
         self.model.check_take(uid, take, [row.id for row in result.taken])
 
     async def declare(self) -> None:
@@ -112,7 +112,7 @@ class History:
             assert found.row is not None
             row = self.rows[run.id] = found.row
             assert (row.status, row.owner, row.has_place) == (run.status, run.owner, run.has_place)
-            assert [(each.action, each.verdict) for each in row.mail] == run.mail[run.mail_seen :]
+            assert [(each.action, each.verdict) for each in row.events] == run.events[run.events_seen :]
 
     async def compare_queues(self) -> None:
         for queue in await self.store.runs.queues():

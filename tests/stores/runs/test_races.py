@@ -103,8 +103,8 @@ class Crowd:
         noise = [RunCommand("resume", "job", str(len(self.ended) + self.rng.randrange(9))) for _ in range(2)]
         if not row.queue:
             return end(row, commands=noise)
-        change = commit(row, releases=True, keeps_place=False, mail_seen=row.mail_count)
-        change.state = (row.state or b"") + b"." * sum(mail.action != "resume" for mail in row.mail)
+        change = commit(row, releases=True, keeps_place=False, events_seen=row.event_count)
+        change.state = (row.state or b"") + b"." * sum(event.action != "resume" for event in row.events)
         if row.state is None:
             self.started.setdefault((row.queue, row.key), []).append(int(row.id))
             change.commands = [start(f"child {row.id}", queue="", waits=True, call_id="1"), *noise]
@@ -147,7 +147,7 @@ async def test_concurrent_deliveries_of_the_outbox_apply_each_command_once_and_i
             for size in (1, 3, 7):
                 group.start_soon(deliver, size)
         [row] = (await store.runs.exchange(1, [], TAKE)).taken
-    assert b"".join(mail.body for mail in row.mail) == bytes(range(100))
+    assert b"".join(event.body for event in row.events) == bytes(range(100))
 
 
 async def test_session_with_an_old_snapshot_is_named(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -32,8 +32,8 @@ CREATE TYPE casty_trio.casty_commit AS (
 	state text,
 	entries text,
 	entry_count integer,
-	mail_seen integer,
-	checks_mail boolean,
+	events_seen integer,
+	checks_events boolean,
 	unread integer,
 	unread_bytes integer,
 	messages json,
@@ -71,15 +71,15 @@ CREATE TYPE casty_trio.casty_waiting AS (
 	arrival double precision,
 	source text
 );
-CREATE FUNCTION casty_trio.casty_add_mail(_number bigint, _action text, _body bytea, _call_id text, _verdict text) RETURNS bigint[]
+CREATE FUNCTION casty_trio.casty_add_event(_number bigint, _action text, _body bytea, _call_id text, _verdict text) RETURNS bigint[]
     LANGUAGE plpgsql
     AS $$
 DECLARE _run record;
 BEGIN
-    UPDATE "casty_trio".casty_run SET mail_count = mail_count + 1 WHERE number = _number AND stage <> 'ended'
-    RETURNING mail_count, stage, queue, key, owner INTO _run;
+    UPDATE "casty_trio".casty_run SET event_count = event_count + 1 WHERE number = _number AND stage <> 'ended'
+    RETURNING event_count, stage, queue, key, owner INTO _run;
     IF NOT FOUND THEN RETURN NULL; END IF;
-    INSERT INTO "casty_trio".casty_mail VALUES (_number, _run.mail_count, date_part('epoch', now()), _action, _call_id, _verdict, coalesce(_body, ''));
+    INSERT INTO "casty_trio".casty_run_event VALUES (_number, _run.event_count, date_part('epoch', now()), _action, _call_id, _verdict, coalesce(_body, ''));
     IF _run.stage IN ('sleeping', 'ready', 'returning', 'blocked') THEN
         UPDATE "casty_trio".casty_run SET stage = 'woken', rank = 0, turn = date_part('epoch', now()) WHERE number = _number;
     END IF;
@@ -206,7 +206,7 @@ BEGIN
         PERFORM "casty_trio".casty_review_keys(_run.queue, ARRAY[_run.key]);
         _notified := "casty_trio".casty_notify_waiters(ARRAY[_run.number], 'ended');
     ELSIF _action = 'send' OR (_action <> 'watch' AND _run.place IS NOT NULL) THEN
-        _notified := "casty_trio".casty_add_mail(
+        _notified := "casty_trio".casty_add_event(
             _run.number, _action, _body, CASE _action WHEN 'reply' THEN _command.call_id ELSE '' END, NULL
         );
     END IF;
@@ -232,10 +232,15 @@ DECLARE _best "casty_trio".casty_waiting; _run "casty_trio".casty_waiting;
 BEGIN
     IF cardinality(_fronts) = 1 THEN RETURN _fronts[1]; END IF;
     SELECT * INTO _best FROM unnest(_fronts) ORDER BY array_position('{woken,ready,returning}', stage),
-        CASE WHEN stage NOT IN ('woken', 'ready') THEN array_position(_served, source) END NULLS FIRST, rank,
+        CASE stage WHEN 'ready' THEN rank END,
+        CASE WHEN stage <> 'woken' THEN array_position(_served, source) END NULLS FIRST, rank,
         CASE stage WHEN 'new' THEN greatest(number, (_gates[array_position(_queues, queue)]).keyless_turn) ELSE turn END,
         number
     LIMIT 1;
+    IF _best.stage = 'returning' AND mod((_gates[array_position(_queues, _best.queue)]).admitted + 1, 10) = 0 THEN
+        _fronts := ARRAY(SELECT f FROM unnest(_fronts) AS f WHERE queue = _best.queue AND stage IN ('new', 'first'));
+        IF cardinality(_fronts) > 0 THEN RETURN "casty_trio".casty_choose(_fronts, _served, _queues, _gates); END IF;
+    END IF;
     IF _best.stage <> 'new' THEN RETURN _best; END IF;
     FOREACH _run IN ARRAY _fronts LOOP -- it is the turn of the runs without a key: their arrivals decide between their types
         IF (_run.stage, _run.source, _run.rank) = (_best.stage, _best.source, _best.rank)
@@ -261,12 +266,16 @@ CREATE FUNCTION casty_trio.casty_commit_runs(_uid bigint, _commits casty_trio.ca
 DECLARE _commit "casty_trio".casty_commit; _run record; _accepted "casty_trio".casty_commit[]; _ended bigint[]; _queues text[]; _keys text[];
 BEGIN
     FOR _run IN SELECT w, r.* FROM unnest(_commits) AS w LEFT JOIN LATERAL (
-        SELECT owner, last_commit, mail_count, mail_seen, queue, key FROM "casty_trio".casty_run WHERE number = w.number FOR UPDATE
+        SELECT owner, last_commit, event_count, events_seen, queue, key FROM "casty_trio".casty_run WHERE number = w.number FOR UPDATE
     ) AS r ON true LOOP
         _commit := _run.w;
+        IF _commit.entry_count > 0 AND _run.event_count > _commit.events_seen THEN
+            PERFORM FROM "casty_trio".casty_run_event WHERE run = _commit.number AND position > _commit.events_seen AND action = 'cancel';
+            _commit.checks_events := _commit.checks_events OR FOUND;
+        END IF;
         _verdicts := _verdicts || CASE WHEN _run.last_commit = _commit.token THEN 'accepted'
             WHEN (_run.owner, _run.last_commit) IS DISTINCT FROM (_uid, _commit.last_commit) THEN 'lost'
-            WHEN _commit.checks_mail AND _run.mail_count > _commit.mail_seen THEN 'mail' ELSE 'accepted' END;
+            WHEN _commit.checks_events AND _run.event_count > _commit.events_seen THEN 'events' ELSE 'accepted' END;
         CONTINUE WHEN _verdicts[cardinality(_verdicts)] <> 'accepted' OR _run.last_commit = _commit.token;
         _accepted := _accepted || _commit;
         _stored := _stored || _commit.number;
@@ -275,8 +284,9 @@ BEGIN
             _queues := _queues || _run.queue;
             _keys := _keys || _run.key;
         END IF;
-        IF _commit.state IS NOT NULL AND _commit.mail_seen > _run.mail_seen THEN
-            DELETE FROM "casty_trio".casty_mail WHERE run = _commit.number AND position BETWEEN _run.mail_seen AND _commit.mail_seen;
+        IF _commit.state IS NOT NULL AND _commit.events_seen > _run.events_seen THEN
+            DELETE FROM "casty_trio".casty_run_event
+            WHERE run = _commit.number AND position BETWEEN _run.events_seen AND _commit.events_seen;
         END IF;
         IF _commit.messages IS NOT NULL THEN
             INSERT INTO "casty_trio".casty_message (kind, id, message, channel, name, due)
@@ -366,7 +376,7 @@ CREATE FUNCTION casty_trio.casty_exchange_locked(_uid bigint, _commits casty_tri
     SET lock_timeout TO '50ms'
     AS $$
 DECLARE
-    _lost bigint[]; _taken bigint[]; _verdicts text[]; _stored bigint[]; _notified bigint[]; _with_mail bigint[];
+    _lost bigint[]; _taken bigint[]; _verdicts text[]; _stored bigint[]; _notified bigint[]; _with_events bigint[];
     _next_due float8; _result record;
 BEGIN
     IF _held IS NOT NULL THEN SELECT * INTO _lost, _taken FROM "casty_trio".casty_check_claims(_uid, _commits, _held); END IF;
@@ -375,26 +385,26 @@ BEGIN
         IF cardinality(_commands) > 0 THEN
             _notified := _notified || "casty_trio".casty_send(ARRAY(SELECT w FROM unnest(_commands) AS w WHERE sender = ANY(_stored)));
         END IF;
-        _with_mail := ARRAY(SELECT DISTINCT run FROM "casty_trio".casty_mail WHERE run = ANY(ARRAY(
+        _with_events := ARRAY(SELECT DISTINCT run FROM "casty_trio".casty_run_event WHERE run = ANY(ARRAY(
             SELECT number FROM unnest(_commits) WITH ORDINALITY
             WHERE outcome IS NOT NULL AND _verdicts[ordinality] = 'accepted'
         )));
     END IF;
     IF _lost_workers <> '{}' THEN PERFORM "casty_trio".casty_free_runs(uid) FROM unnest(_lost_workers) AS uid; END IF;
-    _with_mail := _with_mail || ARRAY(SELECT number FROM "casty_trio".casty_run WHERE owner <> 0 AND mail_count > mail_seen AND owner = _uid);
+    _with_events := _with_events || ARRAY(SELECT number FROM "casty_trio".casty_run WHERE owner <> 0 AND event_count > events_seen AND owner = _uid);
     IF _take <> 'null' THEN
         _next_due := "casty_trio".casty_first_timer();
         IF _next_due <= date_part('epoch', now()) THEN
             PERFORM "casty_trio".casty_end_timers();
             _next_due := "casty_trio".casty_first_timer();
         END IF;
-        _result := "casty_trio".casty_take(_uid, _take, _served);
+        _result := "casty_trio".casty_take(_uid, _take, _next_due <= date_part('epoch', now()), _served);
         _taken := _taken || _result._taken;
         _served := _result._served;
         IF _result._has_rest OR _next_due <= date_part('epoch', now()) THEN _next_due := date_part('epoch', now()) + 0.01; END IF;
     END IF;
     RETURN json_strip_nulls(json_build_object(
-        'taken', _taken, 'with_mail', _with_mail, 'served', _served, 'result', json_build_object(
+        'taken', _taken, 'with_events', _with_events, 'served', _served, 'result', json_build_object(
             'now', date_part('epoch', now()), 'verdicts', _verdicts, 'lost', _lost, 'next_due', nullif(_next_due, 'Infinity'),
             'owners', ARRAY(SELECT DISTINCT uid FROM unnest(_notified) AS uid WHERE uid NOT IN (0, _uid)),
             'has_woken', 0 = ANY(_notified)
@@ -414,7 +424,9 @@ CREATE FUNCTION casty_trio.casty_follower(_run casty_trio.casty_waiting) RETURNS
     LANGUAGE plpgsql
     AS $$
 BEGIN
-    SELECT stage, queue, kind, needs, rank, turn, number, key, arrival, CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END INTO _run FROM "casty_trio".casty_run
+    SELECT stage, queue, kind, needs, rank, turn, number, key, arrival,
+    CASE stage WHEN 'ready' THEN 's' || needs || ' ' ELSE '' END
+        || CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END INTO _run FROM "casty_trio".casty_run
     WHERE stage IN ('woken', 'ready', 'returning', 'new', 'first') AND (stage, queue, kind, needs) = (_run.stage, _run.queue, _run.kind, _run.needs)
         AND (rank, turn, number) > (_run.rank, _run.turn, _run.number)
     ORDER BY rank, turn, number LIMIT 1;
@@ -432,7 +444,7 @@ BEGIN
         lone_crashes = lone_crashes + (CASE crashes WHEN 0 THEN _busy ELSE _suspects END = 1)::int
     WHERE stage = 'held' AND owner = _uid AND is_busy AND _was_stopping IS NOT true;
     UPDATE "casty_trio".casty_run SET stage = CASE WHEN place > 0 THEN 'ready'
-    WHEN mail_count > mail_seen OR status = 'paused' THEN 'woken' ELSE 'returning' END, owner = 0, is_busy = false, is_hung = false, needs = '',
+    WHEN event_count > events_seen OR status = 'paused' THEN 'woken' ELSE 'returning' END, owner = 0, is_busy = false, is_hung = false, needs = '',
         due = date_part('epoch', now()), turn = date_part('epoch', now()), arrival = date_part('epoch', now()), rank = CASE WHEN place > 0 THEN -priority ELSE 0 END
     WHERE stage = 'held' AND owner = _uid;
 END $$;
@@ -441,10 +453,14 @@ CREATE FUNCTION casty_trio.casty_fronts(_kinds text[]) RETURNS casty_trio.casty_
     AS $$
 DECLARE _run "casty_trio".casty_waiting; _fronts "casty_trio".casty_waiting[] := '{}';
 BEGIN
-    SELECT stage, queue, kind, needs, rank, turn, number, key, arrival, CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END INTO _run FROM "casty_trio".casty_run WHERE stage IN ('woken', 'ready', 'returning', 'new', 'first') ORDER BY stage, queue, kind, needs, rank, turn, number LIMIT 1;
+    SELECT stage, queue, kind, needs, rank, turn, number, key, arrival,
+    CASE stage WHEN 'ready' THEN 's' || needs || ' ' ELSE '' END
+        || CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END INTO _run FROM "casty_trio".casty_run WHERE stage IN ('woken', 'ready', 'returning', 'new', 'first') ORDER BY stage, queue, kind, needs, rank, turn, number LIMIT 1;
     WHILE FOUND LOOP
         IF _run.kind = ANY(_kinds) THEN _fronts := _fronts || _run; END IF;
-        SELECT stage, queue, kind, needs, rank, turn, number, key, arrival, CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END INTO _run FROM "casty_trio".casty_run
+        SELECT stage, queue, kind, needs, rank, turn, number, key, arrival,
+    CASE stage WHEN 'ready' THEN 's' || needs || ' ' ELSE '' END
+        || CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END INTO _run FROM "casty_trio".casty_run
         WHERE stage IN ('woken', 'ready', 'returning', 'new', 'first') AND (stage, queue, kind, needs) > (_run.stage, _run.queue, _run.kind, _run.needs) ORDER BY stage, queue, kind, needs, rank, turn, number LIMIT 1;
     END LOOP;
     RETURN _fronts;
@@ -455,7 +471,9 @@ CREATE FUNCTION casty_trio.casty_heads(_queue text, _key text, _lane text DEFAUL
 DECLARE _head record; _heads "casty_trio".casty_waiting[] := '{}';
 BEGIN
     LOOP
-        SELECT (CASE stage WHEN 'delayed' THEN 'd' WHEN 'blocked' THEN 'b' ELSE 'n' END || kind) AS lane, (stage, queue, kind, needs, rank, turn, number, key, arrival, CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END)::"casty_trio".casty_waiting AS run INTO _head FROM "casty_trio".casty_run
+        SELECT (CASE stage WHEN 'delayed' THEN 'd' WHEN 'blocked' THEN 'b' ELSE 'n' END || kind) AS lane, (stage, queue, kind, needs, rank, turn, number, key, arrival,
+    CASE stage WHEN 'ready' THEN 's' || needs || ' ' ELSE '' END
+        || CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END)::"casty_trio".casty_waiting AS run INTO _head FROM "casty_trio".casty_run
         WHERE key <> '' AND stage IN ('delayed', 'first', 'behind', 'blocked') AND queue = _queue AND key = _key
             AND ((CASE stage WHEN 'delayed' THEN 'd' WHEN 'blocked' THEN 'b' ELSE 'n' END || kind), arrival, number) > (_lane, _arrival, _number) AND (CASE stage WHEN 'delayed' THEN 'd' WHEN 'blocked' THEN 'b' ELSE 'n' END || kind) < _until
         ORDER BY (CASE stage WHEN 'delayed' THEN 'd' WHEN 'blocked' THEN 'b' ELSE 'n' END || kind), arrival, number LIMIT 1;
@@ -481,7 +499,7 @@ CREATE FUNCTION casty_trio.casty_is_full(_number bigint, _count integer, _size b
     AS $$
 BEGIN
     RETURN _count + count(*) >= 1000 OR _size + coalesce(sum(length(body)), 0) > 2097152
-    FROM "casty_trio".casty_mail WHERE run = _number AND action = 'send';
+    FROM "casty_trio".casty_run_event WHERE run = _number AND action = 'send';
 END $$;
 CREATE FUNCTION casty_trio.casty_key_admits(_gate casty_trio.casty_gate, _run casty_trio.casty_waiting, _kinds text[]) RETURNS boolean
     LANGUAGE plpgsql
@@ -543,7 +561,7 @@ BEGIN
     PERFORM FROM "casty_trio".casty_run WHERE (number, stage, queue, turn) = (_run.number, _run.stage, _run.queue, _run.turn);
     RETURN CASE WHEN FOUND THEN 'busy' ELSE 'gone' END;
 END $$;
-CREATE FUNCTION casty_trio.casty_next_stage(_commit casty_trio.casty_commit, _priority bigint, _is_new boolean, _has_mail boolean, INOUT _queue text, INOUT _key text, INOUT _place bigint, INOUT _owner bigint, INOUT _rank bigint, INOUT _turn double precision, INOUT _arrival double precision, OUT _stage text) RETURNS record
+CREATE FUNCTION casty_trio.casty_next_stage(_commit casty_trio.casty_commit, _priority bigint, _is_new boolean, _has_events boolean, INOUT _queue text, INOUT _key text, INOUT _place bigint, INOUT _owner bigint, INOUT _rank bigint, INOUT _turn double precision, INOUT _arrival double precision, OUT _stage text) RETURNS record
     LANGUAGE plpgsql
     AS $$
 BEGIN
@@ -565,9 +583,9 @@ BEGIN
     IF NOT _commit.releases THEN RETURN; END IF;
     _owner := 0;
     _arrival := coalesce(_commit.due, date_part('epoch', now()));
-    _turn := CASE WHEN _has_mail THEN date_part('epoch', now()) ELSE _arrival END;
-    _rank := CASE WHEN _place > 0 AND NOT _has_mail THEN -_priority ELSE 0 END;
-    _stage := CASE WHEN _has_mail THEN 'woken' WHEN (_commit.due <= date_part('epoch', now())) IS NOT true THEN 'sleeping'
+    _turn := CASE WHEN _has_events THEN date_part('epoch', now()) ELSE _arrival END;
+    _rank := CASE WHEN _place > 0 AND NOT _has_events THEN -_priority ELSE 0 END;
+    _stage := CASE WHEN _has_events THEN 'woken' WHEN (_commit.due <= date_part('epoch', now())) IS NOT true THEN 'sleeping'
         WHEN _place > 0 THEN 'ready' ELSE 'returning' END;
 END $$;
 CREATE FUNCTION casty_trio.casty_notify_waiters(_numbers bigint[], _verdict text, OUT _notified bigint[]) RETURNS bigint[]
@@ -579,7 +597,7 @@ BEGIN
         SELECT waiter, call_id, (SELECT outcome FROM "casty_trio".casty_run WHERE number = run)
         FROM gone ORDER BY array_position(_numbers, run), waiter, call_id
     LOOP
-        _notified := _notified || "casty_trio".casty_add_mail(_each.waiter, 'reply', _each.outcome, _each.call_id, _verdict);
+        _notified := _notified || "casty_trio".casty_add_event(_each.waiter, 'reply', _each.outcome, _each.call_id, _verdict);
     END LOOP;
 END $$;
 CREATE FUNCTION casty_trio.casty_open_gate(_name text) RETURNS casty_trio.casty_gate
@@ -623,7 +641,7 @@ CREATE FUNCTION casty_trio.casty_remove_runs(_numbers bigint[]) RETURNS integer
 BEGIN
     DELETE FROM "casty_trio".casty_run WHERE number = ANY(_numbers);
     DELETE FROM "casty_trio".casty_journal WHERE run = ANY(_numbers);
-    DELETE FROM "casty_trio".casty_mail WHERE run = ANY(_numbers);
+    DELETE FROM "casty_trio".casty_run_event WHERE run = ANY(_numbers);
     RETURN cardinality(_numbers);
 END $$;
 CREATE FUNCTION casty_trio.casty_review(_gate casty_trio.casty_gate, _key text, _taken casty_trio.casty_waiting) RETURNS casty_trio.casty_waiting[]
@@ -665,7 +683,7 @@ BEGIN
         IF (_command.waits OR _command.action = 'watch') AND _result._verdict IN ('done', 'ended') THEN
             _notified := _notified || "casty_trio".casty_watch(_command);
         ELSIF _command.call_id <> '' AND _command.action <> 'reply' THEN
-            _notified := _notified || "casty_trio".casty_add_mail(_command.sender, 'reply', '', _command.call_id, _result._verdict);
+            _notified := _notified || "casty_trio".casty_add_event(_command.sender, 'reply', '', _command.call_id, _result._verdict);
         END IF;
     END LOOP;
 END $$;
@@ -676,18 +694,20 @@ BEGIN
     WITH changed AS (
         UPDATE "casty_trio".casty_run r SET changed = date_part('epoch', now()), (
             queue, key, place, owner, rank, turn, arrival, stage, last_commit, status, reason, entries, due, needs,
-            needs_until, is_busy, failing_since, is_hung, tried_by, state, unread, unread_bytes, mail_seen, outcome, expires,
+            needs_until, is_busy, failing_since, is_hung, tried_by, state, unread, unread_bytes, events_seen,
+            outcome, expires,
             crashes, crowd, lone_crashes
         ) = (
             SELECT n.*, w.token, CASE WHEN _stage IN ('new', 'first') THEN 'queued' ELSE w.status END, w.reason,
                 r.entries + w.entry_count, w.due, w.needs, w.needs_until, w.is_busy, w.failing_since, w.is_hung, w.tried_by,
                 coalesce(decode(w.state, 'base64'), r.state), coalesce(w.unread, r.unread),
-                coalesce(w.unread_bytes, r.unread_bytes), greatest(r.mail_seen, w.mail_seen * (w.state IS NOT NULL)::int),
+                coalesce(w.unread_bytes, r.unread_bytes),
+                greatest(r.events_seen, w.events_seen * (w.state IS NOT NULL)::int),
                 decode(w.outcome, 'base64'), CASE _stage WHEN 'ended' THEN date_part('epoch', now()) + w.retention END,
                 r.crashes * (NOT has_progress)::int, r.crowd * (NOT has_progress)::int,
                 r.lone_crashes * (NOT has_progress)::int
             FROM unnest(ARRAY[_commits[array_position(_numbers, r.number)]]) AS w, "casty_trio".casty_next_stage(
-                w, r.priority, r.state IS NULL AND w.state IS NULL, r.mail_count > greatest(w.mail_seen, r.mail_seen),
+                w, r.priority, r.state IS NULL AND w.state IS NULL, r.event_count > greatest(w.events_seen, r.events_seen),
                 r.queue, r.key, r.place, r.owner, r.rank, r.turn, r.arrival
             ) AS n
         ) WHERE number = ANY(_numbers)
@@ -697,7 +717,7 @@ BEGIN
     )
     SELECT array_agg(0) INTO _notified FROM changed WHERE stage = 'woken';
 END $$;
-CREATE FUNCTION casty_trio.casty_take(_uid bigint, _take jsonb, INOUT _served text[], OUT _taken bigint[], OUT _has_rest boolean) RETURNS record
+CREATE FUNCTION casty_trio.casty_take(_uid bigint, _take jsonb, _has_due_timers boolean, INOUT _served text[], OUT _taken bigint[], OUT _has_rest boolean) RETURNS record
     LANGUAGE plpgsql
     AS $$
 DECLARE
@@ -724,12 +744,20 @@ BEGIN
             CONTINUE; -- the gate has a say in the choice
         END IF;
         _gate := _gates[array_position(_queues, _run.queue)];
+        IF _has_due_timers AND _is_gated AND _run.stage = 'new' THEN
+            IF (
+SELECT count(*) = 1000 OR count(*) FILTER (WHERE stage = 'delayed' AND queue = _run.queue) > 0 FROM (
+    SELECT stage, queue FROM "casty_trio".casty_run WHERE stage IN ('delayed', 'sleeping') AND due IS NOT NULL AND due <= date_part('epoch', now()) AND due < _run.arrival
+    ORDER BY due LIMIT 1000
+) AS late
+) THEN _gate.room := 0; END IF;
+        END IF;
         IF _is_gated AND _gate.room <= 0 THEN
             _fronts := ARRAY(SELECT f FROM unnest(_fronts) AS f WHERE queue <> _run.queue);
             CONTINUE;
         END IF;
         _fronts := array_remove(_fronts, _run);
-        IF _run.stage = 'woken' THEN _use := 'mail'; _limit := 100;
+        IF _run.stage = 'woken' THEN _use := 'events'; _limit := 100;
         ELSIF _run.stage IN ('new', 'first') THEN _use := 'kind ' || _run.kind; _limit := _take->'kinds'->_run.kind;
         ELSE _use := 'slot ' || _run.needs; _limit := _take->'slots'->_run.needs;
         END IF;
@@ -751,7 +779,7 @@ BEGIN
             _places := _places || CASE WHEN _is_gated THEN _gate.admitted + 1 WHEN _run.queue = '' THEN 1 END;
             _used := _used || _use;
             _room := _room - (_run.stage <> 'woken')::int;
-            CONTINUE WHEN _run.stage IN ('woken', 'ready');
+            CONTINUE WHEN _run.stage = 'woken';
             _served := array_remove(_served, _run.source) || _run.source;
             CONTINUE WHEN NOT _is_gated;
             _gate.room := _gate.room - 1;
@@ -795,7 +823,7 @@ BEGIN
         IF NOT FOUND THEN _verdict := 'full'; END IF;
     END IF;
     IF _verdict IS NOT NULL THEN
-        RETURN "casty_trio".casty_add_mail(_command.sender, 'reply', _run.outcome, _command.call_id, _verdict);
+        RETURN "casty_trio".casty_add_event(_command.sender, 'reply', _run.outcome, _command.call_id, _verdict);
     END IF;
     INSERT INTO "casty_trio".casty_waiter VALUES (_run.number, _command.sender, _command.call_id) ON CONFLICT DO NOTHING;
     RETURN NULL;
@@ -878,15 +906,6 @@ CREATE TABLE casty_trio.casty_journal (
     "position" integer NOT NULL,
     entries bytea NOT NULL
 );
-CREATE TABLE casty_trio.casty_mail (
-    run bigint NOT NULL,
-    "position" integer NOT NULL,
-    at double precision NOT NULL,
-    action text NOT NULL COLLATE pg_catalog."C",
-    call_id text NOT NULL COLLATE pg_catalog."C",
-    verdict text COLLATE pg_catalog."C",
-    body bytea NOT NULL
-);
 CREATE TABLE casty_trio.casty_member (
     uid bigint NOT NULL,
     host text NOT NULL COLLATE pg_catalog."C",
@@ -968,8 +987,8 @@ CREATE TABLE casty_trio.casty_run (
     changed double precision NOT NULL,
     retention double precision NOT NULL,
     entries integer DEFAULT 0 NOT NULL,
-    mail_count integer DEFAULT 0 NOT NULL,
-    mail_seen integer DEFAULT 0 NOT NULL,
+    event_count integer DEFAULT 0 NOT NULL,
+    events_seen integer DEFAULT 0 NOT NULL,
     unread integer DEFAULT 0 NOT NULL,
     unread_bytes integer DEFAULT 0 NOT NULL,
     crashes integer DEFAULT 0 NOT NULL,
@@ -997,6 +1016,15 @@ CREATE TABLE casty_trio.casty_run (
     outcome bytea
 )
 WITH (fillfactor='70', autovacuum_vacuum_scale_factor='0.02', vacuum_index_cleanup='on');
+CREATE TABLE casty_trio.casty_run_event (
+    run bigint NOT NULL,
+    "position" integer NOT NULL,
+    at double precision NOT NULL,
+    action text NOT NULL COLLATE pg_catalog."C",
+    call_id text NOT NULL COLLATE pg_catalog."C",
+    verdict text COLLATE pg_catalog."C",
+    body bytea NOT NULL
+);
 CREATE SEQUENCE casty_trio.casty_run_number_seq
     START WITH 1
     INCREMENT BY 1
@@ -1036,84 +1064,84 @@ ALTER TABLE ONLY casty_trio.casty_deletion ALTER COLUMN "position" SET DEFAULT n
 ALTER TABLE ONLY casty_trio.casty_message ALTER COLUMN "position" SET DEFAULT nextval('casty_trio.casty_message_position_seq'::regclass);
 ALTER TABLE ONLY casty_trio.casty_run ALTER COLUMN number SET DEFAULT nextval('casty_trio.casty_run_number_seq'::regclass);
 INSERT INTO casty_trio.casty_age VALUES (1, 14);
-INSERT INTO casty_trio.casty_cluster VALUES ('shop', 2, 36853588951833, 'bRpbmVIIM7QP3gXBZ5QhxpEUYANseA_qTxZgyx6h8kU', true);
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ann', 36853588951833, 10000000001, 4, 0, 2, 2541402363069693735, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7478a6737461747573a46f70656ea56e6f74657390', 2, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '000', 0, 0, 0, 5839365377389460199, 0, 0, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '001', 0, 0, 0, 5839365377389460199, 0, 0, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '002', 0, 0, 0, 5839365377389460199, 0, 0, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '005', 0, 0, 0, 5839365377389460199, 1, 0, '\x93aa536861726564446174610196040005919292cf000026327495b88b0196a473616c65a0a4666c6167c40000c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'bob', 36853588951833, 10000000001, 3, 0, 0, 1815635910694507061, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('', 'total', 0, 0, 0, 0, 1, 2603962173726606725, '\x93a3696e740128', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('', 'ledger', 0, 0, 0, 0, 1, 8534750526157281233, NULL, 0, false, 0, NULL, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '259', 0, 0, 0, 5839365377389460199, 1, 0, '\x93aa5368617265644461746101960400cd0103919292cf000026327495b88b0396a56d6f74746fa0a87265676973746572c41293a373747201ab74656120666f7220616c6ccf000001726d2d9d47c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '350', 0, 0, 0, 5839365377389460199, 1, 0, '\x93aa5368617265644461746101960400cd015e919292cf000026327495b88b0596a673636f726573a3616e6ea7636f756e746572c4010400c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '438', 0, 0, 0, 5839365377389460199, 1, 0, '\x93aa5368617265644461746101960400cd01b6919292cf000026327495b88b0496a662616e6e6564a0a3736574c40a93a373747201a365766500c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '490', 0, 0, 0, 5839365377389460199, 1, 0, '\x93aa5368617265644461746101960400cd01ea919292cf000026327495b88b0296a6766973697473a0a7636f756e746572c4010300c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '512', 0, 0, 0, 5839365377389460199, 1, 0, '\x93aa5368617265644461746101960400cd02009081cf000026327495b88b0590', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('casty_trio.Schedule', 'yearly', 36853588951833, 10000000001, 109, 0, 1, 4736480131817501433, '\x93b863617374795f7472696f2e5363686564756c6553746174650188aa646566696e6974696f6e85a8776f726b666c6f77a75061636b696e67a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea8617267756d656e74c405a467696674a36b6579c0a87072696f7269747900ab69735f6465636c61726564c2a969735f706175736564c2a86e6578745f72756ecb41d7fbb5a0000000a472756e7390a77374617274656400a7736b697070656400ac6465636c61726174696f6e73c0', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'paused', 36853588951833, 10000000001, 4, 0, 1, 9126244139459059481, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ended', 36853588951833, 10000000001, 4, 0, 1, 9126244139459059481, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'sleeping', 36853588951833, 10000000001, 3, 0, 1, 9126244139459059481, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'waiting', 36853588951833, 10000000001, 3, 0, 1, 669530268491975057, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'parent', 36853588951833, 10000000001, 4, 0, 1, 5814053166805110399, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'child', 36853588951833, 10000000001, 4, 0, 1, 1500797153024326019, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_event VALUES (1590969605349654, 'Account', 'ann', 1, 1590969605.3244283, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7464');
-INSERT INTO casty_trio.casty_event VALUES (1590969605373943, 'Account', 'ann', 2, 1590969605.3644571, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7414');
-INSERT INTO casty_trio.casty_event VALUES (1590969605434723, '', 'ledger', 1, 1590969605.4296854, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7432');
-INSERT INTO casty_trio.casty_event VALUES (1590969605652568, 'Account', 'waiting', 1, 1590969605.6362908, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969605679978, 'Account', 'paused', 1, 1590969605.657413, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969605679979, 'Account', 'sleeping', 1, 1590969605.657413, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969605679980, 'Account', 'ended', 1, 1590969605.657413, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969605684646, 'Account', 'parent', 1, 1590969605.6809204, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969605776554, 'Account', 'child', 1, 1590969605.774854, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_cluster VALUES ('shop', 2, 74521419830873, 'giGUMxnbrXyapCm0GU-sv-0u5Qfj93DPFA7ntQlwXIQ', true);
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ann', 74521419830873, 10000000001, 4, 0, 2, 2853488032663891053, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7478a6737461747573a46f70656ea56e6f74657390', 2, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '000', 0, 0, 0, 7429819693570342345, 0, 0, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '001', 0, 0, 0, 7429819693570342345, 0, 0, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '002', 0, 0, 0, 7429819693570342345, 0, 0, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '005', 0, 0, 0, 7429819693570342345, 1, 0, '\x93aa536861726564446174610196040005919292cf0000789f8d1eb58f0196a473616c65a0a4666c6167c40000c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'bob', 74521419830873, 10000000001, 3, 0, 0, 7359561605067054813, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('', 'total', 0, 0, 0, 0, 1, 8906372312936520049, '\x93a3696e740128', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('', 'ledger', 0, 0, 0, 0, 1, 8627464254307206635, NULL, 0, false, 0, NULL, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '259', 0, 0, 0, 7429819693570342345, 1, 0, '\x93aa5368617265644461746101960400cd0103919292cf0000789f8d1eb58f0396a56d6f74746fa0a87265676973746572c41293a373747201ab74656120666f7220616c6ccf000001726d2d9613c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '350', 0, 0, 0, 7429819693570342345, 1, 0, '\x93aa5368617265644461746101960400cd015e919292cf0000789f8d1eb58f0596a673636f726573a3616e6ea7636f756e746572c4010400c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '438', 0, 0, 0, 7429819693570342345, 1, 0, '\x93aa5368617265644461746101960400cd01b6919292cf0000789f8d1eb58f0496a662616e6e6564a0a3736574c40a93a373747201a365766500c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '490', 0, 0, 0, 7429819693570342345, 1, 0, '\x93aa5368617265644461746101960400cd01ea919292cf0000789f8d1eb58f0296a6766973697473a0a7636f756e746572c4010300c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '512', 0, 0, 0, 7429819693570342345, 1, 0, '\x93aa5368617265644461746101960400cd02009081cf0000789f8d1eb58f0590', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('casty_trio.Schedule', 'yearly', 74521419830873, 10000000001, 109, 0, 1, 5382331167369172663, '\x93b863617374795f7472696f2e5363686564756c6553746174650188aa646566696e6974696f6e85a8776f726b666c6f77a75061636b696e67a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea8617267756d656e74c405a467696674a36b6579c0a87072696f7269747900ab69735f6465636c61726564c2a969735f706175736564c2a86e6578745f72756ecb41d7fbb5a0000000a472756e7390a77374617274656400a7736b697070656400ac6465636c61726174696f6e73c0', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'paused', 74521419830873, 10000000001, 4, 0, 1, 3489339457987454237, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ended', 74521419830873, 10000000001, 4, 0, 1, 3489339457987454237, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'waiting', 74521419830873, 10000000001, 3, 0, 1, 7102298379076001437, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'sleeping', 74521419830873, 10000000001, 3, 0, 1, 6494092967121721417, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'parent', 74521419830873, 10000000001, 4, 0, 1, 5625180359287225823, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'child', 74521419830873, 10000000001, 4, 0, 1, 5220392773518092583, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_event VALUES (1590969603550113, 'Account', 'ann', 1, 1590969603.5353014, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7464');
+INSERT INTO casty_trio.casty_event VALUES (1590969603565286, 'Account', 'ann', 2, 1590969603.5609493, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7414');
+INSERT INTO casty_trio.casty_event VALUES (1590969603595239, '', 'ledger', 1, 1590969603.5922482, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7432');
+INSERT INTO casty_trio.casty_event VALUES (1590969603751403, 'Account', 'ended', 1, 1590969603.7368627, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969603751404, 'Account', 'paused', 1, 1590969603.7368627, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969603766232, 'Account', 'waiting', 1, 1590969603.7546163, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969603781187, 'Account', 'sleeping', 1, 1590969603.7751977, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969603794836, 'Account', 'parent', 1, 1590969603.7859948, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969603837491, 'Account', 'child', 1, 1590969603.8355188, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
 INSERT INTO casty_trio.casty_head VALUES (true);
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'ann', 'status:1', '\x0f24c48453be62a750af64375d19d346616e6e');
-INSERT INTO casty_trio.casty_index VALUES ('Account', 'waiting', 'status:1', '\x0f24c48453be62a750af64375d19d34677616974696e67');
-INSERT INTO casty_trio.casty_index VALUES ('Account', 'paused', 'status:1', '\x0f24c48453be62a750af64375d19d346706175736564');
-INSERT INTO casty_trio.casty_index VALUES ('Account', 'sleeping', 'status:1', '\x0f24c48453be62a750af64375d19d346736c656570696e67');
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'ended', 'status:1', '\x0f24c48453be62a750af64375d19d346656e646564');
+INSERT INTO casty_trio.casty_index VALUES ('Account', 'paused', 'status:1', '\x0f24c48453be62a750af64375d19d346706175736564');
+INSERT INTO casty_trio.casty_index VALUES ('Account', 'waiting', 'status:1', '\x0f24c48453be62a750af64375d19d34677616974696e67');
+INSERT INTO casty_trio.casty_index VALUES ('Account', 'sleeping', 'status:1', '\x0f24c48453be62a750af64375d19d346736c656570696e67');
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'parent', 'status:1', '\x0f24c48453be62a750af64375d19d346706172656e74');
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'child', 'status:1', '\x0f24c48453be62a750af64375d19d3466368696c64');
-INSERT INTO casty_trio.casty_journal VALUES (1, 1, '\x91c468de0004a46b696e64a57374617274a26174cb41d7b5114160b7d3a576616c7565c406a5656e646564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (2, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b5114160a19ea576616c7565c407a6706175736564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (3, 1, '\x91c46bde0004a46b696e64a57374617274a26174cb41d7b511416248ffa576616c7565c409a8736c656570696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (4, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b51141625afaa576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (1, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b511416520fca66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f656e6465642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (2, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b51141652830a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f7061757365642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (3, 2, '\x91c49fde0006a46b696e64a26f6ba26174cb41d7b51141651992a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b84163636f756e742f736c656570696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (4, 2, '\x91c49ede0006a46b696e64a26f6ba26174cb41d7b51141650bc6a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b74163636f756e742f77616974696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (5, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b51141646872a576616c7565c407a6706172656e74a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (6, 1, '\x91c45ede0004a46b696e64a57374617274a26174cb41d7b51141647bfea576616c7565c408a772756e6e696e67a66f70656e65649183a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616c');
-INSERT INTO casty_trio.casty_journal VALUES (5, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b5114167b2efa66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f706172656e742e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (1, 3, '\x91c489de0006a46b696e64a26f6ba26174cb41d7b511416dac3ea66e756d62657202a46e616d65b54163636f756e742f656e6465642e6465706f736974a576616c7565c40105a66f70656e65649185a66e756d62657203a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40e81a47461736ba773686970706564a5616674657202');
-INSERT INTO casty_trio.casty_journal VALUES (2, 3, '\x91c44cde0006a46b696e64a26f6ba26174cb41d7b511416d5c41a66e756d62657202a46e616d65b64163636f756e742f7061757365642e6465706f736974a576616c7565c40105a674696d657273ff');
-INSERT INTO casty_trio.casty_journal VALUES (3, 3, '\x91c469de0007a46b696e64a26f6ba26174cb41d7b511416d5275a66e756d62657202a46e616d65b84163636f756e742f736c656570696e672e6465706f736974a576616c7565c40105a674696d65727301a577616974739193cb41d7b511416d5275cb41d7b565a16d5275c2');
-INSERT INTO casty_trio.casty_journal VALUES (4, 3, '\x91c4a3de0008a46b696e64a26f6ba26174cb41d7b511416d1493a66e756d62657202a46e616d65b74163636f756e742f77616974696e672e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b511416d1493cb42102ab36c16d149c3');
-INSERT INTO casty_trio.casty_journal VALUES (5, 3, '\x91c5012ede0008a46b696e64a26f6ba26174cb41d7b511416ea05ba66e756d62657202a46e616d65b64163636f756e742f706172656e742e6465706f736974a576616c7565c40105a66f70656e65649383a66e756d62657203a46b696e64a57061746368a46e616d65a86368696c6472656e85a66e756d62657204a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40d81a47461736ba67061636b6564a561667465720286a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a9617267756d656e7473c40e81a46b696e64a777616974696e67a5616674657202a674617267657492a8436865636b6f7574a56368696c64a674696d65727301a577616974739193cb41d7b511416ea05bcb42102ab36c16ea06c3');
-INSERT INTO casty_trio.casty_journal VALUES (1, 4, '\x91c449de0005a46b696e64a26f6ba26174cb41d7b511416f962ba66e756d62657203a46e616d65a4776f726ba576616c7565c418b77368697070656420627920746865207265636f72646572');
-INSERT INTO casty_trio.casty_journal VALUES (5, 4, '\x91c450de0006a46b696e64a26f6ba26174cb41d7b51141703ffaa66e756d62657204a46e616d65a4776f726ba576616c7565c417b67061636b656420627920746865207265636f72646572a674696d65727301');
-INSERT INTO casty_trio.casty_journal VALUES (8, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b511416fbd4fa576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (8, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b5114170e19ea66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f6368696c642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (8, 3, '\x91c4a1de0008a46b696e64a26f6ba26174cb41d7b511417224d9a66e756d62657202a46e616d65b54163636f756e742f6368696c642e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b511417224d9cb42102ab36c17224ec3');
-INSERT INTO casty_trio.casty_message VALUES (1, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c40107a26964d9203833663430346661623733323835316537346436653361383936616365633138', 'soon', '2020-06-02 00:00:05.390999+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (2, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c403cd03e8a26964d9203235363963386161363030353234363935303439333563643234626537643066', 'far', '2520-02-01 00:00:05.390999+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (3, 'Bonus', 'cy', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a56772616e74a9617267756d656e747381a6616d6f756e74c40103a26964d9206534623231313237316532646266353666383335636534323031323231303661', '', '2020-06-01 00:00:05.400683+00', 0, 0, NULL, 3613377649526052470, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (4, 'casty_trio.Schedule', 'yearly', '\x93af63617374795f7472696f2e5469636b0186a46e616d65a466697265a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea3647565cb41d7fbb5a0000000a463616c6c82a66d6574686f64a466697265a9617267756d656e747380a870726576696f7573cb0000000000000000ab69735f7363686564756c65c3', 'fire (recurring)', '2021-01-01 08:00:00.000002+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_queue VALUES ('Packing', 1, 1, NULL, NULL, false, false, 1, 1590969605.568447, 1, 0);
+INSERT INTO casty_trio.casty_journal VALUES (1, 1, '\x91c468de0004a46b696e64a57374617274a26174cb41d7b51140e7d5b8a576616c7565c406a5656e646564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (2, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b51140e7edf8a576616c7565c407a6706175736564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (1, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b51140e976fba66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f656e6465642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (2, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b51140e98693a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f7061757365642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (3, 1, '\x91c46bde0004a46b696e64a57374617274a26174cb41d7b51140e910caa576616c7565c409a8736c656570696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (4, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b51140e8fe15a576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (3, 2, '\x91c49fde0006a46b696e64a26f6ba26174cb41d7b51140ec77e5a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b84163636f756e742f736c656570696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (4, 2, '\x91c49ede0006a46b696e64a26f6ba26174cb41d7b51140ec815aa66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b74163636f756e742f77616974696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (5, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b51140ebf30ca576616c7565c407a6706172656e74a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (6, 1, '\x91c45ede0004a46b696e64a57374617274a26174cb41d7b51140ec000ea576616c7565c408a772756e6e696e67a66f70656e65649183a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616c');
+INSERT INTO casty_trio.casty_journal VALUES (5, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b51140eed618a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f706172656e742e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (1, 3, '\x91c489de0006a46b696e64a26f6ba26174cb41d7b51140f23279a66e756d62657202a46e616d65b54163636f756e742f656e6465642e6465706f736974a576616c7565c40105a66f70656e65649185a66e756d62657203a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40e81a47461736ba773686970706564a5616674657202');
+INSERT INTO casty_trio.casty_journal VALUES (2, 3, '\x91c44cde0006a46b696e64a26f6ba26174cb41d7b51140f23d3aa66e756d62657202a46e616d65b64163636f756e742f7061757365642e6465706f736974a576616c7565c40105a674696d657273ff');
+INSERT INTO casty_trio.casty_journal VALUES (1, 4, '\x91c449de0005a46b696e64a26f6ba26174cb41d7b51140f38841a66e756d62657203a46e616d65a4776f726ba576616c7565c418b77368697070656420627920746865207265636f72646572');
+INSERT INTO casty_trio.casty_journal VALUES (3, 3, '\x91c469de0007a46b696e64a26f6ba26174cb41d7b51140f339f2a66e756d62657202a46e616d65b84163636f756e742f736c656570696e672e6465706f736974a576616c7565c40105a674696d65727301a577616974739193cb41d7b51140f339f2cb41d7b565a0f339f2c2');
+INSERT INTO casty_trio.casty_journal VALUES (4, 3, '\x91c4a3de0008a46b696e64a26f6ba26174cb41d7b51140f33038a66e756d62657202a46e616d65b74163636f756e742f77616974696e672e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b51140f33038cb42102ab36c0f3304c3');
+INSERT INTO casty_trio.casty_journal VALUES (5, 3, '\x91c5012ede0008a46b696e64a26f6ba26174cb41d7b51140f3f572a66e756d62657202a46e616d65b64163636f756e742f706172656e742e6465706f736974a576616c7565c40105a66f70656e65649383a66e756d62657203a46b696e64a57061746368a46e616d65a86368696c6472656e85a66e756d62657204a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40d81a47461736ba67061636b6564a561667465720286a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a9617267756d656e7473c40e81a46b696e64a777616974696e67a5616674657202a674617267657492a8436865636b6f7574a56368696c64a674696d65727301a577616974739193cb41d7b51140f3f572cb42102ab36c0f3f57c3');
+INSERT INTO casty_trio.casty_journal VALUES (8, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b51140f420e9a576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (5, 4, '\x91c450de0006a46b696e64a26f6ba26174cb41d7b51140f45697a66e756d62657204a46e616d65a4776f726ba576616c7565c417b67061636b656420627920746865207265636f72646572a674696d65727301');
+INSERT INTO casty_trio.casty_journal VALUES (8, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b51140f50147a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f6368696c642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (8, 3, '\x91c4a1de0008a46b696e64a26f6ba26174cb41d7b51140f5fb8da66e756d62657202a46e616d65b54163636f756e742f6368696c642e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b51140f5fb8dcb42102ab36c0f5fb9c3');
+INSERT INTO casty_trio.casty_message VALUES (1, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c40107a26964d9206261326666653631363166323432613264653639316164666635303764373431', 'soon', '2020-06-02 00:00:03.572889+00', 0, 0, NULL, NULL, '', 0);
+INSERT INTO casty_trio.casty_message VALUES (2, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c403cd03e8a26964d9203064333036333138386431366462386263613562643231663965663032353539', 'far', '2520-02-01 00:00:03.572889+00', 0, 0, NULL, NULL, '', 0);
+INSERT INTO casty_trio.casty_message VALUES (3, 'Bonus', 'cy', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a56772616e74a9617267756d656e747381a6616d6f756e74c40103a26964d9203931326433326263343635366537313466303665626664383533666130396135', '', '2020-06-01 00:00:03.578026+00', 0, 0, NULL, 3613377649526052470, '', 0);
+INSERT INTO casty_trio.casty_message VALUES (6, 'casty_trio.Schedule', 'yearly', '\x93af63617374795f7472696f2e5469636b0186a46e616d65a466697265a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea3647565cb41d7fbb5a0000000a463616c6c82a66d6574686f64a466697265a9617267756d656e747380a870726576696f7573cb0000000000000000ab69735f7363686564756c65c3', 'fire (recurring)', '2021-01-01 08:00:00.000002+00', 0, 0, NULL, NULL, '', 0);
+INSERT INTO casty_trio.casty_queue VALUES ('Packing', 1, 1, NULL, NULL, false, false, 1, 1590969603.686351, 1, 0);
 INSERT INTO casty_trio.casty_reply VALUES ('b8ea486c51942843.27fc56557a593653.28780b10666eb074', '\x93c41031d82f2bf85bb42cb0e2ccff008dc43bc42c93b363617374795f7472696f2e52657475726e65640182a576616c7565c40178aa6861735f656666656374c3c0', 86400, 0);
-INSERT INTO casty_trio.casty_run VALUES (7, 0, 0, 0, 0, 7, 1590969605.553887, 1590969605.553887, 1590969605.553887, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'behind', 'Packing', 'queued', 'baeab88f1098f68a6228459338e342de', 'queued', 'Packing', 'ann', '', NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6717565756564', NULL, NULL);
-INSERT INTO casty_trio.casty_run VALUES (1, 0, 4546110618264839851, 0, 0, 1590969605.49492, 1590969605.49492, 1590969605.49492, 1590969605.753823, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'ended', 'Checkout', 'ended', 'b6fa014b20496bf49a1b5db81ad406e8', 'completed', '', '', '', NULL, NULL, 17358969605.753822, NULL, NULL, '', '', '\x81a8617267756d656e74c406a5656e646564', '\xde0002a57068617365a5656e646564a76368616e676564cb41d7b511416f962b', '\x81a6726573756c7481a576616c7565c447d945726573657276656420627920746865207265636f726465722c2062616c616e636520352c20696e20323032302c207368697070656420627920746865207265636f72646572');
-INSERT INTO casty_trio.casty_run VALUES (2, 0, 8882957840225061857, 0, 0, 1590969605.732101, 1590969605.732101, 1590969605.508028, 1590969605.732101, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'paused', '0b33d783eeae4b3be186ef231ddd230e', 'paused', '', '', '', 1, NULL, NULL, NULL, NULL, ' 41998146189451 ', 'run has raised RuntimeError: a bug', '\x81a8617267756d656e74c407a6706175736564', '\xde0005a57068617365a6706175736564a57061757365d92272756e20686173207261697365642052756e74696d654572726f723a206120627567a76368616e676564cb41d7b511416d5c41a574696d6572cb0000000000000000a874726965645f627991cf000026327495b88b', NULL);
-INSERT INTO casty_trio.casty_run VALUES (3, 0, 1669322724263459719, 0, 0, 1591056005.7081578, 1591056005.7081578, 1590969605.522934, 1590969605.732101, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'sleeping', 'c69d18ffbc29de69b1ac251bcd5b8596', 'running', '', '', '', 1, 1591056005.7081578, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c409a8736c656570696e67', '\xde0003a57068617365a777616974696e67a76368616e676564cb41d7b511416d5275a574696d6572cb41d7b565a16d5275', NULL);
-INSERT INTO casty_trio.casty_run VALUES (6, 0, 1564238577480375033, 0, 0, 1590969610.577076, 1590969610.577076, 1590969605.542538, 1590969610.577076, 15768000000, 1, 0, 0, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Packing', 'running', 'c8ccdc42fd57b8b5340279be9dac6d60', 'running', 'Packing', 'ann', '', 1, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a772756e6e696e67', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b51141647bfea46f70656e9184a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b51141647bfeaa6f70656e5f636f756e7401a574696d6572cb0000000000000000', NULL);
-INSERT INTO casty_trio.casty_run VALUES (4, 0, 7325292053534447247, 0, 0, 17358969605.70438, 17358969605.70438, 1590969605.533636, 1590969610.715719, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'waiting', '190362e4d4e65f6983ef6528575e7e45', 'running', '', '', '', 1, 17358969605.70438, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a777616974696e67', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b511416d1493a46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b511416d1493aa6f70656e5f636f756e7401a574696d6572cb42102ab36c16d149', NULL);
-INSERT INTO casty_trio.casty_run VALUES (5, 0, 3708098354470348885, 0, 0, 17358969605.72854, 17358969605.72854, 1590969605.5371, 1590969610.758781, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'parent', 'f3fd00bfeb10dc4173d0f1548a4dc646', 'running', '', '', '', 1, 17358969605.72854, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6706172656e74', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b51141703ffaa46f70656e9184a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a773746172746564cb41d7b511416ea05baa6f70656e5f636f756e7401a574696d6572cb42102ab36c16ea06', NULL);
-INSERT INTO casty_trio.casty_run VALUES (8, 0, 5743461501036387631, 0, 0, 17358969605.7835, 17358969605.7835, 1590969605.742918, 1590969610.798949, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'child', 'bcad2432f5507b3fa22f9be435e689e4', 'running', '', '', '', 1, 17358969605.7835, NULL, NULL, NULL, '', '', '\x82a8617267756d656e74c408a777616974696e67a6706172656e7482a9747970655f6e616d65a8436865636b6f7574ab776f726b666c6f775f6964a6706172656e74', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b511417224d9a46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b511417224d9aa6f70656e5f636f756e7401a574696d6572cb42102ab36c17224e', NULL);
-INSERT INTO casty_trio.casty_store VALUES (true, 'e60e6ee52868ba1a243a4f643ce42c33', 1);
-INSERT INTO casty_trio.casty_waiter VALUES (8, 5, 'bcad2432f5507b3fa22f9be435e689e4');
-INSERT INTO casty_trio.casty_worker VALUES (41998146189451, '["Checkout","Packing"]', true);
+INSERT INTO casty_trio.casty_run VALUES (5, 0, 7101970625952955141, 0, 0, 17358969603.811855, 17358969603.811855, 1590969603.654922, 1590969608.819905, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'parent', '16ecbd31228b22339c81a12edfbeea87', 'running', '', '', '', 1, 17358969603.811855, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6706172656e74', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b51140f45697a46f70656e9184a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a773746172746564cb41d7b51140f3f572aa6f70656e5f636f756e7401a574696d6572cb42102ab36c0f3f57', NULL);
+INSERT INTO casty_trio.casty_run VALUES (7, 0, 0, 0, 0, 7, 1590969603.677939, 1590969603.677939, 1590969603.677939, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'behind', 'Packing', 'queued', 'ef7ee1a9dc2c8ea6f490bd47e33c6b44', 'queued', 'Packing', 'ann', '', NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6717565756564', NULL, NULL);
+INSERT INTO casty_trio.casty_run VALUES (2, 0, 8613270131971464935, 0, 0, 1590969603.798386, 1590969603.798386, 1590969603.620741, 1590969603.798386, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'paused', 'efdea6dff780af0d64f04bbc9bbf4354', 'paused', '', '', '', 1, NULL, NULL, NULL, NULL, ' 132626662733199 ', 'run has raised RuntimeError: a bug', '\x81a8617267756d656e74c407a6706175736564', '\xde0005a57068617365a6706175736564a57061757365d92272756e20686173207261697365642052756e74696d654572726f723a206120627567a76368616e676564cb41d7b51140f23d3aa574696d6572cb0000000000000000a874726965645f627991cf0000789f8d1eb58f', NULL);
+INSERT INTO casty_trio.casty_run VALUES (1, 0, 4110367126959944497, 0, 0, 1590969603.618221, 1590969603.618221, 1590969603.618221, 1590969603.814135, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'ended', 'Checkout', 'ended', 'edfd7219cab7e18384958e24268a072d', 'completed', '', '', '', NULL, NULL, 17358969603.814137, NULL, NULL, '', '', '\x81a8617267756d656e74c406a5656e646564', '\xde0002a57068617365a5656e646564a76368616e676564cb41d7b51140f38841', '\x81a6726573756c7481a576616c7565c447d945726573657276656420627920746865207265636f726465722c2062616c616e636520352c20696e20323032302c207368697070656420627920746865207265636f72646572');
+INSERT INTO casty_trio.casty_run VALUES (3, 0, 7727715724995131149, 0, 0, 1591056003.8004117, 1591056003.8004117, 1590969603.631103, 1590969603.814135, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'sleeping', '6765033959f74f78078928b2718d9489', 'running', '', '', '', 1, 1591056003.8004117, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c409a8736c656570696e67', '\xde0003a57068617365a777616974696e67a76368616e676564cb41d7b51140f339f2a574696d6572cb41d7b565a0f339f2', NULL);
+INSERT INTO casty_trio.casty_run VALUES (8, 0, 1361597234964259477, 0, 0, 17358969603.84348, 17358969603.84348, 1590969603.814135, 1590969608.846157, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'child', '1594cc1f476ba6acd864048d8892da2a', 'running', '', '', '', 1, 17358969603.84348, NULL, NULL, NULL, '', '', '\x82a8617267756d656e74c408a777616974696e67a6706172656e7482a9747970655f6e616d65a8436865636b6f7574ab776f726b666c6f775f6964a6706172656e74', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b51140f5fb8da46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b51140f5fb8daa6f70656e5f636f756e7401a574696d6572cb42102ab36c0f5fb9', NULL);
+INSERT INTO casty_trio.casty_run VALUES (6, 0, 100085881565157583, 0, 0, 1590969608.692362, 1590969608.692362, 1590969603.669834, 1590969608.692362, 15768000000, 1, 0, 0, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Packing', 'running', '4e3405cf6b3fac50027587e1a5dc393f', 'running', 'Packing', 'ann', '', 1, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a772756e6e696e67', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b51140ec000ea46f70656e9184a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b51140ec000eaa6f70656e5f636f756e7401a574696d6572cb0000000000000000', NULL);
+INSERT INTO casty_trio.casty_run VALUES (4, 0, 1423327613925725489, 0, 0, 17358969603.79982, 17358969603.79982, 1590969603.63893, 1590969608.810603, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'waiting', '4e3f6f194ddde643b0af2614f72b0cab', 'running', '', '', '', 1, 17358969603.79982, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a777616974696e67', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b51140f33038a46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b51140f33038aa6f70656e5f636f756e7401a574696d6572cb42102ab36c0f3304', NULL);
+INSERT INTO casty_trio.casty_store VALUES (true, '61b011b9f244fe2f93787377f1e624f5', 1);
+INSERT INTO casty_trio.casty_waiter VALUES (8, 5, '1594cc1f476ba6acd864048d8892da2a');
+INSERT INTO casty_trio.casty_worker VALUES (132626662733199, '["Checkout","Packing"]', true);
 SELECT pg_catalog.setval('casty_trio.casty_deletion_position_seq', 1, false);
-SELECT pg_catalog.setval('casty_trio.casty_event_position', 1590969605776554, true);
+SELECT pg_catalog.setval('casty_trio.casty_event_position', 1590969603837491, true);
 SELECT pg_catalog.setval('casty_trio.casty_message_position_seq', 10, true);
 SELECT pg_catalog.setval('casty_trio.casty_outbox_position_seq', 6, true);
 SELECT pg_catalog.setval('casty_trio.casty_run_number_seq', 8, true);
@@ -1137,8 +1165,6 @@ ALTER TABLE ONLY casty_trio.casty_index
     ADD CONSTRAINT casty_index_pkey PRIMARY KEY (kind, id, field);
 ALTER TABLE ONLY casty_trio.casty_journal
     ADD CONSTRAINT casty_journal_pkey PRIMARY KEY (run, "position");
-ALTER TABLE ONLY casty_trio.casty_mail
-    ADD CONSTRAINT casty_mail_pkey PRIMARY KEY (run, "position");
 ALTER TABLE ONLY casty_trio.casty_member
     ADD CONSTRAINT casty_member_pkey PRIMARY KEY (uid);
 ALTER TABLE ONLY casty_trio.casty_message
@@ -1151,6 +1177,8 @@ ALTER TABLE ONLY casty_trio.casty_removed
     ADD CONSTRAINT casty_removed_pkey PRIMARY KEY (id);
 ALTER TABLE ONLY casty_trio.casty_reply
     ADD CONSTRAINT casty_reply_pkey PRIMARY KEY (ask);
+ALTER TABLE ONLY casty_trio.casty_run_event
+    ADD CONSTRAINT casty_run_event_pkey PRIMARY KEY (run, "position");
 ALTER TABLE ONLY casty_trio.casty_run
     ADD CONSTRAINT casty_run_kind_id_key UNIQUE (kind, id);
 ALTER TABLE ONLY casty_trio.casty_run
@@ -1192,7 +1220,6 @@ CASE stage
     ELSE 'n'::text
 END || kind)), arrival, number) WHERE ((key <> ''::text) AND (stage = ANY (ARRAY['delayed'::text, 'first'::text, 'behind'::text, 'blocked'::text])));
 CREATE INDEX casty_run_line ON casty_trio.casty_run USING btree (stage, queue, kind, needs, rank, turn, number) WHERE (stage = ANY (ARRAY['woken'::text, 'ready'::text, 'returning'::text, 'new'::text, 'first'::text]));
-CREATE INDEX casty_run_mail ON casty_trio.casty_run USING btree (owner) WHERE ((owner <> 0) AND (mail_count > mail_seen));
 CREATE INDEX casty_run_needs ON casty_trio.casty_run USING btree (needs_until) WHERE (needs_until IS NOT NULL);
 CREATE INDEX casty_run_owner ON casty_trio.casty_run USING btree (owner) WHERE (stage = 'held'::text);
 CREATE INDEX casty_run_place ON casty_trio.casty_run USING btree (queue, place) WHERE ((queue <> ''::text) AND (place IS NOT NULL));
@@ -1201,6 +1228,7 @@ CREATE INDEX casty_run_status ON casty_trio.casty_run USING btree (status, kind,
 CREATE INDEX casty_run_timer ON casty_trio.casty_run USING btree (due, number) WHERE ((stage = ANY (ARRAY['delayed'::text, 'sleeping'::text])) AND (due IS NOT NULL));
 CREATE INDEX casty_run_tried ON casty_trio.casty_run USING btree (number) WHERE ((tried_by <> ''::text) AND (stage = 'sleeping'::text));
 CREATE INDEX casty_run_troubled ON casty_trio.casty_run USING btree (number) WHERE ((failing_since IS NOT NULL) OR is_hung);
+CREATE INDEX casty_run_unseen ON casty_trio.casty_run USING btree (owner) WHERE ((owner <> 0) AND (event_count > events_seen));
 CREATE INDEX casty_tag_position ON casty_trio.casty_tag USING hash ("position");
 ALTER TABLE ONLY casty_trio.casty_writer
     ADD CONSTRAINT casty_writer_uid_fkey FOREIGN KEY (uid) REFERENCES casty_trio.casty_member(uid) ON DELETE CASCADE;
