@@ -47,7 +47,7 @@ class RunAgent(Workflow[str, None]):
 
 class CopiedRuns(SqliteRuns):
     def __init__(self, store: CopiedStore) -> None:
-        super().__init__(store)
+        super().__init__(store, store._run)
         self._add_copy = store.add_copy
 
     async def exchange(

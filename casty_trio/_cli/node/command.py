@@ -149,10 +149,15 @@ def _node(options: argparse.Namespace, env: Env) -> int:
             server = partial(http.serve, stack.enter_context(http.listen()))
             announce(f"probes, metrics and the dashboard are at {http.url}")
         beat = stack.enter_context(open_monitor(options.frozen_after, options.ready_file))
-        if options.loop != "trio":  # Python would wait for the thread of a step, while another node repeats that step
-            stack.push(lambda failure, _error, _traceback: exit_despite_threads(current_step, 1 if failure else 0))
+        if options.loop != "trio":
+            stack.push(_exit_despite_steps)
         run_on(options.loop, partial(node.run, beat, server))
     return 0
+
+
+def _exit_despite_steps(failure: type[BaseException] | None, *_: object) -> None:
+    # Python would wait for the thread of a step, while another node repeats that step.
+    exit_despite_threads(current_step, 1 if failure else 0)
 
 
 def _check_seeds(options: argparse.Namespace, env: Env) -> None:
