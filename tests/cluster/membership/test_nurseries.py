@@ -22,6 +22,7 @@ async def test_each_service_of_a_node_has_a_nursery_of_its_own() -> None:
         assert tasks_by_nursery() == [
             {"asks", "timers", "gate"},
             {"store", "name of the store", "slow store", "stored messages", "failed messages", "old rows", "ended claims"},
+            set(),  # the handles of workflows have tasks while callers wait
             {"connections", "circular asks", "history"},
             {"membership"},
             {"discovery"},
@@ -32,8 +33,10 @@ async def test_each_service_of_a_node_has_a_nursery_of_its_own() -> None:
             {"shared values", "members for shared values", "stored shared values"},
             {"sharding", "queries"},
             set(),  # singletons have tasks while they move, or hold a lease
+            {"outbox"},
             set(),  # schedules have a task once the node serves a workflow
             set(),  # rates have tasks while steps wait
+            set(),  # the worker starts once the node serves a workflow
             set(),  # the life cycle has tasks while the node leaves, or joins again
             {"supervisor"},  # its nursery has the actors
         ]

@@ -29,6 +29,7 @@ from casty_trio import (
 )
 from casty_trio._node.monitoring.stored_values import plain_value
 from casty_trio._stores.records import StateClaim
+from casty_trio._stores.sqlite.runs import SqliteRuns
 from casty_trio._stores.state_store import MAX_ATTEMPTS, MessageId, StateStore
 from casty_trio.errors import PoisonMessageError
 from casty_trio.events import DeadLetter
@@ -75,6 +76,7 @@ class ProcessStore(MemoryStore):
     def __init__(self, shared: MemoryStore, records: list[MessageId]) -> None:
         self._database, self._identity, self._records = shared._database, shared._identity, records
         self._shared = shared  # it closes the database when nothing refers to it
+        self.runs = SqliteRuns(self, self._run)
         self.has_crashed = False
         self.calls = 0
 
