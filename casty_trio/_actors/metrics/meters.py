@@ -67,8 +67,8 @@ def name_pattern(name: str) -> str:
     """Replace the generated parts of an actor name by ``*``, for the labels of metrics.
 
     Examples:
-        >>> [name_pattern(name) for name in ("mail-sender", "worker-7", "worker7", "user-f3a9-bc", "$12")]
-        ['mail-sender', 'worker-*', 'worker*', 'user-*', '*']
+        >>> [name_pattern(name) for name in ("file-reader", "worker-7", "worker7", "user-f3a9-bc", "$12")]
+        ['file-reader', 'worker-*', 'worker*', 'user-*', '*']
     """
     match = WORDS.match(name)
     words = "" if match is None else match[0]

@@ -7,7 +7,7 @@
 | ``load`` | ``send`` | the start of a durable actor, if the message has waited for it |
 | ``process`` | ``send`` | the handler. It is the current span there |
 | ``commit`` | ``process`` | from the end of the handler until its change is stored |
-| ``step`` | ``process`` of a workflow's start | one attempt of a step; see `_workflows.telemetry` |
+| ``step`` | ``process`` of a workflow's start | one attempt of a step; see `_workflows.steps.telemetry` |
 
 The sender puts its message into a `TracedMessage`, which all parts on the way treat as the message. `Dispatcher` opens it.
 ``wait`` and ``load`` are recorded afterwards, so no span is open while a message waits, moves or is stored.

@@ -142,7 +142,7 @@ class Feeds:
         """Record that the member at ``connection`` has confirmed this node's subscription ``number``.
 
         ``missed`` is the number of messages that the member could not send; None if unknown. The clients and tasks that
-        follow the topic are told about such a loss.
+        follow the topic are notified of such a loss.
 
         Returns the topic of the subscription. Returns None if the subscription has ended, or if other members still have to
         confirm it.

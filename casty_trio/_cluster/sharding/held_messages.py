@@ -75,7 +75,7 @@ def mailbox_item(message: object, slot: ReplySlot | None) -> object:
 
 
 def keep_for(message: EntityMessage | None, reason: Reason | None) -> None:
-    """Record why an ask waits in a buffer, so that its timeout error can say so. Does nothing for a tell.
+    """Record why an ask waits in a buffer, for the message of its timeout error. Does nothing for a tell.
 
     Pass None as ``reason`` when the message leaves the buffer.
     """

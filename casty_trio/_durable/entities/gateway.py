@@ -35,8 +35,7 @@ class EntityGateway:
         log: the log of the system.
         on_command_stored: called after the commit of a `held_command`.
         local_queries: the handlers for the types that this node serves, by the name of the type and the class of the query.
-        wrapped_types: a cache for `_workflows.handle`: for each workflow class, its description and the entity class that
-            runs it.
+        wrapped_types: the cache of `workflow_type_of`, with the description of each workflow class.
     """
 
     def __init__(

@@ -2,7 +2,7 @@
 
 A position would break at each reordering. A name and a count alone would give one task the result of another.
 
-Equal operations, such as a ``receive`` in a loop, are told apart by the preceding operation of their task, and then by their
+Equal operations, such as a ``receive`` in a loop, are matched by the preceding operation of their task, and then by their
 order. If no encoding is equal, the arguments are compared after decoding, because their classes may have changed.
 """
 
