@@ -309,7 +309,10 @@ def fuzz(session: nox.Session) -> None:
 
 @nox.session
 def wheel(session: nox.Session) -> None:
-    """Build the sdist and, from it, the wheel into dist/. Run the tests of the sdist against the installed wheel."""
+    """Build the sdist and, from it, the wheel into dist/. Run the tests of the sdist against the installed wheel.
+
+    Each tutorial runs in an empty environment. `nox -s wheel -- tests/docs/test_tutorial.py` runs only the tutorials.
+    """
     dist = ROOT / "dist"
     folder = Path(session.create_tmp()).resolve()
     for old in (dist, folder):
@@ -326,7 +329,10 @@ def wheel(session: nox.Session) -> None:
     shutil.rmtree(unpacked / "casty_trio")
     session.chdir(unpacked)
     session.run("python", "-c", "import casty_trio; assert 'site-packages' in casty_trio.__file__, casty_trio.__file__")
-    pytest(session, *(session.posargs or USUAL_TESTS))
+    session.env["CASTY_WHEEL"] = str(built)
+    pytest(session, "-o", "faulthandler_timeout=280", *(session.posargs or ["tests/docs/test_tutorial.py"]))
+    if not session.posargs:
+        pytest(session, *USUAL_TESTS)
 
 
 @nox.session

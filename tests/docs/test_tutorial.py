@@ -6,6 +6,8 @@
 | `sh title="Terminal 1"` | starts or kills the server of this terminal; a server that still runs is stopped first |
 | `text title="Terminal 1 shows"` | waits until the current server prints these lines; no later one may repeat the first |
 | `console` | runs each command, and compares its output; three dots stand for any string |
+
+`nox -s wheel` sets `CASTY_WHEEL`. Then each tutorial gets an empty environment, and its `pip install` takes that file.
 """
 
 import os
@@ -34,7 +36,18 @@ PROGRAMS = {
     "casty-trio": [sys.executable, "-m", "casty_trio"],
     "curl": [sys.executable, str(Path(__file__).with_name("curl.py"))],
 }
-ENVIRONMENT = {**os.environ, "PYTHONPATH": str(ROOT)}
+WHEEL = os.environ.get("CASTY_WHEEL")
+ENVIRONMENT = {**os.environ, "PYTHONPATH": "" if WHEEL else str(ROOT)}
+
+
+def install_wheel(wheel: str, page: Path, folder: Path) -> dict[str, list[str]]:
+    """Create an environment with only the packages that the page installs, and return its programs."""
+    [packages] = re.findall(r"(?m)^pip install (.*)", page.read_text(encoding="utf-8"))
+    uv = [sys.executable, "-m", "uv"]
+    subprocess.run([*uv, "venv", "--python", sys.executable, str(folder)], check=True)
+    options = ["--python", str(folder), "--constraint", str(ROOT / "constraints.txt")]
+    subprocess.run([*uv, "pip", "install", *options, *shlex.split(packages.replace("/path/to/clone", wheel))], check=True)
+    return {name: [str(folder / "bin" / name)] for name in PROGRAMS} | {"curl": PROGRAMS["curl"]}
 
 
 def free_port() -> str:
@@ -45,9 +58,10 @@ def free_port() -> str:
 class Reader:
     """Follows a tutorial in `folder`. The servers end with `stack`."""
 
-    def __init__(self, folder: Path, stack: ExitStack) -> None:
+    def __init__(self, folder: Path, stack: ExitStack, programs: dict[str, list[str]]) -> None:
         self.folder = folder
         self.stack = stack
+        self.programs = programs
         self.ports: dict[str, str] = defaultdict(free_port)
         self.servers: dict[str, subprocess.Popen[bytes]] = {}
         self.offsets: dict[str, int] = {}  # where the output of the current server starts
@@ -55,7 +69,7 @@ class Reader:
 
     def arguments_of(self, command: str) -> list[str]:
         program, *arguments = shlex.split(PORT.sub(lambda port: self.ports[port[0]], command))
-        return [*PROGRAMS[program], *arguments]
+        return [*self.programs[program], *arguments]
 
     def output_of(self, terminal: str) -> str:
         return (self.folder / f"{terminal}.log").read_text(encoding="utf-8")
@@ -100,7 +114,7 @@ def test_commands_of_the_tutorial_print_the_documented_output(page: Path, tmp_pa
     (tmp_path / "pytest.ini").touch()  # with nox, the folder is inside the repository, whose options must not apply
     shown_once: list[tuple[str, str]] = []
     with ExitStack() as stack:
-        reader = Reader(tmp_path, stack)
+        reader = Reader(tmp_path, stack, install_wheel(WHEEL, page, tmp_path / ".venv") if WHEEL else PROGRAMS)
         for language, title, text in BLOCK.findall(page.read_text(encoding="utf-8").replace("\\\n", "")):
             if language == "python":
                 (tmp_path / title).write_text(text, encoding="utf-8")
