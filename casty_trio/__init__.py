@@ -101,6 +101,7 @@ from casty_trio._workflows.loop.saga import Saga
 from casty_trio._workflows.queues.queue_options import Queue
 from casty_trio._workflows.schedules.access import Schedules
 from casty_trio._workflows.steps.decorator import StepKeywords, step
+from casty_trio._workflows.steps.middleware import StepAttempt, add_middleware
 from casty_trio._workflows.steps.rate import Rate
 from casty_trio._workflows.workflow import Workflow, WorkflowCancelled
 from casty_trio.errors import (
@@ -219,6 +220,7 @@ __all__ = [
     "SqliteStore",
     "Stash",
     "StaticQuorum",
+    "StepAttempt",
     "StepFailedError",
     "StepKeywords",
     "Subscribe",
@@ -239,6 +241,7 @@ __all__ = [
     "WorkflowContext",
     "WorkflowHandle",
     "WorkflowInfo",
+    "add_middleware",
     "as_converter",
     "current_workflow",
     "daemon_id",

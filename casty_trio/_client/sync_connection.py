@@ -18,6 +18,7 @@ from casty_trio._base.event_loop.loop_thread import (
     without_forks,
 )
 from casty_trio._client.client import ClusterClient
+from casty_trio._workflows.steps.middleware import carry_into
 from casty_trio.errors import NotConnectedError, SystemClosedError, UsageError
 
 T = TypeVar("T")
@@ -117,8 +118,8 @@ class _ClientThread:
             return await function(self._client)
 
         try:
-            # Only the trace: a thread that an entity has started also has the transaction of its method.
-            return self.thread.call(connect_and_call, copy_trace())
+            # Not the whole context: a thread that an entity has started also has the transaction of its method.
+            return self.thread.call(connect_and_call, carry_into(copy_trace()))
         except LoopEndedError:
             raise self._failure or SystemClosedError("the SyncClient was closed during this call") from None
 

@@ -21,6 +21,7 @@ from casty_trio._durable.entities.application_errors import ErrorCodec
 from casty_trio._durable.entities.messages import Raised, Returned
 from casty_trio._stores.runs.records import RunRow
 from casty_trio._wire.serialization.protocol_messages import MALFORMED
+from casty_trio._wire.serialization.stored.shown_values import shown_value, without_secrets
 from casty_trio._wire.serialization.stored.state_codec import stored_name
 from casty_trio._wire.serialization.types.secret_values import WithEncodedValues
 from casty_trio._workflows.loop.timers import length_of
@@ -34,6 +35,12 @@ MAX_CHARACTERS: Final = 2_000
 
 MAX_WARNINGS: Final = 10
 """The maximum number of warnings in the state of a workflow. Older ones are only in the log."""
+
+MAX_SHOWN_BYTES: Final = 16_000
+"""The maximum size of `WorkflowInfo.argument`, so that a page of a hundred workflows fits into one message."""
+
+FAILING_AFTER: Final = 600.0
+"""Seconds of retries after which a step is logged as an error, and shown as a problem."""
 
 OperationKind: TypeAlias = Literal["step", "call", "child", "result", "receive", "patch"]
 """``result`` waits for an independent workflow. ``patch`` records that ``patched`` was true, and is never open."""
@@ -159,6 +166,7 @@ class StepFailure(msgspec.Struct, omit_defaults=True):
         calls: the entity calls that these attempts have made, encoded, so that the next one does not repeat their effects.
         usage: the usage of these attempts, and of those that were postponed or cancelled.
         since: the time of the first failure; 0 for none.
+        is_reported: whether the error after `FAILING_AFTER` seconds was logged.
     """
 
     attempts: int = 0
@@ -167,6 +175,7 @@ class StepFailure(msgspec.Struct, omit_defaults=True):
     calls: bytes = b""
     usage: dict[str, int] = {}
     since: float = 0.0
+    is_reported: bool = False
 
 
 class OpenOperation(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -212,6 +221,7 @@ class RunStart(WithEncodedValues, frozen=True, omit_defaults=True):
         schedule: the name of the schedule that has started it, if any.
         planned: the planned time of that schedule.
         zone: the name of the time zone in which ``run`` gets that time.
+        carried: the values for middleware.
     """
 
     argument: bytes = b""
@@ -220,6 +230,7 @@ class RunStart(WithEncodedValues, frozen=True, omit_defaults=True):
     schedule: str = ""
     planned: float = 0.0
     zone: str = ""
+    carried: dict[str, str] = {}  # noqa: RUF012 - msgspec copies it
 
 
 class Order(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -265,6 +276,8 @@ class WorkflowState(msgspec.Struct, omit_defaults=True):
         tried_by: the uids of the nodes on which it has paused since its last progress.
         warnings: the newest `MAX_WARNINGS` different warnings.
         usage: the sums of ``ctx.record_usage`` in all attempts that have ended.
+        attempts: see `WorkflowInfo`, as for ``node`` and ``traceback``.
+        traced_error: a checksum of the error that ``run`` has got for the exception in ``traceback``; 0 for none.
     """
 
     phase: Phase = Phase.WORKING
@@ -284,6 +297,10 @@ class WorkflowState(msgspec.Struct, omit_defaults=True):
     tried_by: tuple[int, ...] = ()
     warnings: tuple[str, ...] = ()
     usage: dict[str, int] = {}
+    attempts: int = 0
+    node: str = ""
+    traceback: str = ""
+    traced_error: int = 0
 
     def waits_for(self) -> list[str]:
         """Describe the open operations and timers, for `WorkflowInfo`."""
@@ -322,9 +339,9 @@ def count_by_class(messages: Iterable[bytes]) -> dict[str, int]:
 def info_of(row: RunRow, now: float) -> WorkflowInfo:
     """Describe a run for users. ``now`` is the time of the store. Parts that cannot be decoded are left out."""
     state = WorkflowState()
-    parent = None
+    start = RunStart()
     with suppress(DecodeError):  # a worker pauses such a run, and stores the reason
-        parent = decode_record(RunStart, row.start).parent
+        start = decode_record(RunStart, row.start)
         state = state if row.state is None else decode_record(WorkflowState, row.state)
     if row.status != "queued":
         waits_for = state.waits_for()
@@ -337,12 +354,20 @@ def info_of(row: RunRow, now: float) -> WorkflowInfo:
         row.status,
         datetime.fromtimestamp(row.started, UTC),
         datetime.fromtimestamp(row.changed, UTC) if row.status in ENDED_STATUSES else None,
-        row.reason,
+        without_secrets(row.reason, start.argument),
         tuple(waits_for),
-        None if parent is None else f"{parent.type_name}/{parent.workflow_id}",
+        None if start.parent is None else f"{start.parent.type_name}/{start.parent.workflow_id}",
         state.usage,
         state.warnings,
         count_by_class(unread),
+        type=row.kind,
+        id=row.id,
+        queue=row.queue,
+        key=row.key,
+        argument=shown_value(start.argument, MAX_SHOWN_BYTES) if start.argument else None,
+        attempts=state.attempts,
+        node=state.node,
+        traceback=without_secrets(state.traceback, start.argument),
     )
 
 

@@ -42,6 +42,16 @@ class WorkflowInfo:
         warnings: its last ten warnings, such as a handler that a cancellation has cut short. The log has them, too.
         unread_messages: the number of messages that ``run`` has not received yet, by the name of their class, such as
             ``{"Approval": 1}``. At the end of the workflow, they are logged and become dead letters.
+        type: the name of its job or class.
+        id: its id.
+        queue: the name of its queue; empty for none.
+        key: its key in that queue; empty for none.
+        argument: its argument as JSON data, with secrets masked. One of more than 16 000 bytes is replaced by a string
+            with its size.
+        attempts: the number of attempts of all its steps that have returned or failed.
+        node: the id of the node that has last started a step of it, or paused it. Without either, the first that ran it.
+        traceback: its last exception, in a step or in ``run``; empty for none. It stays after the end. Here and in
+            ``reason``, the secret strings of the argument are masked.
     """
 
     status: WorkflowStatus
@@ -53,6 +63,14 @@ class WorkflowInfo:
     usage: dict[str, int] = field(default_factory=dict[str, int], hash=False)
     warnings: tuple[str, ...] = ()
     unread_messages: dict[str, int] = field(default_factory=dict[str, int], hash=False)
+    type: str = ""
+    id: str = ""
+    queue: str = ""
+    key: str = ""
+    argument: Any = field(default=None, hash=False)
+    attempts: int = 0
+    node: str = ""
+    traceback: str = ""
 
 
 class StartKeywords(TypedDict, total=False):

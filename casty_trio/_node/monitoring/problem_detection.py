@@ -13,7 +13,7 @@ from casty_trio._node.monitoring.formatting import count, duration_text, number
 from casty_trio._node.monitoring.inspector_results import Activity, ClusterDetail, Top
 from casty_trio._node.monitoring.metrics.reports import NodeReport, QueueReport
 from casty_trio._node.monitoring.requests import MAX_ROWS
-from casty_trio._node.monitoring.stored_workflows import FAILING_AFTER
+from casty_trio._workflows.records import FAILING_AFTER
 
 STALLED_AFTER: Final = 1.0
 """Seconds after which a commit or a load that still waits for the store is reported as a problem."""

@@ -1,6 +1,6 @@
 """Shows stored states, events and messages without the classes of the program: as plain data, or as one line of text.
 
-Secrets are masked. All stored values reach the dashboard, the JSON API and the command line through this module.
+Secrets are masked. The dashboard, the JSON API and the command line use this module.
 
 Without the classes, the encoding itself has to mark a secret (M4); see `_wire/serialization/types/secret_values.py`.
 """
@@ -9,24 +9,18 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from typing import Any, Final, cast
-from zoneinfo import ZoneInfo
-
-import msgspec
+from typing import Any, Final
 
 from casty_trio._base.failures import shortened
-from casty_trio._base.refs.address import ActorAddress
 from casty_trio._durable.entities.messages import Call
 from casty_trio._node.monitoring.inspector_results import MessageDetail, Value
 from casty_trio._stores.records import StoredMessage
 from casty_trio._stores.runs.outbox import COMMAND
 from casty_trio._stores.state_store import MAX_ATTEMPTS
-from casty_trio._wire.serialization import refs
 from casty_trio._wire.serialization.protocol_messages import MALFORMED
 from casty_trio._wire.serialization.stored import state_codec
-from casty_trio._wire.serialization.types.secret_values import ENCODED_KEY, MASK, SECRET_KEY
+from casty_trio._wire.serialization.stored.shown_values import decode_untyped, masked_json
 from casty_trio._wire.serialization.types.type_names import wire_name
-from casty_trio._wire.serialization.zoned_times import unpack_time
 from casty_trio.errors import DecodeError
 
 CALL: Final = wire_name(Call)
@@ -53,14 +47,14 @@ def plain_value(stored: bytes) -> dict[str, Any]:
     """
     try:
         name, version, body = state_codec.decode_row(stored)
-        value = _decode(body)
+        value = decode_untyped(body)
         if name == CALL:
-            value["arguments"] = {parameter: _decode(argument) for parameter, argument in value["arguments"].items()}
+            value["arguments"] = {parameter: decode_untyped(argument) for parameter, argument in value["arguments"].items()}
         if name == COMMAND and value.get("body"):
-            value["body"] = _decode(value["body"])
+            value["body"] = decode_untyped(value["body"])
             if value["action"] == "start" and "argument" in value["body"]:
-                value["body"]["argument"] = _decode(value["body"]["argument"])
-        return {"class": name, "version": version, "value": _as_json(value)}
+                value["body"]["argument"] = decode_untyped(value["body"]["argument"])
+        return {"class": name, "version": version, "value": masked_json(value)}
     except (*MALFORMED, TypeError, KeyError, AttributeError) as error:  # also a call that has another structure
         raise DecodeError(f"a stored state is damaged: {error}") from error
 
@@ -118,7 +112,7 @@ def call_text(call: Call) -> str:
     """The method and the arguments of a call, as a string of limited length."""
 
     def write() -> str:
-        return _call_text(call.method, {name: _as_json(_decode(each)) for name, each in call.arguments.items()})
+        return _call_text(call.method, {name: masked_json(decode_untyped(each)) for name, each in call.arguments.items()})
 
     return _bounded_text(call.method, sum(map(len, call.arguments.values())), write)
 
@@ -133,32 +127,3 @@ def _bounded_text(name: str, size: int, write: Callable[[], str]) -> str:
 
 def _call_text(method: str, arguments: dict[str, object]) -> str:
     return f"{method}({', '.join(f'{name}={json.dumps(each, ensure_ascii=False)}' for name, each in arguments.items())})"
-
-
-def _show_extension(code: int, payload: memoryview) -> str:
-    if code == refs.ZONED_TIME:
-        time = unpack_time(payload)
-        return time.isoformat() + (f"[{time.tzinfo.key}]" if isinstance(time.tzinfo, ZoneInfo) else "")
-    if code == refs.ENTITY:
-        return "/".join(refs.unpack_entity(payload))
-    if code == refs.BROADCAST:
-        return refs.unpack_broadcast(payload)
-    address: ActorAddress = refs.unpack_address(payload)
-    return address.uri
-
-
-_decode: Final = msgspec.msgpack.Decoder(ext_hook=_show_extension).decode
-
-
-def _as_json(value: object) -> object:
-    """Convert decoded MessagePack to values that JSON has, and mask the secrets."""
-    if type(value) is bytes and ENCODED_KEY in value:  # an encoded value in another one, as in the journal of a workflow
-        return MASK
-    if type(value) is dict:
-        fields = cast("dict[object, object]", value)
-        if SECRET_KEY in fields:
-            return MASK
-        return {key if isinstance(key, str) else json.dumps(_as_json(key)): _as_json(fields[key]) for key in fields}
-    if type(value) is list or type(value) is tuple:
-        return [_as_json(part) for part in cast("list[object]", value)]
-    return value if value is None or isinstance(value, str | int | float) else msgspec.to_builtins(value)

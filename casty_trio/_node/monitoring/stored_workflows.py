@@ -23,6 +23,7 @@ from casty_trio._stores.state_store import is_storable
 from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio._workflows.records import (
     ENDED_STATUSES,
+    FAILING_AFTER,
     MAX_CHARACTERS,
     JournalEntry,
     OpenOperation,
@@ -44,9 +45,6 @@ MAX_OPEN: Final = 20
 """The maximum number of failing steps that are shown for a workflow. The messages in its inbox have the same limit."""
 
 PAGE_ENTRIES: Final = 1_000
-
-FAILING_AFTER: Final = 600.0
-"""Seconds after its first failure from which a step that is still retried counts as a problem."""
 
 UNFINISHED: Final[tuple[WorkflowStatus, ...]] = ("queued", "running", "paused")
 

@@ -36,6 +36,7 @@ from casty_trio._workflows.handles.requests import (
 from casty_trio._workflows.records import Order, RunStart, decode_error, decode_outcome, encode_record
 from casty_trio._workflows.steps.attempts import current_step
 from casty_trio._workflows.steps.decorator import check_size
+from casty_trio._workflows.steps.middleware import carried_values
 from casty_trio._workflows.workflow_type import workflow_type_of
 from casty_trio.errors import (
     DecodeError,
@@ -165,7 +166,9 @@ class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
         if _calls_of_run() is not None:  # each replay has to make the same command, so its worker adds the rest
             return start_command(self._type.options, self._id, "", RunStart(encoded), **keywords)
         runtime = self.gateway.runtime
-        start = RunStart(encoded, trace=None if runtime.tracer is None else runtime.tracer.current())
+        start = RunStart(
+            encoded, trace=None if runtime.tracer is None else runtime.tracer.current(), carried=carried_values()
+        )
         return start_command(self._type.options, self._id, runtime.env.token(16).hex(), start, **keywords)
 
     def _send(self, message: object) -> RunCommand:

@@ -28,6 +28,7 @@ from casty_trio._workflows.hints import RunHints
 from casty_trio._workflows.queues.queue_options import check_limit
 from casty_trio._workflows.records import Order, RunStart, decode_record
 from casty_trio._workflows.steps.decorator import check_size
+from casty_trio._workflows.steps.middleware import check_carried
 from casty_trio.errors import RequestRefusedError, SystemClosedError, UnknownActorError
 
 T = TypeVar("T")
@@ -128,7 +129,8 @@ def _check_command(command: RunCommand, limit: MemoryLimit) -> None:
     if command.action == "start":
         start = decode_record(RunStart, command.body)
         value = start.argument
-        if not command.run_id or start != RunStart(value, trace=start.trace):
+        check_carried(start.carried)
+        if not command.run_id or start != RunStart(value, trace=start.trace, carried=start.carried):
             raise RequestRefusedError("the start of a client needs a run id, and has neither a parent nor a schedule")
     elif command.action != "send":
         decode_record(Order, command.body)

@@ -102,11 +102,12 @@ class PauseReason(NamedTuple):
 
 
 class End(NamedTuple):
-    """The status and the outcome with which ``run`` has ended."""
+    """The status and the outcome with which ``run`` has ended, and the exception if it has failed."""
 
     status: WorkflowStatus
     outcome: Returned | Raised
     reason: str = ""
+    error: BaseException | None = None
 
 
 @dataclass(eq=False, slots=True)
@@ -533,7 +534,7 @@ class Execution:
         if (application_error := application_error_in(error)) is None:
             return _pause_for(error)
         try:
-            return End("failed", encode_error(self._errors, application_error), describe_error(application_error))
+            return End("failed", encode_error(self._errors, application_error), describe_error(application_error), error)
         except EncodeError as problem:
             return PauseReason(str(problem), problem)
 

@@ -12,7 +12,9 @@ from __future__ import annotations
 import inspect
 import logging
 import math
+import sys
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context, ContextVar
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -28,18 +30,20 @@ from casty_trio._base.event_loop import ParkingLot, StopScope, allow_clean_up, c
 from casty_trio._base.event_loop.worker_threads import has_worker_thread
 from casty_trio._base.failure_guards import catch_task_failures, fail_on_exit
 from casty_trio._base.failures import leaf_errors
-from casty_trio._base.refs.traced_message import TraceContext
 from casty_trio._durable.entities.application_errors import ErrorCodec, application_error_in
 from casty_trio._durable.entities.entity_type import Method
 from casty_trio._durable.entities.messages import Raised, Returned
 from casty_trio._durable.entities.nested_calls import NestedCalls
 from casty_trio._durable.entities.proxy import stored_calls
 from casty_trio._durable.entities.running_method import RunningMethod, current_method
-from casty_trio._durable.entities.serving.django_connections import close_broken_async_connections, with_working_connections
+from casty_trio._durable.entities.serving.django_connections import close_broken_async_connections
 from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCodec
 from casty_trio._workflows.loop.workflow_loop import LoopMistake
+from casty_trio._workflows.records import RunStart
 from casty_trio._workflows.steps.decorator import StepOptions, encode_error, encode_result
 from casty_trio._workflows.steps.limits import Admission, NodeLimits
+from casty_trio._workflows.steps.middleware import Middleware, StepAttempt, django_connections, program_middleware, within
+from casty_trio._workflows.steps.sentry import SentryScope, new_sentry_scope
 from casty_trio._workflows.steps.telemetry import step_span
 from casty_trio._workflows.steps.usage import Usage, UsageRecorder
 from casty_trio.errors import RetryAfter, UsageError
@@ -99,6 +103,7 @@ class Attempt:
         attempt: 1 plus the failures so far.
         calls: the entity calls that earlier attempts have made, encoded, so that their effects are not repeated.
         is_repetition: whether the step has the call id of an earlier one.
+        start: the start of its workflow.
         since: the time from which it counts as waiting. The oldest attempt passes a limit first.
         recorder: collects its usage while it runs.
         started: the time at which its task has started; 0 before.
@@ -108,6 +113,8 @@ class Attempt:
         is_cancelled: the value of ``ctx.is_cancelled``.
         is_interrupted: whether a stopping node has cancelled it. Then its failure uses up no attempt.
         result: None while it runs, and if it was cancelled.
+        error: the exception behind ``result``, if the step has raised one.
+        sentry: its scope; None without Sentry.
         usage: the usage that is stored together with the result.
         is_taken: whether a transaction has seen the result.
     """
@@ -119,7 +126,7 @@ class Attempt:
     attempt: int
     calls: bytes
     is_repetition: bool
-    trace: TraceContext | None
+    start: RunStart
     since: float
     recorder: UsageRecorder
     scope: StopScope = field(default_factory=StopScope)
@@ -130,6 +137,8 @@ class Attempt:
     is_cancelled: bool = False
     is_interrupted: bool = False
     result: Returned | Raised | Failed | None = None
+    error: BaseException | None = None
+    sentry: SentryScope | None = None
     usage: Usage | None = None
     is_taken: bool = False
     is_in_thread: bool = False
@@ -145,6 +154,10 @@ class Attempt:
     @property
     def slot(self) -> str:
         return "" if self.admission is None else self.admission.slot
+
+    def describe(self, owner: StepOwner) -> StepAttempt:
+        carried = dict(self.start.carried)  # a change by middleware must not reach other attempts
+        return StepAttempt(owner.type_name, owner.workflow_id, self.name, self.attempt, self.call_id, carried)
 
     def cancel(self) -> None:
         """Cancel the attempt if it can be interrupted.
@@ -410,8 +423,9 @@ class StepAttempts:
         stored_calls.set(None)
         result: Returned | Raised | Failed | None = None
         owner = self._owner
+        attempt.sentry = new_sentry_scope(owner.type_name, owner.workflow_id)
         span = step_span(
-            self._runtime, attempt.trace, f"{owner.type_name}.{attempt.name}", owner.workflow_id, attempt.attempt
+            self._runtime, attempt.start.trace, f"{owner.type_name}.{attempt.name}", owner.workflow_id, attempt.attempt
         )
         try:
             with catch_task_failures(failures.append), span:
@@ -419,6 +433,7 @@ class StepAttempts:
         finally:
             running.is_open = False
         if attempt.number not in self.lingering:
+            attempt.error = failures[0] if failures else None
             attempt.result = self._result_of(failures[0], nested) if failures else result
             if attempt.is_interrupted and isinstance(attempt.result, Failed):
                 attempt.result = None
@@ -436,14 +451,13 @@ class StepAttempts:
         except UsageError as error:
             return Failed(error, True)
 
-        def function() -> Any:
-            if attempt.admission is not None and not attempt.admission.use_permit():
-                raise _PermitExpiredError
-            return work.function(**arguments)
-
+        function = partial(work.function, **arguments)
         try:
-            call = function if work.is_async else partial(self._in_thread, attempt, function)
-            value = await self._within_limit(attempt, nested, call)
+            if work.is_async:
+                with self._enter(attempt):  # outside the time limit, so that middleware sees the `TimeoutError`
+                    value = await self._within_limit(attempt, nested, function)
+            else:
+                value = await self._within_limit(attempt, nested, partial(self._in_thread, attempt, function))
         except _PermitExpiredError:
             attempt.is_admitted = False
             return None
@@ -457,6 +471,19 @@ class StepAttempts:
             return Returned(encode_result(work.title, work.result, value))
         except UsageError as error:
             return Failed(error, True, nested.record_failure(None))
+
+    def _enter(self, attempt: Attempt) -> AbstractContextManager[None]:
+        """Use the rate permit of an attempt, and return its middleware. Call it in the thread of the function."""
+        if attempt.admission is not None and not attempt.admission.use_permit():
+            raise _PermitExpiredError
+        return self._middleware(attempt)
+
+    def _middleware(self, attempt: Attempt) -> AbstractContextManager[None]:
+        middleware: list[Middleware] = [] if attempt.sentry is None else [attempt.sentry.around]
+        if attempt.is_in_thread and "django.db" in sys.modules:
+            middleware.append(django_connections)
+        middleware += program_middleware()
+        return within(middleware, attempt.describe(self._owner)) if middleware else nullcontext()
 
     async def _within_limit(
         self, attempt: Attempt, nested: NestedCalls, function: Callable[[], Awaitable[object]]
@@ -485,16 +512,19 @@ class StepAttempts:
         raise timeout_error()
 
     async def _in_thread(self, attempt: Attempt, function: Callable[[], object]) -> object:
+        def call() -> list[object]:
+            with self._enter(attempt):
+                return [function()]  # the list is for Trio, which refuses a bare coroutine
+
         deadline = current_time() + attempt.work.options.timeout
         attempt.is_in_thread = True
         try:
-            # The list is for Trio, which refuses a bare coroutine.
-            [value] = await self._runtime.env.run_sync(lambda: [with_working_connections(function)])
+            [value] = await self._runtime.env.run_sync(call)
         finally:
             attempt.is_in_thread = False
         if not inspect.isawaitable(value):
             return value
-        with anyio.fail_after(deadline - current_time()):  # from a lambda
+        with self._middleware(attempt), anyio.fail_after(deadline - current_time()):  # from a lambda
             return await value
 
     def _result_of(self, failure: Exception, nested: NestedCalls) -> Raised | Failed:

@@ -1,20 +1,23 @@
-"""Logs the problems of a workflow: pauses, failed attempts, calls without a reply, and messages that it never received."""
+"""Logs the end of a workflow and its problems: pauses, failed attempts, calls without a reply, and unread messages."""
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Final, cast
 
 from casty_trio._actors.base_runtime import BaseRuntime
 from casty_trio._actors.mailbox.dead_letters import DeadLetterRef
 from casty_trio._actors.metrics.meters import WorkflowMeter
-from casty_trio._base.failures import notify_failure_observers
+from casty_trio._base.failures import describe_error, notify_failure_observers
 from casty_trio._base.logs import PrefixedLog, library_logger
 from casty_trio._base.refs.address import ActorAddress, quote_name
+from casty_trio._stores.runs.records import RunRow
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
 from casty_trio._workflows.records import WorkflowState, count_by_class
 from casty_trio._workflows.replay.execution import End, PauseReason
 from casty_trio._workflows.steps.attempts import Attempt
+from casty_trio._workflows.steps.sentry import SentryScope, new_sentry_scope
+from casty_trio._workflows.worker.tracebacks import StepError
 from casty_trio.errors import CastyError, WorkflowPausedError
 
 _log = library_logger("actor")
@@ -24,27 +27,47 @@ LONG_CALL: Final = 60.0
 
 
 class WorkflowFailureReporter:
-    """Reports the problems of one workflow to the log, the metrics and the dead letters. Repeated lines are throttled."""
+    """Reports the problems of one workflow to the log, Sentry, the metrics and the dead letters.
 
-    def __init__(
-        self, runtime: BaseRuntime, type_name: str, workflow_id: str, meter: WorkflowMeter, codec: StateCodec
-    ) -> None:
-        self.path: str = f"/{type_name}/{quote_name(workflow_id)}"
+    Repeated lines are throttled, except the one line for each end. Events for Sentry never are.
+
+    Attributes:
+        step_error: the last exception that has ended a step while this node has had the run.
+    """
+
+    def __init__(self, runtime: BaseRuntime, row: RunRow, meter: WorkflowMeter, codec: StateCodec) -> None:
+        self.path: str = f"/{row.kind}/{quote_name(row.id)}"
         self.log: PrefixedLog = PrefixedLog(_log, "actor", self.path)
+        self.step_error: StepError | None = None
         self._runtime = runtime
-        self._type_name = type_name
+        self._row = row
+        self._type_name = row.kind
+        self._sentry = new_sentry_scope(row.kind, row.id)
         self._meter = meter
         self._codec = codec
 
-    def report_pause(self, pause: PauseReason) -> None:
+    def scope(self) -> AbstractContextManager[None]:
+        """Return the block for the task of the run. In it, log lines become breadcrumbs of this workflow only."""
+        return nullcontext() if self._sentry is None else self._sentry.use()
+
+    def report_pause(self, pause: PauseReason, sentry: SentryScope | None = None) -> None:
         self._meter.count("paused")
         failure = WorkflowPausedError(f"the workflow is paused, because {pause.reason}")
         failure.__cause__ = pause.error
         notify_failure_observers(self._ref(), failure)
-        if self._runtime.repeat_log.allows(f"paused workflows of {self._type_name}"):
-            self.log.error("the workflow is paused, because %s", pause.reason, exc_info=pause.error)
+        with self._reporting(str(failure), failure if pause.error is None else pause.error, sentry):
+            if self._runtime.repeat_log.allows(f"paused workflows of {self._type_name}"):
+                self.log.error("the workflow is paused, because %s", pause.reason, exc_info=pause.error)
+
+    def report_long_failure(self, attempt: Attempt, error: BaseException, seconds: float) -> None:
+        text = f"the step {attempt.title} has been failing for {seconds / 60:.0f} minutes, and is still repeated"
+        with self._reporting(text, error, attempt.sentry):
+            if self._runtime.repeat_log.allows(f"failing workflows of {self._type_name}"):
+                self.log.error("%s: %s", text, describe_error(error), exc_info=error)
 
     def report_failure(self, attempt: Attempt, error: BaseException, then: str) -> None:
+        if self.step_error is not None and self.step_error.error is error and self.step_error.has_ended(self._row):
+            return  # `report_end` logs it
         if self._runtime.repeat_log.allows_failure(self.path, cast("Exception", error)):
             text = "attempt %d of the step %s has failed, and %s"
             self.log.warning(text, attempt.attempt, attempt.title, then, exc_info=error)
@@ -52,6 +75,19 @@ class WorkflowFailureReporter:
     def report_end(self, end: End, unread: list[bytes]) -> None:
         self._meter.count(end.status)
         self.report_unread(unread)
+        seconds = max(0.0, self._row.changed - self._row.started)
+        if end.error is None:
+            self.log.info("%s after %.3f s", end.status, seconds)
+            return
+        step = self.step_error
+        error, sentry = (step.error, step.sentry) if step is not None and step.has_ended(self._row) else (end.error, None)
+        with self._reporting(f"the workflow has failed: {end.reason}", error, sentry):
+            self.log.error("failed after %.3f s: %s", seconds, end.reason, exc_info=error)
+
+    def _reporting(self, text: str, error: BaseException, sentry: SentryScope | None) -> AbstractContextManager[None]:
+        """Send an event to Sentry, in the scope of an attempt or else of the run. The block logs the same error."""
+        sentry = sentry or self._sentry
+        return nullcontext() if sentry is None else sentry.reporting(text, error)
 
     def report_unread(self, messages: list[bytes]) -> None:
         """Turn the messages that an ended workflow has not received into dead letters."""

@@ -82,7 +82,7 @@ class HostedRun:
         self._node = node
         self._served = served
         self._runtime = gateway.runtime
-        self._reporter = WorkflowFailureReporter(gateway.runtime, row.kind, row.id, served.meter, gateway.codec)
+        self._reporter = WorkflowFailureReporter(gateway.runtime, row, served.meter, gateway.codec)
         owner = StepOwner(row.kind, row.id, self._reporter.log, served.meter, gateway.errors, served.type.run_step)
         self.row: RunRow = row
         self.attempts: StepAttempts = StepAttempts(node.steps, owner, self.notify)
@@ -153,7 +153,7 @@ class HostedRun:
         try:
             if previous is not None:
                 await previous.attempts.wait_ended()  # no attempt starts beside the thread of an earlier one (F9)
-            with self._scope, self._turn:
+            with self._scope, self._turn, self._reporter.scope():
                 try:
                     await self._continue()
                 except Exception as error:  # noqa: BLE001 - one bad row must not end the node

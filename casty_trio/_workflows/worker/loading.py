@@ -68,6 +68,7 @@ class RunLoader:
         if row.state is None:  # the clock of the workflow starts now, so no timeout includes the wait in the queue
             argument = self._served.type.scheduled_argument(self.start)
             transaction.append(JournalEntry("start", now, 0, self.start.zone, argument, due=self.start.planned, timers=-1))
+            self.state.node = transaction.node_id
             transaction.defer(self._served.meter.count, "started")
         return transaction
 

@@ -59,7 +59,9 @@ class WorkflowMessenger:
 
     def _start_workflow(self, command: RunCommand, child: tuple[str, str] | None, call_id: str) -> None:
         parent = None if child is None else Parent(self._row.kind, self._row.id, self._held_queues())
-        start = replace(decode_record(RunStart, command.body), parent=parent, trace=self._start.trace)
+        start = replace(
+            decode_record(RunStart, command.body), parent=parent, trace=self._start.trace, carried=self._start.carried
+        )
         # With the call id as its run id, a cancellation cannot hit another workflow that has the id of the child.
         command = replace(command, body=encode_record(start), run_id=call_id, call_id=call_id)
         self._commit.commands.append(command if child is None else replace(command, id=child[1], waits=True))

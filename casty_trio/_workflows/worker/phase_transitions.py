@@ -8,6 +8,7 @@ from typing import Final
 
 from casty_trio._workflows.records import MAX_WARNINGS, Phase, RunOutcome, WorkflowState, encode_record, short_text
 from casty_trio._workflows.replay.execution import ENDED, End, PauseReason
+from casty_trio._workflows.worker.tracebacks import checksum_of, keep_traceback
 from casty_trio._workflows.worker.transaction import WorkflowTransaction
 
 CRASHED: Final = PauseReason(
@@ -95,6 +96,9 @@ def _pause(transaction: WorkflowTransaction, pause: PauseReason) -> None:
     state.pause = short_text(pause.reason)
     state.changed = transaction.now
     state.tried_by = () if pause is CRASHED else (*state.tried_by, transaction.row.owner)
+    state.node = transaction.node_id
+    if pause.error is not None:
+        keep_traceback(state, pause.error)
     transaction.run.close()
     transaction.defer(transaction.reporter.report_pause, pause)
 
@@ -120,8 +124,17 @@ def _end(transaction: WorkflowTransaction, end: End) -> None:
     commit.outcome = encode_record(RunOutcome.of(end.outcome))
     transaction.defer(transaction.attempts.cancel_all)
     transaction.defer(transaction.reporter.report_end, end, [each.encoded for each in state.inbox])
+    if end.error is not None and checksum_of(end.outcome) != state.traced_error:
+        keep_traceback(state, end.error)
     transaction.state = WorkflowState(
-        Phase.ENDED, changed=transaction.now, cancels=state.cancels, warnings=state.warnings, usage=state.usage
+        Phase.ENDED,
+        changed=transaction.now,
+        cancels=state.cancels,
+        warnings=state.warnings,
+        usage=state.usage,
+        attempts=state.attempts,
+        node=state.node,
+        traceback=state.traceback,
     )
 
 

@@ -11,11 +11,13 @@ from random import Random
 from typing import Final, NamedTuple
 
 from casty_trio._base.failures import describe_error, leaf_errors
-from casty_trio._workflows.records import StepFailure, WorkflowState, short_text
+from casty_trio._workflows.records import FAILING_AFTER, StepFailure, WorkflowState, short_text
 from casty_trio._workflows.replay.execution import PauseReason
 from casty_trio._workflows.steps.attempts import Attempt, Failed
 from casty_trio._workflows.steps.decorator import RetryPolicy
+from casty_trio._workflows.steps.sentry import SentryScope
 from casty_trio._workflows.worker.failure_reports import WorkflowFailureReporter
+from casty_trio._workflows.worker.tracebacks import keep_traceback
 from casty_trio.errors import NonRetryableError, RetryAfter, StepFailedError
 
 MIN_DELAY: Final = 0.001
@@ -44,20 +46,22 @@ class StepRetries(NamedTuple):
         if isinstance(error, RetryAfter):
             failure.due = self.now + max(MIN_DELAY, error.seconds)
             return None
+        self.state.attempts += 1
+        keep_traceback(self.state, error)
         failure.attempts = attempt.attempt
         failure.since = failure.since or self.now
         cause = self.state.last_failure = short_text(describe_error(error))
         is_final = failed.is_mistake or any(isinstance(each, NonRetryableError) for each in leaf_errors(error))
         if not is_final and attempt.attempt < policy.attempts:
             failure.due = self.now + max(MIN_DELAY, policy.backoff.delay(attempt.attempt, rng))
-            self.defer(self.reporter.report_failure, attempt, error, "is repeated")
+            self._report_retry(failure, attempt, error)
         elif attempt.work.options.on_failure == "raise" and not failed.is_mistake:
             self.defer(self.reporter.report_failure, attempt, error, "was the last one")
             return StepFailedError(attempt.title, attempt.attempt, cause, type(error).__name__)
         else:
             last = f"attempt {attempt.attempt} of the step {attempt.title} has failed, and was the last one: {cause}"
             reason = str(error) if failed.is_mistake else f"{last.removesuffix('.')}. {STEP_REMEDY}"
-            self._pause(failure, attempt.title, PauseReason(reason, error))
+            self._pause(failure, attempt.title, PauseReason(reason, error), attempt.sentry)
         return None
 
     def on_interruption(self, number: int, name: str) -> None:
@@ -68,9 +72,18 @@ class StepRetries(NamedTuple):
         )
         self._pause(self.state.failures.setdefault(number, StepFailure()), name, PauseReason(reason))
 
-    def _pause(self, failure: StepFailure, title: str, pause: PauseReason) -> None:
+    def _report_retry(self, failure: StepFailure, attempt: Attempt, error: BaseException) -> None:
+        seconds = self.now - failure.since
+        # One error for each workflow is enough, also if all steps of a fan-out fail.
+        if seconds >= FAILING_AFTER and not any(each.is_reported for each in self.state.failures.values()):
+            self.defer(self.reporter.report_long_failure, attempt, error, seconds)
+        else:
+            self.defer(self.reporter.report_failure, attempt, error, "is repeated")
+        failure.is_reported = seconds >= FAILING_AFTER
+
+    def _pause(self, failure: StepFailure, title: str, pause: PauseReason, sentry: SentryScope | None = None) -> None:
         # Only the first paused step stores its full reason, so that the state stays small.
         is_first = not any(each.reason for each in self.state.failures.values())
         failure.reason = short_text(pause.reason) if is_first else f"the step {title} has failed"
         if is_first:
-            self.defer(self.reporter.report_pause, pause)
+            self.defer(self.reporter.report_pause, pause, sentry)

@@ -33,6 +33,7 @@ from casty_trio._workflows.worker.failure_reports import WorkflowFailureReporter
 from casty_trio._workflows.worker.outgoing_messages import WorkflowMessenger
 from casty_trio._workflows.worker.served_type import ServedType
 from casty_trio._workflows.worker.step_retries import StepRetries
+from casty_trio._workflows.worker.tracebacks import StepError, checksum_of, keep_traceback
 
 OPENED_PER_ENTRY: Final = 100
 """The maximum number of operations in one entry. A larger fan-out continues in entries of the kind ``more``."""
@@ -103,6 +104,7 @@ class WorkflowTransaction:
         self.run: LoadedRun = run
         self.row: RunRow = parts.row
         self.commit: RunCommit = commit
+        self.node_id: str = parts.served.executions.gateway.runtime.node_id
         self.store_time: float = now
         self.now: float = max(now, run.journal.entries[-1].at) if run.journal.entries else now
         self.entries: list[JournalEntry] = []
@@ -333,18 +335,26 @@ class WorkflowTransaction:
             if attempt.number in self.state.single_attempts and (result is not None or not attempt.is_admitted):
                 self.state.single_attempts.remove(attempt.number)
             if isinstance(result, Returned | Raised):
-                self.end_operation(attempt.number, result, attempt.attempt)
+                self.state.attempts += 1
+                self._end_step(attempt, result, attempt.error)
             elif result is not None and not self._is_cancelled(attempt.number):
                 gateway = self._parts.served.executions.gateway
                 policy = attempt.work.options.retry_policy(is_scheduled=bool(self._parts.start.schedule))
                 error = self._retries().on_failure(attempt, result, policy, gateway.runtime.env.rng)
                 if error is not None:
-                    self.end_operation(attempt.number, gateway.errors.encode(error), attempt.attempt)
+                    self._end_step(attempt, gateway.errors.encode(error), result.error)
         freed, self.attempts.freed = self.attempts.freed, []
         for number in (*freed, *(attempt.number for attempt in taken)):
             self._recheck_step(number)
         for attempt in taken:  # only after the commit, because a rollback needs the result again
             self.defer(self.attempts.ended.pop, attempt, None)
+
+    def _end_step(self, attempt: Attempt, outcome: Returned | Raised, error: BaseException | None) -> None:
+        if error is not None and isinstance(outcome, Raised):
+            keep_traceback(self.state, error)
+            self.state.traced_error = checksum_of(outcome)
+            self.reporter.step_error = StepError(error, outcome, attempt.sentry)
+        self.end_operation(attempt.number, outcome, attempt.attempt)
 
     def _retries(self) -> StepRetries:
         return StepRetries(self.state, self.store_time, self.reporter, self.defer)
@@ -423,6 +433,7 @@ class WorkflowTransaction:
     def start_steps(self, requests: list[Request]) -> None:
         journal = self.run.journal
         none = StepFailure()
+        self.state.node = self.node_id
         self.attempts.usage_names.update(self.state.usage)
         for request in requests:
             number = request.number
@@ -433,9 +444,9 @@ class WorkflowTransaction:
             call_id = journal.call_id(number)
             count = failure.attempts + 1
             since = journal.open[number] if failure is none else self.now  # steps that keep failing must not starve others
-            trace = self._parts.start.trace
+            start = self._parts.start
             recorder = UsageRecorder(self.attempts.usage_names)
-            attempt = Attempt(number, request.name, work, call_id, count, failure.calls, repeats, trace, since, recorder)
+            attempt = Attempt(number, request.name, work, call_id, count, failure.calls, repeats, start, since, recorder)
             # An attempt may wait long for its limits. A crash meanwhile must neither pause it nor make it a suspect again.
             attempt.needs_record = work.options.attempts == 1 or (self.row.crashes > 0 and work.options.has_limits)
             self.attempts.plan(attempt)

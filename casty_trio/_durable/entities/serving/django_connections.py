@@ -9,21 +9,21 @@ Django is not imported here. A program that does not use it pays for a look-up i
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
-from typing import Any, TypeVar
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import Any
 
 import sniffio
 
 from casty_trio._base.failures import leaf_errors
 
-T = TypeVar("T")
 
-
-def with_working_connections(function: Callable[[], T]) -> T:
-    """Call a blocking function, and close this thread's broken or expired connections of Django before and after it."""
+@contextmanager
+def working_connections() -> Generator[None]:
+    """Close this thread's broken or expired connections of Django before and after the block."""
     _close_broken_connections()
     try:
-        return function()
+        yield
     finally:
         for connection in _idle_connections():
             connection.close_if_unusable_or_obsolete()

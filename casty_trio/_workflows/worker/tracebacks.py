@@ -1,0 +1,57 @@
+"""Keeps the last traceback of a workflow in its state.
+
+``run`` gets the error of a step from the journal, without its frames. If that error ends the workflow, people need the
+original exception. A checksum of the stored error connects the two, also on another node.
+"""
+
+from __future__ import annotations
+
+import traceback
+import zlib
+from types import TracebackType
+from typing import Final, NamedTuple
+
+from casty_trio._durable.entities.messages import Raised, Returned
+from casty_trio._stores.runs.records import RunRow
+from casty_trio._wire.serialization.types.secret_values import masked_repr
+from casty_trio._workflows.records import WorkflowState, decode_outcome, short_text
+from casty_trio._workflows.steps.sentry import SentryScope
+
+MAX_TRACEBACK: Final = 8_000
+"""The maximum number of bytes that are kept of a traceback. A longer one loses its middle."""
+
+CALLERS: Final = ("casty_trio.", "anyio.", "trio.", "outcome.", "contextlib")
+"""The modules through which a node calls the code of the program."""
+
+
+class StepError(NamedTuple):
+    """The exception that has ended a step, the error that ``run`` has got for it, and the scope of its attempt."""
+
+    error: BaseException
+    stored: Raised
+    sentry: SentryScope | None
+
+    def has_ended(self, row: RunRow) -> bool:
+        """Whether the workflow has failed with this error."""
+        return row.status == "failed" and checksum_of(decode_outcome(row.kind, row.outcome)) == checksum_of(self.stored)
+
+
+def checksum_of(outcome: Returned | Raised) -> int:
+    return zlib.crc32(ascii((outcome.classes, outcome.text)).encode()) if isinstance(outcome, Raised) else 0
+
+
+def keep_traceback(state: WorkflowState, error: BaseException) -> None:
+    """Store the traceback of an exception, from the first frame of the program on."""
+    parts = traceback.format_exception(type(error), error, _skip_callers(error.__traceback__))
+    encoded = "\n".join(short_text(masked_repr(part.removesuffix("\n"))) for part in parts).encode()
+    if len(encoded) > MAX_TRACEBACK:
+        half = MAX_TRACEBACK // 2
+        encoded = encoded[:half] + b"\n[...]\n" + encoded[-half:]
+    state.traceback = encoded.decode(errors="ignore")
+    state.traced_error = 0
+
+
+def _skip_callers(frames: TracebackType | None) -> TracebackType | None:
+    while frames is not None and str(frames.tb_frame.f_globals.get("__name__")).startswith(CALLERS):
+        frames = frames.tb_next
+    return frames
