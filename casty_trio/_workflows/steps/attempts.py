@@ -513,8 +513,12 @@ class StepAttempts:
 
     async def _in_thread(self, attempt: Attempt, function: Callable[[], object]) -> object:
         def call() -> list[object]:
-            with self._enter(attempt):
-                return [function()]  # the list is for Trio, which refuses a bare coroutine
+            try:
+                with self._enter(attempt):
+                    return [function()]  # the list is for Trio, which refuses a bare coroutine
+            except BaseException:
+                current_step.set(None)  # the thread keeps its context for a moment, and `_linger` must not find it
+                raise
 
         deadline = current_time() + attempt.work.options.timeout
         attempt.is_in_thread = True

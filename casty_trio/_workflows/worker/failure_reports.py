@@ -17,7 +17,7 @@ from casty_trio._workflows.records import WorkflowState, count_by_class
 from casty_trio._workflows.replay.execution import End, PauseReason
 from casty_trio._workflows.steps.attempts import Attempt
 from casty_trio._workflows.steps.sentry import SentryScope, new_sentry_scope
-from casty_trio._workflows.worker.tracebacks import StepError
+from casty_trio._workflows.worker.tracebacks import StepError, without_callers
 from casty_trio.errors import CastyError, WorkflowPausedError
 
 _log = library_logger("actor")
@@ -57,20 +57,21 @@ class WorkflowFailureReporter:
         notify_failure_observers(self._ref(), failure)
         with self._reporting(str(failure), failure if pause.error is None else pause.error, sentry):
             if self._runtime.repeat_log.allows(f"paused workflows of {self._type_name}"):
-                self.log.error("the workflow is paused, because %s", pause.reason, exc_info=pause.error)
+                exc_info = None if pause.error is None else without_callers(pause.error)
+                self.log.error("the workflow is paused, because %s", pause.reason, exc_info=exc_info)
 
     def report_long_failure(self, attempt: Attempt, error: BaseException, seconds: float) -> None:
         text = f"the step {attempt.title} has been failing for {seconds / 60:.0f} minutes, and is still repeated"
         with self._reporting(text, error, attempt.sentry):
             if self._runtime.repeat_log.allows(f"failing workflows of {self._type_name}"):
-                self.log.error("%s: %s", text, describe_error(error), exc_info=error)
+                self.log.error("%s: %s", text, describe_error(error), exc_info=without_callers(error))
 
     def report_failure(self, attempt: Attempt, error: BaseException, then: str) -> None:
         if self.step_error is not None and self.step_error.error is error and self.step_error.has_ended(self._row):
             return  # `report_end` logs it
         if self._runtime.repeat_log.allows_failure(self.path, cast("Exception", error)):
             text = "attempt %d of the step %s has failed, and %s"
-            self.log.warning(text, attempt.attempt, attempt.title, then, exc_info=error)
+            self.log.warning(text, attempt.attempt, attempt.title, then, exc_info=without_callers(error))
 
     def report_end(self, end: End, unread: list[bytes]) -> None:
         self._meter.count(end.status)
@@ -82,7 +83,7 @@ class WorkflowFailureReporter:
         step = self.step_error
         error, sentry = (step.error, step.sentry) if step is not None and step.has_ended(self._row) else (end.error, None)
         with self._reporting(f"the workflow has failed: {end.reason}", error, sentry):
-            self.log.error("failed after %.3f s: %s", seconds, end.reason, exc_info=error)
+            self.log.error("failed after %.3f s: %s", seconds, end.reason, exc_info=without_callers(error))
 
     def _reporting(self, text: str, error: BaseException, sentry: SentryScope | None) -> AbstractContextManager[None]:
         """Send an event to Sentry, in the scope of an attempt or else of the run. The block logs the same error."""

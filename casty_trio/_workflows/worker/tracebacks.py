@@ -41,8 +41,7 @@ def checksum_of(outcome: Returned | Raised) -> int:
 
 
 def keep_traceback(state: WorkflowState, error: BaseException) -> None:
-    """Store the traceback of an exception, from the first frame of the program on."""
-    parts = traceback.format_exception(type(error), error, _skip_callers(error.__traceback__))
+    parts = traceback.format_exception(*without_callers(error))
     encoded = "\n".join(short_text(masked_repr(part.removesuffix("\n"))) for part in parts).encode()
     if len(encoded) > MAX_TRACEBACK:
         half = MAX_TRACEBACK // 2
@@ -51,7 +50,9 @@ def keep_traceback(state: WorkflowState, error: BaseException) -> None:
     state.traced_error = 0
 
 
-def _skip_callers(frames: TracebackType | None) -> TracebackType | None:
+def without_callers(error: BaseException) -> tuple[type[BaseException], BaseException, TracebackType | None]:
+    """Return the ``exc_info`` of an exception from the first frame of the program on; all frames if there is none."""
+    frames = error.__traceback__
     while frames is not None and str(frames.tb_frame.f_globals.get("__name__")).startswith(CALLERS):
         frames = frames.tb_next
-    return frames
+    return type(error), error, frames or error.__traceback__
