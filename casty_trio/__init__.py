@@ -97,6 +97,7 @@ from casty_trio._wire.serialization.custom_serializers import Serializer, as_con
 from casty_trio._wire.serialization.types.type_names import message
 from casty_trio._workflows.context import WorkflowContext, current_workflow
 from casty_trio._workflows.handles.queues import Queues
+from casty_trio._workflows.handles.search import FoundWorkflows
 from casty_trio._workflows.loop.saga import Saga
 from casty_trio._workflows.queues.queue_options import Queue
 from casty_trio._workflows.schedules.access import Schedules
@@ -165,6 +166,7 @@ __all__ = [
     "Every",
     "ExplicitShards",
     "Find",
+    "FoundWorkflows",
     "Inspector",
     "KeepLease",
     "KeepMajority",

@@ -10,6 +10,7 @@ import builtins
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from functools import partial
+from itertools import islice
 from operator import itemgetter
 from os import PathLike
 from types import EllipsisType
@@ -21,6 +22,7 @@ import cattrs
 
 from casty_trio._base.interfaces.context import EntityShape
 from casty_trio._base.interfaces.workflow_handle import (
+    StartItem,
     StartKeywords,
     WorkflowHandle,
     WorkflowInfo,
@@ -40,6 +42,8 @@ from casty_trio._wire.discovery.lookups import Addresses
 from casty_trio._wire.serialization.custom_serializers import Serializer
 from casty_trio._wire.tls import Config
 from casty_trio._wire.transport.authentication import Secrets
+from casty_trio._workflows.handles.requests import MAX_BATCH
+from casty_trio._workflows.handles.search import FoundWorkflows
 from casty_trio._workflows.queues.queue_options import QueueInfo
 from casty_trio._workflows.schedules.access import NO_ARGUMENT
 from casty_trio._workflows.schedules.schedule_info import ScheduleInfo
@@ -164,6 +168,18 @@ class SyncClient:
         """
         return SyncWorkflowHandle(self._connection, cls, id, _check_timeout(timeout))
 
+    def start_many(
+        self, cls: type[WorkflowShape[A, Any]], items: Iterable[StartItem[A]], /, **options: Unpack[StartKeywords]
+    ) -> list[bool]:
+        """Start many workflows in one transaction; see `ClusterClient.start_many`.
+
+        Examples:
+            >>> client.start_many(Checkout, [(order.id, order) for order in orders])
+        """
+        if isinstance(items, Iterable):  # in this thread, because a generator may query a database
+            items = list(islice(items, MAX_BATCH + 1))
+        return self._connection.call(lambda client: client.start_many(cls, items, **options), needs_node=False)
+
     @property
     def queues(self) -> SyncQueues:
         """Shows, pauses and changes the queues of the cluster.
@@ -188,20 +204,21 @@ class SyncClient:
     ) -> Iterator[tuple[str, T]]: ...
     @overload
     def find(
-        self, cls: type[Workflow[Any, Any]], /, *, prefix: str = "", after: str = "", **fields: object
-    ) -> Iterator[tuple[str, WorkflowInfo]]: ...
-    def find(self, cls: Any, /, *, prefix: str = "", after: str = "", **fields: object) -> Iterator[tuple[str, Any]]:
-        """Iterate over the ids and states of the entities or workflows of a class; see `ClusterClient.find`.
+        self, cls: type[Workflow[Any, Any]] | None = None, /, *, prefix: str = "", after: str = "", **fields: object
+    ) -> SyncFoundWorkflows: ...
+    def find(self, cls: Any = None, /, *, prefix: str = "", after: str = "", **fields: object) -> Iterator[tuple[str, Any]]:
+        """Iterate over the ids and states of entities, or over workflows; see `ClusterClient.find`.
 
         Examples:
             >>> open_orders = dict(client.find(Order, status="open"))
         """
-        return _SyncIterator(
-            self._connection,
-            lambda client, last: client.find(cls, prefix=prefix, after=last, **fields),
-            after,
-            needs_node=not is_workflow(cls),
-        )
+
+        def search(client: ClusterClient, last: str) -> Any:
+            return client.find(cls, prefix=prefix, after=last, **fields)
+
+        if cls is None or is_workflow(cls):
+            return SyncFoundWorkflows(self._connection, search, after)
+        return _SyncIterator[str, Any](self._connection, search, after)
 
     def history(self, entity: SyncEntity[Any], /, *event_types: type[T], after: int = 0) -> Iterator[tuple[int, T]]:
         """Iterate over the stored events of an entity, with their numbers; see `ClusterClient.history`."""
@@ -351,11 +368,62 @@ class SyncWorkflowHandle(Generic[A, R]):
         """Continue a paused workflow; see `WorkflowHandle.resume`."""
         self._call(lambda handle: handle.resume(force=force, accept_stored=accept_stored))
 
+    def retry(self) -> bool:
+        """Start a failed or cancelled workflow anew; see `WorkflowHandle.retry`."""
+        return self._call(lambda handle: handle.retry())
+
     def _call(self, function: Callable[[WorkflowHandle[A, R]], Awaitable[T]]) -> T:
         def call(client: ClusterClient) -> Awaitable[T]:
             return function(client.workflow(self._cls, self.id, timeout=self._timeout))
 
         return self._connection.call(call, self._timeout, needs_node=False)
+
+
+class SyncFoundWorkflows(Iterator[tuple[str, WorkflowInfo]]):
+    """The result of `SyncClient.find` for workflows. Its methods are those of `FoundWorkflows`, but block.
+
+    Attributes:
+        cursor: see `FoundWorkflows.cursor`.
+    """
+
+    def __init__(
+        self, connection: SyncConnection, search: Callable[[ClusterClient, str], FoundWorkflows], after: str
+    ) -> None:
+        self.cursor: str = after
+        self._connection = connection
+        self._search = search
+        self._after = after
+        self._items = _SyncIterator(
+            connection, lambda client, last: _WithCursors(search(client, last)), after, needs_node=False
+        )
+
+    def __next__(self) -> tuple[str, WorkflowInfo]:
+        self.cursor, item = next(self._items)
+        return item
+
+    def cancel(self, *, force: bool = False) -> int:
+        """Cancel the matches that have not ended, and return their number."""
+        return self._call(lambda found: found.cancel(force=force))
+
+    def resume(self, *, force: bool = False, accept_stored: bool = False) -> int:
+        """Resume the paused matches, and return their number."""
+        return self._call(lambda found: found.resume(force=force, accept_stored=accept_stored))
+
+    def retry(self) -> int:
+        """Retry the failed and cancelled matches, except children, and return their number."""
+        return self._call(lambda found: found.retry())
+
+    def _call(self, action: Callable[[FoundWorkflows], Awaitable[int]]) -> int:
+        return self._connection.call(lambda client: action(self._search(client, self._after)), needs_node=False)
+
+
+class _WithCursors(AsyncIterator[tuple[str, tuple[str, WorkflowInfo]]]):
+    def __init__(self, found: FoundWorkflows) -> None:
+        self._found = found
+
+    async def __anext__(self) -> tuple[str, tuple[str, WorkflowInfo]]:
+        item = await anext(self._found)
+        return self._found.cursor, item
 
 
 class SyncQueues:

@@ -40,7 +40,12 @@ HAS_COMMIT: Final = "(revision, last_commit) <> (origin, 0) OR state IS NOT NULL
 ACTIVITY: Final = frozenset({"casty_message", "casty_outbox", "casty_running"})
 """The tables that make nodes act by themselves: messages, timers, the outbox and remembered entities."""
 
-DORMANT_RUN: Final = {"stage": "CASE stage WHEN 'ended' THEN stage ELSE 'sleeping' END", "owner": "0", "due": "NULL"}
+DORMANT_RUN: Final = {
+    "stage": "CASE stage WHEN 'ended' THEN stage ELSE 'sleeping' END",
+    "owner": "0",
+    "due": "NULL",
+    "unique_value": "NULL",
+}
 """The columns of ``casty_run`` in a copy without `ACTIVITY`. Only a new event wakes such a run."""
 
 COUNTERS: Final = frozenset({"casty_age", "casty_removed"})

@@ -28,7 +28,7 @@ from casty_trio._stores.runs.records import (
     Take,
     WorkerRow,
 )
-from casty_trio._stores.runs.tables import HAS_TIMER, IN_LANE, IN_LINE, IS_QUEUED, IS_TROUBLED, LANE, LIMITS
+from casty_trio._stores.runs.tables import HAS_KEY, HAS_TIMER, IN_LANE, IN_LINE, IS_QUEUED, IS_TROUBLED, LANE, LIMITS
 from casty_trio._stores.sql_store import SqlStore, channel_of, literal
 
 MAX_PAGE_BYTES: Final = 4 * 1024 * 1024
@@ -248,7 +248,9 @@ class SqlRuns(RunStore):
         """Return a statement for the numbers of the runs that match, and its arguments."""
         filters: dict[str, object] = {
             "queue = ?": query.queue or None,
-            "key = ?": query.key or None,
+            f"{HAS_KEY} AND key >= ?": query.key or None,  # no equality, for the same reason as in `OF_GROUP`
+            "key <= ?": query.key or None,
+            "id = ?": query.id or None,
             "id >= ?": query.prefix or None,
             "id < ?": query.prefix + "\U0010ffff" * 250 if query.prefix else None,  # no id is longer
             "started >= ?": query.since,
@@ -265,11 +267,13 @@ class SqlRuns(RunStore):
         has_status = f"status || '' IN ({statuses})"
         if query.after is not None:
             return f"{matches} AND kind = ? AND {has_status} ORDER BY id LIMIT ?", [*arguments, query.kind, query.limit]
-        if query.is_hung or query.failing_for is not None or not (query.kind or query.statuses or query.prefix):
-            newest = f"{matches} AND ? IN ('', kind) AND {has_status} ORDER BY number DESC LIMIT ?"
+        has_id = query.id or query.prefix
+        if query.key or query.is_hung or query.failing_for is not None or not (query.kind or query.statuses or has_id):
+            order = "key DESC, number DESC" if query.key else "number DESC"
+            newest = f"{matches} AND ? IN ('', kind) AND {has_status} ORDER BY {order} LIMIT ?"
             return newest, [*arguments, query.kind, query.limit]
         groups = f"({'SELECT CAST(? AS text) AS name' if query.kind else KINDS}) AS k"
-        if query.prefix:
+        if has_id:
             each = f"{matches} AND kind = k.name AND {has_status} ORDER BY number + 0 DESC LIMIT ?"
         else:
             groups += f" CROSS JOIN ({statuses}) AS s"

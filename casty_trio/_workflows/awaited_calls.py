@@ -78,10 +78,11 @@ class WorkflowCalls:
         request = Request("call", f"{target.type.name}/{target.id}.{method.name}", arguments, work)
         return self.perform(method.title, request, method.result.decode)
 
-    def command(self, gateway: EntityGateway, command: RunCommand, identity: object) -> Coroutine[Any, Any, bool]:
+    def command(self, gateway: EntityGateway, command: RunCommand, identity: object) -> Coroutine[Any, Any, bool | str]:
         """Return the coroutine that starts or changes an independent workflow, and returns whether that had an effect.
 
-        A replay finds it by ``identity``, or by the body of the command if that is None.
+        An absorbed start returns the id of the waiting workflow instead. A replay finds the command by ``identity``, or by
+        its body if that is None.
         """
         with self.checking():
             self._check(gateway, command.kind)

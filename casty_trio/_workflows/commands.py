@@ -1,19 +1,26 @@
-"""Builds the commands that start workflows, and turns the verdicts of the store into errors."""
+"""Builds the commands for workflows, and turns the verdicts of the store into errors."""
 
 from __future__ import annotations
 
 from datetime import datetime, timedelta
 from typing import Final
 
+from msgspec.structs import replace
+
+from casty_trio._actors.asks.idempotency_keys import KEY_LIFETIME
+from casty_trio._base.env import Env
 from casty_trio._base.validation import check_count, check_flag
 from casty_trio._durable.entities.context import seconds_until
 from casty_trio._stores.runs.records import MAX_UNREAD, MAX_UNREAD_BYTES, MAX_WAITERS, Action, RunCommand, Verdict
 from casty_trio._workflows.queues.queue_options import check_stored_text
-from casty_trio._workflows.records import RunStart, encode_record
+from casty_trio._workflows.records import Order, RunStart, encode_record
 from casty_trio._workflows.workflow_options import WorkflowOptions
-from casty_trio.errors import InvalidCallError, UnknownWorkflowError, WorkflowInboxFullError
+from casty_trio.errors import ApplicationError, InvalidCallError, UnknownWorkflowError, WorkflowInboxFullError
 
 MAX_PRIORITY: Final = 2**31 - 1
+
+RETENTION_MARGIN: Final = 600.0
+"""Seconds by which the retention must exceed the timeout of a start, so that a repetition still finds its run."""
 
 
 def start_command(
@@ -26,6 +33,7 @@ def start_command(
     priority: int = 0,
     delay: float | timedelta | datetime | None = None,
     reuse_id: bool = False,
+    unique: str | None = None,
 ) -> RunCommand:
     """Check the keywords of `WorkflowHandle.start` against the options of the class, and return the command.
 
@@ -37,6 +45,8 @@ def start_command(
     check_count("priority", priority, -MAX_PRIORITY, MAX_PRIORITY)
     if key is not None:
         check_stored_text("key", key)
+    if unique is not None:
+        check_stored_text("unique", unique)
     if options.queue is None and (key is not None or priority):
         raise InvalidCallError(f"key= and priority= need a queue: add queue=Queue(...) to the keywords of {options.name}")
     if options.queue is not None and options.queue.limit_per_key is not None and key is None:
@@ -55,7 +65,20 @@ def start_command(
         not_before=delay.timestamp() if isinstance(delay, datetime) else 0.0,
         retention=float(options.retention),
         reuse_id=reuse_id,
+        unique_value=unique or "",
     )
+
+
+def order_command(action: Action, kind: str, workflow_id: str, order: Order, run_id: str = "") -> RunCommand:
+    """Return a ``cancel``, a ``resume`` or a ``retry``. ``run_id`` restricts it to one run."""
+    return RunCommand(action, kind, workflow_id, encode_record(order), run_id, is_forced=action == "cancel" and order.force)
+
+
+def repeatable(command: RunCommand, env: Env, timeout: float) -> RunCommand:
+    """Return a command that takes effect once, however often it is sent within ``timeout`` seconds."""
+    if command.action == "start" and not command.reuse_id and command.retention > timeout + RETENTION_MARGIN:
+        return command  # its run id identifies it, which saves a row for each job
+    return replace(command, token=env.token(16).hex(), keep=int(min(timeout, KEY_LIFETIME)))
 
 
 def unknown_workflow(name: str) -> UnknownWorkflowError:
@@ -63,10 +86,12 @@ def unknown_workflow(name: str) -> UnknownWorkflowError:
     return UnknownWorkflowError(f"there is no workflow {name}: start it first. An ended one is kept only for its retention")
 
 
-def error_of(action: Action, name: str, verdict: Verdict) -> UnknownWorkflowError | WorkflowInboxFullError | None:
+def error_of(action: Action, name: str, verdict: Verdict) -> ApplicationError | InvalidCallError | None:
     """Return the error that the sender of a command for the workflow ``name`` gets, if any."""
     if verdict == "unknown":
         return unknown_workflow(name)
+    if verdict == "child":
+        return InvalidCallError(f"the workflow {name} is a child, whose result belongs to its parent: retry the parent")
     if verdict != "full":
         return None
     if action == "watch":

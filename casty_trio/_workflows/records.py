@@ -19,7 +19,7 @@ from casty_trio._base.interfaces.workflow_handle import WorkflowInfo, WorkflowSt
 from casty_trio._base.refs.traced_message import TraceContext
 from casty_trio._durable.entities.application_errors import ErrorCodec
 from casty_trio._durable.entities.messages import Raised, Returned
-from casty_trio._stores.runs.records import RunRow
+from casty_trio._stores.runs.records import FORCED_OUTCOME, RunRow
 from casty_trio._wire.serialization.protocol_messages import MALFORMED
 from casty_trio._wire.serialization.stored.shown_values import shown_value, without_secrets
 from casty_trio._wire.serialization.stored.state_codec import stored_name
@@ -329,7 +329,8 @@ def decode_record(cls: type[Record], encoded: bytes) -> Record:
 def decode_outcome(type_name: str, encoded: bytes | None) -> Returned | Raised:
     """Decode the outcome of an ended run. It has none if it was cancelled before a node took it."""
     outcome = decode_record(RunOutcome, encoded) if encoded else RunOutcome()
-    return outcome.result or outcome.error or cancelled(f"{type_name} was cancelled before it ran")
+    how = "by force" if encoded == FORCED_OUTCOME else "before it ran"
+    return outcome.result or outcome.error or cancelled(f"{type_name} was cancelled {how}")
 
 
 def count_by_class(messages: Iterable[bytes]) -> dict[str, int]:
@@ -344,7 +345,7 @@ def info_of(row: RunRow, now: float) -> WorkflowInfo:
         start = decode_record(RunStart, row.start)
         state = state if row.state is None else decode_record(WorkflowState, row.state)
     if row.status != "queued":
-        waits_for = state.waits_for()
+        waits_for = [] if row.status in ENDED_STATUSES else state.waits_for()
     elif row.state is None and row.due is not None and row.due > now:
         waits_for = ["the end of its delay"]
     else:

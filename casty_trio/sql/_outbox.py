@@ -19,7 +19,7 @@ from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._actors.tracing.switch import open_tracer
 from casty_trio._base.env import RealEnv
 from casty_trio._base.interfaces.context import EntityShape
-from casty_trio._base.interfaces.workflow_handle import StartKeywords, WorkflowHandle, WorkflowShape
+from casty_trio._base.interfaces.workflow_handle import StartItem, StartKeywords, WorkflowHandle, WorkflowShape
 from casty_trio._base.settings import Settings, SettingsSection, merge_settings
 from casty_trio._base.validation import check_types, refuse
 from casty_trio._durable.entities.gateway import EntityGateway
@@ -33,6 +33,7 @@ from casty_trio._stores.store_urls import parse_store
 from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
 from casty_trio._workflows.handles.handle import offline_handle
+from casty_trio._workflows.handles.many_starts import start_commands
 from casty_trio.errors import SettingsError, UsageError
 from casty_trio.sql._drivers import Driver, async_driver, run_to_end, sync_driver
 from casty_trio.sql._outbox_table import OutboxTable, PostgresOutbox, ProcessLock, RunBlocking, SqliteOutbox
@@ -115,8 +116,7 @@ class Outbox:
             cls: the class that a node serves.
             id: the id of the workflow.
             argument: the argument of ``run``.
-            options: ``key``, ``priority``, ``delay`` and ``reuse_id``, as for `WorkflowHandle.start`. A delay in seconds
-                counts from the delivery.
+            options: the keywords of `WorkflowHandle.start`. A delay in seconds counts from the delivery.
 
         Raises:
             InvalidCallError: the argument does not fit the annotation of ``run``, or a keyword does not fit the queue.
@@ -152,6 +152,34 @@ class Outbox:
         start: Callable[..., Awaitable[bool]] = self.workflow(cls, id).start
         self.tell_sync(session, start, argument, **options)
 
+    def start_many(
+        self,
+        session: object,
+        cls: type[WorkflowShape[A, Any]],
+        items: Iterable[StartItem[A]],
+        /,
+        **options: Unpack[StartKeywords],
+    ) -> Coroutine[Any, Any, None]:
+        """Start many workflows if the transaction commits, with one statement. Await it. It raises the errors of `start`.
+
+        `ClusterClient.start_many` describes the items and their limits. If an item is wrong, nothing is inserted.
+
+        Examples:
+            >>> await outbox.start_many(session, Checkout, [(order.id, order) for order in orders])
+        """
+        return self._insert(async_driver(session), self._encode_starts(cls, items, options), self._env.run_sync)
+
+    def start_many_sync(
+        self,
+        session: object,
+        cls: type[WorkflowShape[A, Any]],
+        items: Iterable[StartItem[A]],
+        /,
+        **options: Unpack[StartKeywords],
+    ) -> None:
+        """The form of `start_many` for a synchronous session."""
+        run_to_end(self._insert(sync_driver(session), self._encode_starts(cls, items, options), _call_directly))
+
     def send(
         self, session: object, cls: type[WorkflowShape[Any, Any]], id: str, message: object, /
     ) -> Coroutine[Any, Any, None]:
@@ -184,13 +212,13 @@ class Outbox:
         # No `async def`: synchronous code would call it without an error, and nothing would start.
         driver = async_driver(session)
         message = self._encode(method, args, kwargs)
-        return self._insert(driver, message, self._env.run_sync)
+        return self._insert(driver, [message], self._env.run_sync)
 
     def tell_sync(
         self, session: object, method: Callable[P, Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs
     ) -> None:
         """The form of `tell` for a synchronous session."""
-        run_to_end(self._insert(sync_driver(session), self._encode(method, args, kwargs), _call_directly))
+        run_to_end(self._insert(sync_driver(session), [self._encode(method, args, kwargs)], _call_directly))
 
     def entity(self, cls: type[E], id: str, /) -> E:
         """Return a proxy whose methods can be passed to `tell`, but cannot be awaited.
@@ -203,7 +231,7 @@ class Outbox:
         return proxy
 
     def workflow(self, cls: type[WorkflowShape[A, R]], id: str, /) -> WorkflowHandle[A, R]:
-        """Like `entity`, for ``start``, ``send``, ``cancel`` and ``resume`` of a workflow.
+        """Like `entity`, for ``start``, ``send``, ``cancel``, ``resume`` and ``retry`` of a workflow.
 
         Examples:
             >>> await outbox.tell(session, outbox.workflow(Checkout, order.id).cancel)
@@ -211,10 +239,10 @@ class Outbox:
         with self._lock():
             return offline_handle(self._gateway, cls, id)
 
-    async def _insert(self, driver: Driver, message: StoredMessage, run_blocking: RunBlocking) -> None:
+    async def _insert(self, driver: Driver, messages: list[StoredMessage], run_blocking: RunBlocking) -> None:
         if not await driver.in_transaction():
             raise UsageError(NO_TRANSACTION)
-        await self._table.insert(driver, message, run_blocking)
+        await self._table.insert(driver, messages, run_blocking)
 
     def _encode(self, method: object, args: tuple[object, ...], kwargs: Mapping[str, object]) -> StoredMessage:
         with self._lock(), open_tracer(self._settings.traces, self._env, lambda: "outbox") as tracer:
@@ -229,6 +257,11 @@ class Outbox:
                 refuse("method", method, "a method of outbox.entity(...) or outbox.workflow(...)")
             self._check_own(method, method.target.gateway)
             return method.as_stored(method.method.bind(args, kwargs), tracer)
+
+    def _encode_starts(self, cls: Any, items: Iterable[object], options: Mapping[str, object]) -> list[StoredMessage]:
+        with self._lock(), open_tracer(self._settings.traces, self._env, lambda: "outbox") as tracer:
+            self._gateway.runtime.tracer = tracer
+            return [stored_command(each) for each in start_commands(self._gateway, cls, items, options)]
 
     def _check_own(self, target: object, gateway: EntityGateway) -> None:
         if gateway is not self._gateway:

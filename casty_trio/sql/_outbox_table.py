@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 import threading  # noqa: TID251 - the threads of a web server share an outbox
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future, wait  # noqa: TID251 - a synchronous caller has no event loop
 from contextlib import closing
 from functools import partial
@@ -69,8 +69,8 @@ class OutboxTable(ABC):
     """The outbox of one store. It keeps no connection."""
 
     @abstractmethod
-    async def insert(self, driver: Driver, message: StoredMessage, run_blocking: RunBlocking) -> None:
-        """Add a row in the transaction of a session. If the table is missing, create it.
+    async def insert(self, driver: Driver, messages: Sequence[StoredMessage], run_blocking: RunBlocking) -> None:
+        """Add rows with one statement in the transaction of a session. If the table is missing, create it.
 
         Raises:
             SettingsError: the session is connected to another database.
@@ -87,7 +87,7 @@ class SqliteOutbox(OutboxTable):
     def __init__(self, store: SqliteStore) -> None:
         self._store = store
 
-    async def insert(self, driver: Driver, message: StoredMessage, run_blocking: RunBlocking) -> None:
+    async def insert(self, driver: Driver, messages: Sequence[StoredMessage], run_blocking: RunBlocking) -> None:
         if driver.dialect != "sqlite":
             raise _other_database("PostgreSQL", self._store)
         # No query may read the file before the insert. SQLite would then fail instead of waiting for another writer.
@@ -95,13 +95,13 @@ class SqliteOutbox(OutboxTable):
         if not _is_same_file(path, self._store.path):
             raise _other_database(path or "a database in memory", self._store)
         try:
-            await _insert(driver, "main.casty_outbox", message)
+            await _insert(driver, "main.casty_outbox", messages)
         except Exception as error:  # each library has its own class
             if "no such table: main.casty_outbox" not in str(error):
                 raise
             await driver.execute(OUTBOX_TABLE)  # a connection of our own would wait for the transaction of the caller
             _log.warning(CREATED, self._store)
-            await _insert(driver, "main.casty_outbox", message)
+            await _insert(driver, "main.casty_outbox", messages)
 
     def take(self) -> list[StoredMessage]:
         if not Path(self._store.path).exists():
@@ -136,7 +136,7 @@ class PostgresOutbox(OutboxTable):
         self._place: _Place | None = None
         self._lock = ProcessLock()
 
-    async def insert(self, driver: Driver, message: StoredMessage, run_blocking: RunBlocking) -> None:
+    async def insert(self, driver: Driver, messages: Sequence[StoredMessage], run_blocking: RunBlocking) -> None:
         if driver.dialect != "postgresql":
             raise _other_database("SQLite", self._store)
         known = self._place
@@ -146,7 +146,7 @@ class PostgresOutbox(OutboxTable):
         if known is None or known.database != database or not has_table:
             await run_blocking(partial(self._wait_for_place, database, known))
         assert self._place is not None
-        await _insert(driver, self._place.table, message)
+        await _insert(driver, self._place.table, messages)
 
     def _wait_for_place(self, database: Row, outdated: _Place | None) -> None:
         """Locate the outbox table in another thread. Raises a `StoreUnavailableError` after `MAX_WAIT` seconds.
@@ -223,9 +223,17 @@ def _has_table(connection: PostgresConnection) -> bool:
     return bool(connection.execute(query, [connection.schema, "casty_outbox"]))
 
 
-async def _insert(driver: Driver, table: str, message: StoredMessage) -> None:
-    values = dict(zip(POSTED_COLUMNS.split(", "), posted_row(message), strict=True))
-    await driver.execute(f"INSERT INTO {table} ({POSTED_COLUMNS}) VALUES (:kind, :id, :message, :channel)", **values)
+async def _insert(driver: Driver, table: str, messages: Sequence[StoredMessage]) -> None:
+    rows: list[str] = []
+    values: dict[str, object] = {}
+    for index, message in enumerate(messages):
+        *columns, channel = posted_row(message)
+        # The channel of a command is no parameter, so that a full batch stays below the 32 766 that all drivers allow.
+        row = {f"v{index}_{n}": value for n, value in enumerate(columns if channel == 0 else [*columns, channel])}
+        rows.append(f"(:{', :'.join(row)}{', 0' if channel == 0 else ''})")
+        values |= row
+    if rows:
+        await driver.execute(f"INSERT INTO {table} ({POSTED_COLUMNS}) VALUES {', '.join(rows)}", **values)
 
 
 def _is_same_file(first: str, second: str) -> bool:

@@ -415,7 +415,7 @@ MUTANTS = [
         "F2-repeated",
         "a call of a handle whose reply was lost takes effect again",
         "client/test_workflows.py::test_message_whose_confirmation_is_lost_arrives_once",
-        ("RunHandle._apply", "self.gateway.runtime.env.token(16).hex()", "''"),
+        ("repeatable", "env.token(16).hex()", "''"),
     ),
     _mutant(
         "J12-store",

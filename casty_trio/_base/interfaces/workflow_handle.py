@@ -80,14 +80,19 @@ class StartKeywords(TypedDict, total=False):
     priority: int
     delay: float | timedelta | datetime | None
     reuse_id: bool
+    unique: str | None
+
+
+StartItem: TypeAlias = tuple[str, A] | tuple[str, A, StartKeywords]
+"""An item of ``start_many``: the id, the argument, and perhaps keywords of its own."""
 
 
 class WorkflowHandle(ABC, Generic[A, R]):
     """Stands for one workflow on any node; the result of ``system.workflow(Checkout, id)``.
 
     All methods but `start` raise `UnknownWorkflowError` if the workflow was never started, or is no longer kept. Outside of
-    a workflow's ``run``, they raise an `AskError` if there is no reply. An entity can also pass `start`, `send`, `cancel`
-    and `resume` to ``ctx.tell``.
+    a workflow's ``run``, they raise an `AskError` if there is no reply. An entity can also pass `start`, `send`, `cancel`,
+    `resume` and `retry` to ``ctx.tell``.
     """
 
     __slots__ = ()
@@ -117,9 +122,11 @@ class WorkflowHandle(ABC, Generic[A, R]):
             delay: seconds, a `timedelta`, or a point in time with a time zone. Until then, the status is ``"queued"``.
                 Then it runs, or enters its queue.
             reuse_id: start a new run if the workflow with this id has ended. Its journal and its result are deleted.
+            unique: do nothing while a workflow of this class that was started with the same string waits for its first
+                turn. That one keeps its argument and its time. With ``delay``, a burst of changes thus causes one run.
 
         Returns:
-            False if a workflow with this id exists. Then nothing changes.
+            False if a workflow with this id exists, or if one with this ``unique`` waits. Then nothing changes.
 
         Raises:
             InvalidCallError: the argument does not fit the annotation of ``run``, or a keyword does not fit the queue.
@@ -171,7 +178,8 @@ class WorkflowHandle(ABC, Generic[A, R]):
         does nothing after the end. A workflow that has not left its queue yet ends immediately.
 
         Parameters:
-            force: end the workflow and its children immediately instead, without any further step.
+            force: end the workflow and its children immediately instead, without any further step. This also works if no
+                node serves its class.
         """
 
     @abstractmethod
@@ -184,6 +192,26 @@ class WorkflowHandle(ABC, Generic[A, R]):
             accept_stored: let a step, call or child whose arguments differ in the replay have the stored result of the one
                 with the same name at the same place. Nothing runs again.
 
+        Raises:
+            WorkflowEndedError: the workflow has ended; see `retry`.
+
         Examples:
             >>> await system.workflow(Checkout, "17").resume(accept_stored=True)
+        """
+
+    @abstractmethod
+    async def retry(self) -> bool:
+        """Start a failed or cancelled workflow anew, with its stored argument, queue, key and priority.
+
+        Its journal and its error are deleted. Every step runs again, with a new ``call_id``.
+
+        Returns:
+            False if it has another status, for example after a concurrent retry. Then nothing changes.
+
+        Raises:
+            InvalidCallError: it is a child. Retry its parent.
+
+        Examples:
+            >>> await system.workflow(Checkout, "17").retry()
+            True
         """

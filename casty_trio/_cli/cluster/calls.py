@@ -24,12 +24,11 @@ from casty_trio._durable.entities.serving.json_calls import ArgumentsFromJson, E
 from casty_trio._node.monitoring.json_starts import EncodedStart
 from casty_trio._node.monitoring.metrics.reports import is_internal_type
 from casty_trio._node.monitoring.requests import EncodeStart, unpack
-from casty_trio._stores.runs.records import RunCommand
 from casty_trio._stores.state_store import check_key
 from casty_trio._wire.serialization.json_values import to_json
-from casty_trio._workflows.commands import error_of, unknown_workflow
+from casty_trio._workflows.commands import error_of, order_command, unknown_workflow
 from casty_trio._workflows.handles.requests import Apply, Describe
-from casty_trio._workflows.records import Order, encode_record
+from casty_trio._workflows.records import Order
 from casty_trio.errors import (
     ApplicationError,
     CastyError,
@@ -105,12 +104,12 @@ async def _call_workflow(
             raise InvalidCallError(start.refusal)
         command = replace(start.command, id=workflow_id, run_id=env.token(16).hex())
     else:
-        order = encode_record(Order(**_flags(kind, options)))
+        order = order_command(options.method, kind, workflow_id, Order(**_flags(kind, options)))
         if options.method == "info":
             if (info := (await runs.request(Describe(kind, workflow_id), options.timeout)).info) is None:
                 raise unknown_workflow(name)
             return info
-        command = RunCommand(options.method, kind, workflow_id, order, fingerprint=fingerprint(order))
+        command = replace(order, fingerprint=fingerprint(order.body))
     key = options.idempotency_key or env.token(16).hex()
     token = sha256("\0".join((kind, workflow_id, command.action, key)).encode()).hexdigest()
     verdict = (await runs.request(Apply(replace(command, token=token, keep=KEY_LIFETIME)), options.timeout)).verdict

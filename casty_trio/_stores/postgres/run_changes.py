@@ -11,14 +11,15 @@ from typing import Final
 from casty_trio._stores.age import AGE_COUNTER
 from casty_trio._stores.postgres.run_queues import NEXT_NUMBER, NOW
 from casty_trio._stores.runs.outbox import UNDELIVERABLE
-from casty_trio._stores.runs.records import MAX_UNREAD, MAX_UNREAD_BYTES, MAX_WAITERS
-from casty_trio._stores.runs.tables import ENDED, FREED_STAGE, IN_LANE, IS_QUEUED, LANE
+from casty_trio._stores.runs.records import FORCED_OUTCOME, MAX_UNREAD, MAX_UNREAD_BYTES, MAX_WAITERS
+from casty_trio._stores.runs.tables import ABSORBING_RUN, DESCENDANTS, ENDED, FREED_STAGE, IN_LANE, IS_QUEUED, LANE
 from casty_trio._stores.sql_runs import to_json
 
 CHANGE_TYPES: Final = {
     "casty_command": """action text, kind text, id text, body text, run_id text, call_id text, waits boolean,
         held_queues text[], queue text, key text, priority bigint, delay float8, not_before float8, retention float8,
-        reuse_id boolean, token text, fingerprint text, keep bigint, message bigint, position bigint, sender bigint""",
+        reuse_id boolean, unique_value text, is_forced boolean, token text, fingerprint text, keep bigint, message bigint,
+        position bigint, sender bigint""",
     "casty_commit": """number bigint, last_commit bigint, token bigint, status text, reason text, state text,
         entries text, entry_count integer, events_seen integer, checks_events boolean, unread integer, unread_bytes integer,
         messages json, outcome text, retention float8, releases boolean, due float8, needs text, needs_until float8,
@@ -104,16 +105,19 @@ CREATE OR REPLACE FUNCTION casty_add_runs(_starts casty_command[]) RETURNS void 
 BEGIN
     PERFORM casty_add_queues(ARRAY(SELECT queue FROM unnest(_starts)));
     WITH new AS MATERIALIZED (
-        SELECT kind, id, run_id, queue, key, priority, body, retention, {NEXT_NUMBER} AS number,
+        SELECT kind, id, run_id, queue, key, priority, body, retention, unique_value, waits, {NEXT_NUMBER} AS number,
             nullif(greatest({NOW}, {NOW} + delay, not_before), {NOW}) AS due, coalesce((
                 SELECT arrival FROM casty_run WHERE {IS_QUEUED} AND queue = w.queue AND arrival > {NOW}
                 ORDER BY arrival DESC LIMIT 1 -- a clock that has jumped back must not reorder a queue
             ), {NOW}) AS arrival
         FROM unnest(_starts) AS w
     )
-    INSERT INTO casty_run
-        (kind, id, number, run_id, queue, key, priority, rank, start, retention, started, changed, due, arrival, turn, stage)
-    SELECT kind, id, number, run_id, queue, key, priority, -priority, decode(body, 'base64'), retention, {NOW}, {NOW}, due,
+    INSERT INTO casty_run (
+        kind, id, number, run_id, queue, key, unique_value, is_child, priority, rank, start, retention, started, changed,
+        due, arrival, turn, stage
+    )
+    SELECT kind, id, number, run_id, queue, key, nullif(unique_value, ''), waits, priority, -priority,
+        decode(body, 'base64'), retention, {NOW}, {NOW}, due,
         coalesce(due, arrival), CASE WHEN queue = '' OR key = '' THEN arrival ELSE number END,
         CASE WHEN due IS NOT NULL THEN 'delayed' WHEN queue = '' OR key = '' THEN 'new'
             WHEN row_number() OVER (PARTITION BY queue, key, kind, due ORDER BY number) > 1 THEN 'behind'
@@ -132,8 +136,9 @@ END $$;
 CREATE OR REPLACE FUNCTION casty_are_new(_commands casty_command[]) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
     RETURN count(DISTINCT kind || '/' || id) = count(*) AND count(DISTINCT nullif(token, '')) = count(nullif(token, ''))
-        AND bool_and(
+        AND count(DISTINCT nullif(unique_value, '')) = count(nullif(unique_value, '')) AND bool_and(
             action = 'start' AND (SELECT 1 FROM casty_run WHERE (kind, id) = (w.kind, w.id)) IS NULL
+            AND (unique_value = '' OR (SELECT 1 FROM casty_run WHERE unique_value = w.unique_value LIMIT 1) IS NULL)
             AND (token = '' OR (SELECT 1 FROM casty_reply WHERE ask = token) IS NULL)
             AND (position = 0 OR (SELECT 1 FROM casty_outbox WHERE position = w.position) IS NOT NULL)
         ) FROM unnest(_commands) AS w;
@@ -155,9 +160,62 @@ BEGIN
     FROM casty_run_event WHERE run = _number AND action = 'send';
 END $$;
 
-CREATE OR REPLACE FUNCTION casty_change(_command casty_command, OUT _verdict text, OUT _owner bigint, OUT _notified bigint[])
-LANGUAGE plpgsql AS $$
-DECLARE _run record; _action text := _command.action; _body bytea := decode(_command.body, 'base64'); _known bytea;
+-- Returns the id of the run that absorbs a start, or NULL. Of two concurrent starts, one violates the unique index.
+CREATE OR REPLACE FUNCTION casty_absorb(_start casty_command) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE _run record;
+BEGIN
+    {ABSORBING_RUN.format(value="_start.unique_value", kind="_start.kind")} INTO _run;
+    IF _run.has_commands IS NULL THEN RETURN _run.id; END IF;
+    UPDATE casty_run SET unique_value = NULL WHERE number = _run.number;
+    RETURN NULL;
+END $$;
+
+CREATE OR REPLACE FUNCTION casty_retry(_start casty_command, _number bigint) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE _run record;
+BEGIN
+    SELECT * INTO _run FROM casty_run WHERE number = _number;
+    IF _run.is_child THEN RETURN 'child'; END IF;
+    IF _run.status NOT IN ('failed', 'cancelled') THEN RETURN 'exists'; END IF;
+    _start.run_id := left(encode(sha256(convert_to(_run.run_id, 'UTF8')), 'hex'), 32);
+    _start.body := encode(_run.start, 'base64');
+    _start.queue := _run.queue; _start.key := _run.key; _start.priority := _run.priority;
+    _start.retention := _run.retention; _start.unique_value := '';
+    PERFORM casty_remove_runs(ARRAY[_number]);
+    PERFORM casty_add_runs(ARRAY[_start]);
+    RETURN 'done';
+END $$;
+
+-- Passes a cancellation to the worker of a run, or ends the run.
+CREATE OR REPLACE FUNCTION casty_cancel(
+    _command casty_command, _number bigint, OUT _has_ended boolean, OUT _notified bigint[]
+) LANGUAGE plpgsql AS $$
+DECLARE _run record;
+BEGIN
+    SELECT {RUN}, kind INTO _run FROM casty_run WHERE number = _number AND stage <> 'ended' FOR UPDATE;
+    IF NOT FOUND THEN RETURN; END IF;
+    _has_ended := NOT _run.has_state AND _run.owner = 0;
+    IF _command.is_forced AND NOT _has_ended THEN
+        PERFORM FROM casty_worker JOIN casty_member USING (uid)
+        WHERE uid = _run.owner OR (NOT is_stopping AND kinds::jsonb @> to_jsonb(_run.kind));
+        _has_ended := NOT FOUND;
+    END IF;
+    IF NOT _has_ended THEN
+        _notified := casty_add_event(_number, 'cancel', decode(_command.body, 'base64'), '', NULL);
+        RETURN;
+    END IF;
+    UPDATE casty_run SET {ENDED}, status = 'cancelled', reason = '', changed = {NOW}, expires = {NOW} + retention,
+        outcome = CASE WHEN _run.has_state THEN decode('{FORCED_OUTCOME.hex()}', 'hex') END
+    WHERE number = _number;
+    PERFORM casty_review_keys(_run.queue, ARRAY[_run.key]);
+    _notified := casty_notify_waiters(ARRAY[_number], 'ended');
+END $$;
+
+CREATE OR REPLACE FUNCTION casty_change(
+    _command casty_command, OUT _verdict text, OUT _owner bigint, OUT _absorbed_by text, OUT _notified bigint[]
+) LANGUAGE plpgsql AS $$
+DECLARE
+    _run record; _action text := _command.action; _body bytea := decode(_command.body, 'base64'); _known bytea;
+    _has_ended boolean; _descendant bigint;
 BEGIN
     SELECT {RUN} INTO _run FROM casty_run WHERE (kind, id) = (_command.kind, _command.id) FOR UPDATE;
     _owner := coalesce(_run.owner, 0);
@@ -169,10 +227,10 @@ BEGIN
     END IF;
     _verdict := 'done';
     IF _action = 'start' THEN
-        IF _run.number IS NULL THEN
-            PERFORM casty_add_runs(ARRAY[_command]);
-        ELSIF _run.run_id <> _command.run_id AND _command.reuse_id AND _run.stage = 'ended' THEN
-            PERFORM casty_remove_runs(ARRAY[_run.number]);
+        IF _run.number IS NULL OR (_run.run_id <> _command.run_id AND _command.reuse_id AND _run.stage = 'ended') THEN
+            IF _command.unique_value <> '' THEN _absorbed_by := casty_absorb(_command); END IF;
+            IF _absorbed_by IS NOT NULL THEN _verdict := 'absorbed'; RETURN; END IF;
+            IF _run.number IS NOT NULL THEN PERFORM casty_remove_runs(ARRAY[_run.number]); END IF;
             PERFORM casty_add_runs(ARRAY[_command]);
         ELSIF _run.run_id <> _command.run_id THEN
             _verdict := 'exists';
@@ -183,15 +241,19 @@ BEGIN
         PERFORM casty_remove_runs(ARRAY[_run.number]);
         PERFORM casty_review_keys(_run.queue, ARRAY[_run.key]);
         _notified := casty_notify_waiters(ARRAY[_run.number], 'unknown');
+    ELSIF _action = 'retry' THEN
+        _verdict := casty_retry(_command, _run.number);
     ELSIF _run.stage = 'ended' THEN
         _verdict := 'ended';
     ELSIF _action = 'send' AND casty_is_full(_run.number, _run.unread, _run.unread_bytes + length(_body)) THEN
         _verdict := 'full';
-    ELSIF _action = 'cancel' AND NOT _run.has_state AND _owner = 0 THEN
-        UPDATE casty_run SET {ENDED}, status = 'cancelled', reason = '', changed = {NOW}, expires = {NOW} + retention
-        WHERE number = _run.number;
-        PERFORM casty_review_keys(_run.queue, ARRAY[_run.key]);
-        _notified := casty_notify_waiters(ARRAY[_run.number], 'ended');
+    ELSIF _action = 'cancel' THEN
+        SELECT * INTO _has_ended, _notified FROM casty_cancel(_command, _run.number);
+        IF _has_ended AND _run.has_state THEN
+            FOR _descendant IN {DESCENDANTS.format(number="_run.number")} LOOP
+                _notified := _notified || (casty_cancel(_command, _descendant))._notified;
+            END LOOP;
+        END IF;
     ELSIF _action = 'send' OR (_action <> 'watch' AND _run.place IS NOT NULL) THEN
         _notified := casty_add_event(
             _run.number, _action, _body, CASE _action WHEN 'reply' THEN _command.call_id ELSE '' END, NULL
@@ -202,7 +264,7 @@ BEGIN
     END IF;
 END $$;
 
--- Applies a command that may have come from the outbox, and returns its verdict and the owner of its run.
+-- Applies a command that may have come from the outbox, and returns the fields of its CommandResult.
 CREATE OR REPLACE FUNCTION casty_deliver(_command casty_command) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE _message bytea; _result record; _error text;
 BEGIN
@@ -216,7 +278,7 @@ BEGIN
         INSERT INTO casty_message (kind, id, message, error, channel, name, due, set_aside)
         VALUES (_command.kind, _command.id, _message, _error, 0, '', now(), 1);
     END IF;
-    RETURN _result._verdict || ' ' || _result._owner;
+    RETURN concat_ws(' ', _result._verdict, _result._owner, _result._absorbed_by);
 END $$;
 
 -- Applies the commands of commits, and replies to their senders.
@@ -229,7 +291,9 @@ BEGIN
         IF (_command.waits OR _command.action = 'watch') AND _result._verdict IN ('done', 'ended') THEN
             _notified := _notified || casty_watch(_command);
         ELSIF _command.call_id <> '' AND _command.action <> 'reply' THEN
-            _notified := _notified || casty_add_event(_command.sender, 'reply', '', _command.call_id, _result._verdict);
+            _notified := _notified || casty_add_event(
+                _command.sender, 'reply', convert_to(_result._absorbed_by, 'UTF8'), _command.call_id, _result._verdict
+            );
         END IF;
     END LOOP;
 END $$;

@@ -240,7 +240,7 @@ END $$;
 CREATE OR REPLACE FUNCTION casty_hold(_uid bigint, _numbers bigint[], _places bigint[]) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
     IF _numbers = '{{}}' THEN RETURN; END IF;
-    UPDATE casty_run SET stage = 'held', owner = _uid, is_busy = true, needs_until = NULL,
+    UPDATE casty_run SET stage = 'held', owner = _uid, is_busy = true, needs_until = NULL, unique_value = NULL,
         place = coalesce(_places[array_position(_numbers, number)], place),
         status = CASE WHEN status = 'queued' AND coalesce(_places[array_position(_numbers, number)], place) > 0
             THEN 'running' ELSE status END

@@ -41,6 +41,9 @@ START_AGAIN: Final = """EXCEPTION WHEN lock_not_available OR unique_violation TH
         IF clock_timestamp() > now() + interval '2 seconds' THEN RAISE; END IF;
         PERFORM pg_sleep(random() / 100);"""
 
+DEFAULTS: Final = f"json_populate_record(NULL::casty_command, '{to_json(asdict(RunCommand('start', '', '')))}')"
+"""A command with the default of each field. Its JSON leaves these out, which halves the work of reading it."""
+
 LOCKS: Final = f"""
 -- Waits for the locks that commits and commands will need, and for the runs of lost workers.
 CREATE OR REPLACE FUNCTION casty_lock(_commits casty_commit[], _commands casty_command[], _lost bigint[]) RETURNS void
@@ -82,7 +85,7 @@ CREATE OR REPLACE FUNCTION casty_apply(_json json) RETURNS text[] LANGUAGE plpgs
 DECLARE _commands casty_command[]; _positions bigint[]; _are_new boolean;
 BEGIN
     SELECT array_agg(w), array_agg(position) FILTER (WHERE position <> 0) INTO _commands, _positions
-    FROM json_populate_recordset(NULL::casty_command, _json) AS w;
+    FROM json_populate_recordset({DEFAULTS}, _json) AS w;
     IF _positions IS NOT NULL THEN
         PERFORM FROM casty_outbox WHERE position = ANY(_positions) ORDER BY position FOR UPDATE;
     END IF;
@@ -156,7 +159,7 @@ CREATE OR REPLACE FUNCTION casty_exchange(
 ) RETURNS json LANGUAGE plpgsql {PLANS} AS $$
 DECLARE
     _commits casty_commit[] := ARRAY(SELECT w FROM json_populate_recordset(NULL::casty_commit, _commit_json) AS w);
-    _commands casty_command[] := ARRAY(SELECT w FROM json_populate_recordset(NULL::casty_command, _command_json) AS w);
+    _commands casty_command[] := ARRAY(SELECT w FROM json_populate_recordset({DEFAULTS}, _command_json) AS w);
     _lost bigint[];
 BEGIN
     IF NOT EXISTS (SELECT FROM casty_writer WHERE uid = _uid) THEN
@@ -224,8 +227,10 @@ class PostgresRuns(SqlRuns):
     async def apply(self, commands: Sequence[RunCommand]) -> list[CommandResult]:
         if len(commands) == 1 and await self._start_one(commands[0]):
             return [CommandResult("done")]
-        [(results,)] = await self._execute("SELECT casty_apply(?::json)", to_json([_command(each, 0) for each in commands]))
-        return [CommandResult(verdict, int(owner)) for verdict, owner in (each.split() for each in results)]
+        [(results,)] = await self._execute("SELECT casty_apply(?::json)", to_json([_command(each) for each in commands]))
+        return [
+            CommandResult(verdict, int(owner), *rest) for verdict, owner, *rest in (each.split(" ", 2) for each in results)
+        ]
 
     async def remove_expired(self, limit: int) -> int:
         [(count,)] = await self._execute(REMOVE_EXPIRED, limit)
@@ -240,7 +245,7 @@ class PostgresRuns(SqlRuns):
             "SELECT casty_exchange(?::bigint, ?::json, ?::json, ?::jsonb, ?::bigint[], ?::text[])::text",
             uid,
             to_json([_commit(commit) for commit in commits]),
-            to_json([_command(each, commit.number) for commit in commits for each in commit.commands]),
+            to_json([_command(each) | {"sender": commit.number} for commit in commits for each in commit.commands]),
             to_json(take),
             None if held is None else list(held),
             served,
@@ -266,10 +271,13 @@ def _seconds(value: float | None) -> str | None:
     return None if value is None else str(float(value))  # JSON has no infinite numbers
 
 
-def _command(command: RunCommand, sender: int) -> dict[str, Any]:
-    """Return the fields of the type ``casty_command``."""
-    fields = asdict(command)
-    return fields | {name: _seconds(fields[name]) for name in ("delay", "not_before", "retention")} | {"sender": sender}
+def _command(command: RunCommand) -> dict[str, Any]:
+    """Return the fields of the type ``casty_command`` that differ from `DEFAULTS`."""
+    fields: dict[str, Any] = msgspec.to_builtins(command)
+    for name in ("delay", "not_before", "retention"):
+        if name in fields:
+            fields[name] = _seconds(fields[name])
+    return fields
 
 
 def _commit(commit: RunCommit) -> dict[str, object]:

@@ -21,7 +21,10 @@ MAX_WAITERS: Final = 1_000
 MAX_WOKEN: Final = 100
 """The maximum number of runs that one exchange takes only because they have events."""
 
-Action: TypeAlias = Literal["start", "send", "cancel", "resume", "reply", "watch", "delete"]
+FORCED_OUTCOME: Final = b"\x80"
+"""The outcome of a started run that the store itself has cancelled: an empty map in MessagePack."""
+
+Action: TypeAlias = Literal["start", "send", "cancel", "resume", "retry", "reply", "watch", "delete"]
 """The changes of a run that need no claim.
 
 | Action | Effect |
@@ -30,16 +33,21 @@ Action: TypeAlias = Literal["start", "send", "cancel", "resume", "reply", "watch
 | ``send`` | adds an event, within `MAX_UNREAD` and `MAX_UNREAD_BYTES` |
 | ``cancel`` | adds an event; a run without a state and an owner ends as cancelled instead, without an outcome |
 | ``resume``, ``reply`` | adds an event, unless the run has never been taken |
+| ``retry`` | replaces a failed or cancelled run by a new one with the same start, queue, key and priority |
 | ``watch`` | lets the sender wait for the outcome; only in a commit |
 | ``delete`` | removes the run with its journal and its events, and frees its place; its waiters get ``unknown`` |
 """
 
-Verdict: TypeAlias = Literal["done", "exists", "unknown", "ended", "full", "blocked", "mismatch", "skipped"]
+Verdict: TypeAlias = Literal[
+    "done", "exists", "absorbed", "child", "unknown", "ended", "full", "blocked", "mismatch", "skipped"
+]
 """The result of a command. Only ``done`` has an effect.
 
 | Verdict | Meaning |
 | --- | --- |
-| ``exists`` | another run has the id of the start |
+| ``exists`` | another run has the id of the start; or the run to retry has neither failed nor been cancelled |
+| ``absorbed`` | a run with the same type and `RunCommand.unique_value` has never been taken |
+| ``child`` | the run to retry was started with `RunCommand.waits` |
 | ``unknown`` | there is no such run |
 | ``ended`` | the run has ended |
 | ``full`` | the run has too many unread messages, or too many waiters |
@@ -64,6 +72,8 @@ class RunCommand(WithEncodedValues, frozen=True, omit_defaults=True):
         not_before: the same, as a time.
         retention: seconds for which the run is kept if the store itself cancels it.
         reuse_id: whether the start replaces an ended run.
+        unique_value: the new run absorbs later starts with this value until it is taken or cancelled; empty for none.
+        is_forced: whether a ``cancel`` ends the run if no worker can. Its descendants then get the same command.
         token: makes the command safe to repeat. After ``done`` or ``exists``, a repetition only gets the same verdict.
         fingerprint: a hash of the request, which a repetition must have, too.
         keep: the lifetime of the token; see `StoredReply.keep`. So is ``message``.
@@ -85,6 +95,8 @@ class RunCommand(WithEncodedValues, frozen=True, omit_defaults=True):
     not_before: float = 0.0
     retention: float = 0.0
     reuse_id: bool = False
+    unique_value: str = ""
+    is_forced: bool = False
     token: str = ""
     fingerprint: bytes = b""
     keep: int = 0
@@ -92,11 +104,17 @@ class RunCommand(WithEncodedValues, frozen=True, omit_defaults=True):
     position: int = 0
 
 
-class CommandResult(msgspec.Struct, frozen=True):
-    """The verdict of a command, and the uid of the node that has the run; 0 for none."""
+class CommandResult(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The verdict of a command.
+
+    Attributes:
+        owner: the uid of the node that has the run; 0 for none.
+        absorbed_by: the id of the run that has absorbed a start. The sender of a commit gets it as the body of its reply.
+    """
 
     verdict: Verdict
     owner: int = 0
+    absorbed_by: str = ""
 
 
 class RunEvent(WithEncodedValues, frozen=True):
@@ -351,6 +369,7 @@ class RunQuery(msgspec.Struct, frozen=True, omit_defaults=True):
     statuses: tuple[WorkflowStatus, ...] = ()
     queue: str = ""
     key: str = ""
+    id: str = ""
     prefix: str = ""
     since: float | None = None
     until: float | None = None

@@ -26,6 +26,9 @@ change that may let a run of a key start, a *review* puts the heads of its lanes
 
 ``place`` is the number of the admission with which the run has got its place, or 1 without a queue. It is 0 if the run has
 given its place up, and NULL before its first take and after its end. Places are counted in an index, so none can leak.
+
+A run loses its ``unique_value`` when it is taken or ends. A start needs no lock to be absorbed: while it still sees the
+value, no take has committed, so all steps of that run come later.
 """
 
 from __future__ import annotations
@@ -49,6 +52,7 @@ HAS_TIMER: Final = "stage IN ('delayed', 'sleeping') AND due IS NOT NULL"
 HAS_EVENTS: Final = "owner <> 0 AND event_count > events_seen"
 WAS_TRIED: Final = "tried_by <> '' AND stage = 'sleeping'"
 IS_TROUBLED: Final = "(failing_since IS NOT NULL OR is_hung)"
+HAS_KEY: Final = "length(key) > 0"
 
 LINE: Final = "stage, queue, kind, needs"
 LINE_ORDER: Final = f"{LINE}, rank, turn, number"
@@ -59,7 +63,23 @@ LANE: Final = "(CASE stage WHEN 'delayed' THEN 'd' WHEN 'blocked' THEN 'b' ELSE 
 LIMITS: Final = "nullif(coalesce(total_override, total), 0), nullif(coalesce(per_key_override, per_key), 0)"
 """The limits in effect of a row of ``casty_queue``, whose columns have 0 for no limit."""
 
-ENDED: Final = "stage = 'ended', owner = 0, place = NULL, due = NULL, failing_since = NULL, is_hung = false, tried_by = ''"
+ENDED: Final = """stage = 'ended', owner = 0, place = NULL, due = NULL, failing_since = NULL, is_hung = false, tried_by = '',
+    unique_value = NULL"""
+
+ABSORBING_RUN: Final = """
+SELECT number, id,
+    (SELECT 1 FROM casty_outbox o WHERE o.kind = r.kind AND o.id = r.id AND channel + 0 = 0 LIMIT 1) AS has_commands
+FROM casty_run r WHERE unique_value = {value} AND kind || '' = {kind}
+"""
+"""The run that has a unique value. If it has commands in the outbox, it absorbs nothing, because one may cancel it."""
+
+DESCENDANTS: Final = """
+WITH RECURSIVE family(member) AS (
+    SELECT {number} UNION ALL SELECT run FROM casty_waiter, family
+    WHERE waiter = member AND call_id = (SELECT run_id FROM casty_run WHERE number = run)
+) SELECT member FROM family WHERE member <> {number} ORDER BY 1
+"""
+"""The unfinished children of a run, and theirs. The run id of a child is the call id with which its parent waits."""
 
 MAY_OVERTAKE: Final = f"""
 SELECT count(*) = {MAX_MOVES} OR count(*) FILTER (WHERE stage = 'delayed' AND queue = {{queue}}) > 0 FROM (
@@ -103,6 +123,7 @@ INDEXES: Final = {
     "needs": "(needs_until) WHERE needs_until IS NOT NULL",
     "place": "(queue, place) WHERE queue <> '' AND place IS NOT NULL",
     "key": "(queue, key, place) WHERE key <> '' AND place IS NOT NULL",
+    "search": f"(key, number) WHERE {HAS_KEY}",
     "owner": "(owner) WHERE stage = 'held'",
     "unseen": f"(owner) WHERE {HAS_EVENTS}",
     "tried": f"(number) WHERE {WAS_TRIED}",
@@ -125,14 +146,16 @@ def run_tables(serial_key: str, blob: str) -> list[str]:
     entries {count}, event_count {count}, events_seen {count},
     unread {count}, unread_bytes {count},
     crashes {count}, crowd {count}, lone_crashes {count},
-    is_busy {flag}, is_hung {flag},
+    is_busy {flag}, is_hung {flag}, is_child {flag},
     stage text NOT NULL, kind text NOT NULL, id text NOT NULL, run_id text NOT NULL, status text NOT NULL DEFAULT 'queued',
     queue {string}, key {string}, needs {string},
-    place bigint, due float8, expires float8, failing_since float8, needs_until float8,
+    place bigint, due float8, expires float8, failing_since float8, needs_until float8, unique_value text,
     tried_by {string}, reason {string}, start {blob} NOT NULL, state {blob}, outcome {blob},
     UNIQUE (kind, id)
 )""",
         *(f"CREATE INDEX IF NOT EXISTS casty_run_{name} ON casty_run {columns}" for name, columns in INDEXES.items()),
+        "CREATE UNIQUE INDEX IF NOT EXISTS casty_run_unique ON casty_run "
+        "(unique_value, kind) WHERE unique_value IS NOT NULL",
         f"""CREATE TABLE IF NOT EXISTS casty_journal ( -- a row has the entries of one commit, up to the entry `position`
     run bigint, position integer, entries {blob} NOT NULL, PRIMARY KEY (run, position)
 )""",

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Sequence
+from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from casty_trio._stores.age import AGE_COUNTER
 from casty_trio._stores.runs.outbox import UNDELIVERABLE
 from casty_trio._stores.runs.records import (
+    FORCED_OUTCOME,
     MAX_UNREAD,
     MAX_UNREAD_BYTES,
     MAX_WAITERS,
@@ -21,14 +24,20 @@ from casty_trio._stores.runs.records import (
     RunCommit,
     Verdict,
 )
-from casty_trio._stores.runs.tables import ENDED, FREED_STAGE, IN_LANE, IS_QUEUED, LANE
+from casty_trio._stores.runs.tables import ABSORBING_RUN, DESCENDANTS, ENDED, FREED_STAGE, IN_LANE, IS_QUEUED, LANE
 from casty_trio._stores.sql_runs import message_rows, storable_text, uid_list
 from casty_trio._stores.sqlite.run_queues import QueueKey, next_turn
 
 ADD_RUN: Final = """
-INSERT INTO casty_run
-    (kind, id, run_id, queue, key, priority, rank, start, retention, started, changed, stage, due, arrival, turn)
-VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
+INSERT INTO casty_run (
+    kind, id, run_id, queue, key, unique_value, is_child, priority, rank, start, retention, started, changed,
+    stage, due, arrival, turn
+) VALUES (?, ?, ?, ?, ?, nullif(?, ''), ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
+"""
+
+HAS_WORKER: Final = """
+SELECT 1 FROM casty_run, casty_worker JOIN casty_member USING (uid)
+WHERE number = ? AND (uid = owner OR (NOT is_stopping AND kind IN (SELECT value FROM json_each(kinds))))
 """
 
 SET_ASIDE: Final = """
@@ -109,6 +118,8 @@ class RunChanges:
         if command.token and (known := self._value("SELECT reply FROM casty_reply WHERE ask = ?", command.token)):
             verdict, _, fingerprint = known.partition(b" ")
             return CommandResult(verdict.decode() if fingerprint == command.fingerprint else "mismatch", owner)
+        if absorbed_by := self._absorb(command, run):
+            return CommandResult("absorbed", absorbed_by=absorbed_by)
         result = CommandResult(self._start(command, run) if command.action == "start" else self._change(command, run), owner)
         if command.token and result.verdict in ("done", "exists"):
             insert = f"INSERT INTO casty_reply VALUES (?, ?, {AGE_COUNTER} + ?, ?)"
@@ -156,17 +167,26 @@ class RunChanges:
         query = "SELECT 1 FROM casty_run_event WHERE run = ? AND position > ? AND action = 'cancel'"
         return bool(commit.entries and self._value(query, commit.number, commit.events_seen))
 
+    def _absorb(self, command: RunCommand, previous: _Run | None) -> str:
+        """Return the id of the run that absorbs a start; an empty string if there is none."""
+        if not (command.action == "start" and command.unique_value and _is_id_free(command, previous)):
+            return ""
+        query = ABSORBING_RUN.format(value="?", kind="?")
+        for number, workflow_id, has_commands in self._execute(query, command.unique_value, command.kind).fetchall():
+            if not has_commands:
+                return str(workflow_id)
+            self._execute("UPDATE casty_run SET unique_value = NULL WHERE number = ?", number)
+        return ""
+
     def _start(self, command: RunCommand, previous: _Run | None) -> Verdict:
         if previous is not None:
-            if previous.run_id == command.run_id:
-                return "done"
-            if not (command.reuse_id and previous.stage == "ended"):
-                return "exists"
+            if not _is_id_free(command, previous):
+                return "done" if previous.run_id == command.run_id else "exists"
             self.remove(previous.number)
         self._add_queue(command.queue)
         stage, due, arrival = self._arrive(command)
-        names = command.kind, command.id, command.run_id, command.queue, command.key
-        values = command.priority, -command.priority, command.body, command.retention, self._now, self._now
+        names = command.kind, command.id, command.run_id, command.queue, command.key, command.unique_value
+        values = command.waits, command.priority, -command.priority, command.body, command.retention, self._now, self._now
         turn = 0 if stage == "behind" else arrival
         number = self._execute(ADD_RUN, *names, *values, stage, due, arrival, turn).lastrowid
         if stage == "first":
@@ -193,16 +213,39 @@ class RunChanges:
         if action == "delete":
             self.remove(run.number)
             self._leave(run, "unknown", b"")
+        elif action == "retry":
+            return self._retry(command, run)
         elif run.stage == "ended":
             return "ended"
         elif action == "send" and self._value(IS_FULL, len(command.body), run.number):
             return "full"
-        elif action == "cancel" and not (run.has_state or run.owner):
-            self._update(run, {"status": "cancelled", "reason": "", "changed": self._now})
-            self._end(run, None, run.retention)
+        elif action == "cancel":
+            if self._cancel(command, run) and run.has_state:
+                for (number,) in self._database.execute(DESCENDANTS.format(number=":run"), {"run": run.number}).fetchall():
+                    self._cancel(command, self._by_number(number))
         elif action == "send" or (action != "watch" and run.place is not None):
             self._add_event(run.number, action, command.body, command.call_id if action == "reply" else "")
         return "done"
+
+    def _retry(self, command: RunCommand, run: _Run) -> Verdict:
+        [(is_child, status, body)] = self._execute(
+            "SELECT is_child, status, start FROM casty_run WHERE number = ?", run.number
+        )
+        if is_child or status not in ("failed", "cancelled"):
+            return "child" if is_child else "exists"
+        run_id = sha256(run.run_id.encode()).hexdigest()[:32]
+        start = RunCommand("start", command.kind, command.id, body, run_id, reuse_id=True)
+        return self._start(replace(start, queue=run.queue, key=run.key, priority=run.priority, retention=run.retention), run)
+
+    def _cancel(self, command: RunCommand, run: _Run | None) -> bool:
+        """Pass a cancellation to the worker of a run, or end the run. Returns whether it has ended."""
+        assert run is not None
+        if (run.has_state or run.owner) and (not command.is_forced or self._value(HAS_WORKER, run.number)):
+            self._add_event(run.number, "cancel", command.body, "")
+            return False
+        self._update(run, {"status": "cancelled", "reason": "", "changed": self._now})
+        self._end(run, FORCED_OUTCOME if run.has_state else None, run.retention)
+        return True
 
     def _add_event(self, number: int, action: Action, body: bytes, call_id: str, verdict: Verdict | None = None) -> None:
         run = self._by_number(number)
@@ -291,11 +334,11 @@ class RunChanges:
         insert = "INSERT INTO casty_message (kind, id, message, channel, name, due) VALUES (?, ?, ?, ?, '', now())"
         self._database.executemany(insert, message_rows(commit))
         for command in commit.commands:
-            verdict = self.apply(command).verdict
-            if (command.waits or command.action == "watch") and verdict in ("done", "ended"):
+            result = self.apply(command)
+            if (command.waits or command.action == "watch") and result.verdict in ("done", "ended"):
                 self._watch(sender.number, command)
             elif command.call_id and command.action != "reply":
-                self._add_event(sender.number, "reply", b"", command.call_id, verdict)
+                self._add_event(sender.number, "reply", result.absorbed_by.encode(), command.call_id, result.verdict)
 
     def _watch(self, waiter: int, command: RunCommand) -> None:
         run = self._by_id(command)
@@ -339,3 +382,7 @@ class RunChanges:
 
     def _execute(self, statement: str, *arguments: object) -> sqlite3.Cursor:
         return self._database.execute(statement, arguments)
+
+
+def _is_id_free(start: RunCommand, previous: _Run | None) -> bool:
+    return previous is None or (start.reuse_id and previous.stage == "ended" and previous.run_id != start.run_id)

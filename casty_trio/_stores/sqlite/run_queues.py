@@ -47,7 +47,7 @@ WHERE {WAS_TRIED} AND NOT instr(tried_by, ?) AND kind IN (SELECT value FROM json
 
 HOLD: Final = """
 UPDATE casty_run SET stage = 'held', owner = :uid, is_busy = true, place = coalesce(:place, place), needs_until = NULL,
-    status = CASE WHEN status = 'queued' AND coalesce(:place, place) > 0 THEN 'running' ELSE status END
+    status = CASE WHEN status = 'queued' AND coalesce(:place, place) > 0 THEN 'running' ELSE status END, unique_value = NULL
 WHERE number = :number
 """
 

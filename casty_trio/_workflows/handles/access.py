@@ -3,24 +3,25 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections import deque
-from collections.abc import AsyncIterator
-from typing import Any, Self, TypeVar, get_args, overload
+from collections.abc import AsyncIterator, Iterable
+from typing import Any, TypeVar, Unpack, overload
 
-from anyio.lowlevel import checkpoint
-from msgspec.structs import replace
-
-from casty_trio._base.interfaces.workflow_handle import WorkflowHandle, WorkflowInfo, WorkflowShape, WorkflowStatus
-from casty_trio._base.validation import check_choice
+from casty_trio._base.interfaces.workflow_handle import (
+    StartItem,
+    StartKeywords,
+    WorkflowHandle,
+    WorkflowShape,
+)
 from casty_trio._durable.entities.access import EntityAccess
 from casty_trio._durable.entities.entity import Entity
-from casty_trio._durable.entities.find import FoundEntities, check_id_range
-from casty_trio._stores.runs.records import QueueLimits, RunQuery
+from casty_trio._durable.entities.find import FoundEntities
+from casty_trio._stores.runs.records import QueueLimits
 from casty_trio._workflows.handles.handle import RunHandle
+from casty_trio._workflows.handles.many_starts import start_all
 from casty_trio._workflows.handles.queues import Queues
-from casty_trio._workflows.handles.requests import FindRuns, RunGateway
+from casty_trio._workflows.handles.requests import RunGateway
+from casty_trio._workflows.handles.search import FoundWorkflows, query_of
 from casty_trio._workflows.workflow import Workflow, is_workflow, options_of
-from casty_trio.errors import UsageError
 
 A = TypeVar("A")
 R = TypeVar("R")
@@ -59,6 +60,31 @@ class WorkflowAccess(EntityAccess):
         """
         return RunHandle(self._entities, self._runs, cls, id, timeout)
 
+    async def start_many(
+        self, cls: type[WorkflowShape[A, Any]], items: Iterable[StartItem[A]], /, **options: Unpack[StartKeywords]
+    ) -> list[bool]:
+        """Start up to 10 000 workflows with 3 MiB in one transaction, in their order. If an item is wrong, none starts.
+
+        The ids make it safe to repeat the call, unless it has ``reuse_id``. A workflow can call it only in a step.
+
+        Parameters:
+            cls: the class that a node serves.
+            items: pairs of an id and an argument. A third value is a dict of options for this item only.
+            options: the keywords of `WorkflowHandle.start`, for all items.
+
+        Returns:
+            The result of `WorkflowHandle.start` for each item.
+
+        Raises:
+            UsageError: an item is wrong, or exceeds a limit. The error message has its index.
+            AskError: there is no reply for 35 seconds. The store has all of the starts or none.
+
+        Examples:
+            >>> await system.start_many(Checkout, [(order.id, order, {"key": order.tenant}) for order in orders])
+            [True, True, False]
+        """
+        return [each.verdict == "done" for each in await start_all(self._entities, self._runs, cls, items, options)]
+
     @property
     def queues(self) -> Queues:
         """Shows, pauses and changes the queues of the cluster."""
@@ -70,14 +96,18 @@ class WorkflowAccess(EntityAccess):
     ) -> AsyncIterator[tuple[str, S]]: ...
     @overload
     def find(
-        self, cls: type[Workflow[Any, Any]], /, *, prefix: str = "", after: str = "", **fields: object
-    ) -> AsyncIterator[tuple[str, WorkflowInfo]]: ...
-    def find(self, cls: Any, /, *, prefix: str = "", after: str = "", **fields: object) -> AsyncIterator[tuple[str, Any]]:
+        self, cls: type[Workflow[Any, Any]] | None = None, /, *, prefix: str = "", after: str = "", **fields: object
+    ) -> FoundWorkflows: ...
+    def find(
+        self, cls: Any = None, /, *, prefix: str = "", after: str = "", **fields: object
+    ) -> AsyncIterator[tuple[str, Any]]:
         """Iterate over the ids and states of the entities of a class, in the order of the ids. This starts no entity.
 
         The result contains each change that was confirmed before the iteration. It lacks entities that have never stored
-        a change. For a workflow class, it has a `WorkflowInfo` in place of each state, and searches by ``status=``.
-        The iterator reads up to 100 states at a time, and you can leave it at any point.
+        a change. The iterator reads up to 100 states at a time, and you can leave it at any point.
+
+        For a workflow class, the result is `FoundWorkflows`, which lists the filters. Without a class, it has the workflows
+        of all types, the newest first.
 
         Parameters:
             cls: the class that a node serves.
@@ -94,34 +124,9 @@ class WorkflowAccess(EntityAccess):
         Examples:
             >>> async for order_id, state in system.find(Order, prefix="acme/", status="open"):
             ...     print(order_id, state.total)
+            >>> await system.find(status="failed", key="acme").retry()
+            3
         """
-        if not is_workflow(cls):
+        if cls is not None and not is_workflow(cls):
             return FoundEntities[Any](self._entities, cls, prefix, after, fields)
-        for name in fields.keys() - {"status"}:
-            raise UsageError(f"find({cls.__name__}, ...) searches workflows by status= and prefix=, and not by {name}=")
-        check_id_range(prefix, after)
-        statuses: tuple[Any, ...] = tuple(fields.values())
-        for status in statuses:
-            check_choice("status", status, get_args(WorkflowStatus))
-        return _FoundWorkflows(self._runs, RunQuery(options_of(cls).name, statuses, prefix=prefix, after=after))
-
-
-class _FoundWorkflows(AsyncIterator[tuple[str, WorkflowInfo]]):
-    def __init__(self, runs: RunGateway, query: RunQuery) -> None:
-        self._runs = runs
-        self._query: RunQuery | None = query  # of the next page
-        self._page = deque[tuple[str, WorkflowInfo]]()
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> tuple[str, WorkflowInfo]:
-        await checkpoint()
-        while not self._page:
-            if (query := self._query) is None:
-                raise StopAsyncIteration
-            found = (await self._runs.request(FindRuns(query))).found
-            if self._query is query:  # otherwise, another task has got this page meanwhile
-                self._page.extend(found)
-                self._query = replace(query, after=found[-1][0]) if found else None
-        return self._page.popleft()
+        return FoundWorkflows(self._runs, self._entities.runtime.env, query_of(cls, prefix, after, fields))

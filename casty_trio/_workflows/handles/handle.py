@@ -6,8 +6,9 @@ import math
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from hashlib import sha256
-from typing import Any, Final, TypeVar, Unpack, cast
+from typing import Any, TypeVar, Unpack, cast
 
+import msgspec
 from msgspec.structs import replace
 
 from casty_trio._actors.asks.idempotency_keys import KEY_LIFETIME, AskKey, fingerprint
@@ -20,10 +21,10 @@ from casty_trio._durable.entities.messages import Returned
 from casty_trio._durable.entities.nested_calls import CalledMethod, NestedCalls
 from casty_trio._durable.entities.proxy import OTHER_ARGUMENTS, ProxyWrapper, stored_calls
 from casty_trio._durable.entities.running_method import current_method
-from casty_trio._stores.runs.records import Action, RunCommand, Verdict
+from casty_trio._stores.runs.records import Action, RunCommand
 from casty_trio._stores.state_store import check_key
 from casty_trio._workflows.awaited_calls import ChildType, WorkflowCalls
-from casty_trio._workflows.commands import error_of, start_command, unknown_workflow
+from casty_trio._workflows.commands import error_of, order_command, repeatable, start_command, unknown_workflow
 from casty_trio._workflows.handles.requests import (
     REQUEST_TIMEOUT,
     Apply,
@@ -33,7 +34,7 @@ from casty_trio._workflows.handles.requests import (
     RunReply,
     RunRequest,
 )
-from casty_trio._workflows.records import Order, RunStart, decode_error, decode_outcome, encode_record
+from casty_trio._workflows.records import Order, RunStart, decode_error, decode_outcome
 from casty_trio._workflows.steps.attempts import current_step
 from casty_trio._workflows.steps.decorator import check_size
 from casty_trio._workflows.steps.middleware import carried_values
@@ -50,9 +51,6 @@ from casty_trio.errors import (
 
 A = TypeVar("A")
 R = TypeVar("R")
-
-RETENTION_MARGIN: Final = 600.0
-"""Seconds by which the retention must exceed the timeout of a start, so that a repetition still finds its run."""
 
 
 class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
@@ -85,7 +83,13 @@ class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
 
     async def start(self, argument: object = None, /, **options: Unpack[StartKeywords]) -> bool:
         with self._span("start"):
-            return await self._apply(self._start(argument, options), [argument])
+            return await self._apply(self._start(argument, options), [argument]) is True
+
+    async def start_or_join(self, argument: object = None, /, **options: Unpack[StartKeywords]) -> str:
+        """Like `start`, but return the id of the workflow that does the work. With ``unique``, that may be another one."""
+        with self._span("start"):
+            effect = await self._apply(self._start(argument, options), [argument])
+        return effect if isinstance(effect, str) else self._id
 
     async def send(self, message: object, /) -> None:
         with self._span("send"):
@@ -99,7 +103,14 @@ class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
 
     async def resume(self, *, force: bool = False, accept_stored: bool = False) -> None:
         with self._span("resume"):
-            await self._apply(self._order("resume", force=force, accept_stored=accept_stored), [force, accept_stored])
+            order = self._order("resume", force=force, accept_stored=accept_stored)
+            is_stored = await self._apply(order, [force, accept_stored])
+        if not is_stored:
+            raise WorkflowEndedError(f"the workflow {self._name} has ended: retry() starts a failed or cancelled one anew")
+
+    async def retry(self) -> bool:
+        with self._span("retry"):
+            return await self._apply(self._order("retry"), []) is True
 
     async def info(self) -> WorkflowInfo:
         if (calls := _calls_of_run()) is not None:
@@ -131,7 +142,7 @@ class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
     def as_tell(self, name: str, args: tuple[object, ...], kwargs: Mapping[str, object]) -> RunCommand:
         """Translate ``ctx.tell(handle.<name>, ...)`` into the command that the sender has to store.
 
-        This sends nothing. It raises an `InvalidCallError` unless ``name`` is start, send, cancel or resume.
+        This sends nothing. It raises an `InvalidCallError` unless ``name`` is start, send, cancel, resume or retry.
         """
         if name == "start" and len(args) <= 1:
             return self._start(args[0] if args else None, kwargs)
@@ -141,8 +152,10 @@ class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
             return self._order("cancel", **kwargs)
         if name == "resume" and not args and kwargs.keys() <= {"force", "accept_stored"}:
             return self._order("resume", **kwargs)
+        if name == "retry" and not args and not kwargs:
+            return self._order("retry")
         raise InvalidCallError(
-            f"self.ctx.tell takes start, send, cancel or resume of a workflow with their arguments: {name}"
+            f"self.ctx.tell takes start, send, cancel, resume or retry of a workflow with their arguments: {name}"
         )
 
     def as_child(self) -> ChildType:
@@ -180,25 +193,25 @@ class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
         for name, value in flags.items():
             if not isinstance(value, bool):
                 raise InvalidCallError(f"{action} takes True or False for {name}=, not {value!r:.100}")
-        return RunCommand(action, self._kind, self._id, encode_record(Order(**flags)))
+        return order_command(action, self._kind, self._id, Order(**flags))
 
-    async def _apply(self, command: RunCommand, identity: object) -> bool:
-        """Apply a command once, and return whether it had an effect. A repeated caller must pass the same ``identity``."""
+    async def _apply(self, command: RunCommand, identity: object) -> bool | str:
+        """Apply a command once. Return whether it had an effect, or the id of the workflow that has absorbed a start.
+
+        A repeated caller must pass the same ``identity``.
+        """
         if (calls := _calls_of_run()) is not None:
             return await calls.command(self.gateway, command, identity)
         if (method := current_method.get()) is not None and method.is_open:
-            verdict = await self._apply_nested(method.nested, command, identity)
+            reply = await self._apply_nested(method.nested, command, identity)
         else:
-            # The run id identifies a plain start. That saves a row for each job.
-            if command.action != "start" or command.reuse_id or command.retention <= self._timeout + RETENTION_MARGIN:
-                token = self.gateway.runtime.env.token(16).hex()
-                command = replace(command, token=token, keep=int(min(self._timeout, KEY_LIFETIME)))
-            verdict = (await self._runs.request(Apply(command), self._timeout)).verdict
-        if (error := error_of(command.action, self._name, verdict)) is not None:
+            command = repeatable(command, self.gateway.runtime.env, self._timeout)
+            reply = await self._runs.request(Apply(command), self._timeout)
+        if (error := error_of(command.action, self._name, reply.verdict)) is not None:
             raise error
-        return verdict == "done"
+        return reply.absorbed_by or reply.verdict == "done"
 
-    async def _apply_nested(self, nested: NestedCalls, command: RunCommand, identity: object) -> Verdict:
+    async def _apply_nested(self, nested: NestedCalls, command: RunCommand, identity: object) -> RunReply:
         """Apply the command of a method or a step, with a token that is the same in each of its attempts (E2)."""
         target = CalledMethod(self._kind, self._id, command.action)
 
@@ -206,14 +219,14 @@ class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
             token = sha256("\0".join((*target, key.text)).encode()).hexdigest()
             keep = min(key.keep, KEY_LIFETIME)
             keyed = replace(command, token=token, fingerprint=key.fingerprint, keep=keep, message=key.message)
-            verdict = (await self._runs.request(Apply(keyed), self._timeout)).verdict
-            if verdict == "mismatch":
+            reply = await self._runs.request(Apply(keyed), self._timeout)
+            if reply.verdict == "mismatch":
                 raise KeyReusedError(f"{self._kind}.{command.action} {OTHER_ARGUMENTS}")
-            return Returned(verdict.encode(), has_effect=verdict == "done")
+            return Returned(msgspec.msgpack.encode(reply), has_effect=reply.verdict == "done")
 
         call = nested.add(target, fingerprint(identity), None)
         call.coroutine = nested.send(call, apply)
-        return cast("Verdict", cast("Returned", await call.coroutine).value.decode())
+        return msgspec.msgpack.decode(cast("Returned", await call.coroutine).value, type=RunReply)
 
 
 def _calls_of_run() -> WorkflowCalls | None:

@@ -15,14 +15,23 @@ from casty_trio._cluster.remote.connection import PeerConnection, RemoteReplyRef
 from casty_trio._cluster.remote.node import Node
 from casty_trio._durable.engine.store_calls import StoreCalls
 from casty_trio._durable.entities.gateway import EntityGateway
-from casty_trio._stores.runs.records import QueueLimits, RunCommand, RunQuery
+from casty_trio._stores.runs.records import QueueChange, QueueLimits, RunCommand, RunQuery
 from casty_trio._stores.state_store import is_storable
 from casty_trio._wire.serialization.memory_limit import MemoryLimit
 from casty_trio._wire.serialization.protocol_messages import StrictDecoder, strict_decoder
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._workflows.commands import MAX_PRIORITY
-from casty_trio._workflows.handles.requests import Apply, AwaitEnd, ChangeQueue, Describe, FindRuns, ListQueues, RunRequest
+from casty_trio._workflows.handles.requests import (
+    Apply,
+    ApplyAll,
+    AwaitEnd,
+    ChangeQueue,
+    Describe,
+    FindRuns,
+    ListQueues,
+    RunRequest,
+)
 from casty_trio._workflows.handles.stored_runs import StoreCall, StoredRuns
 from casty_trio._workflows.hints import RunHints
 from casty_trio._workflows.queues.queue_options import check_limit
@@ -90,30 +99,44 @@ def _check_request(request: RunRequest, limit: MemoryLimit) -> None:
     match request:
         case Apply(command):
             _check_command(command, limit)
+        case ApplyAll(commands):
+            for command in commands:
+                _check_command(command, limit)
         case Describe() | AwaitEnd():
             _check_strings([request.kind, request.id])
         case FindRuns(query):
-            _check_strings([query.kind, query.prefix, query.after or ""])
-            if query != RunQuery(query.kind, query.statuses[:1], prefix=query.prefix, after=query.after or ""):
-                raise RequestRefusedError("a client searches workflows by their type, a status and a prefix")
+            _check_query(query)
         case ListQueues(name):
             _check_strings([name or ""])
         case ChangeQueue(change):
-            _check_strings([change.name])
-            if not change.name:
-                raise RequestRefusedError("a queue needs a name")
-            if change.hides:
-                raise RequestRefusedError("only an inspector can delete a queue")
-            for limits in (change.default or QueueLimits(), QueueLimits(**change.overrides)):
-                check_limit("limit", limits.limit)
-                check_limit("limit_per_key", limits.limit_per_key)
+            _check_change(change)
+
+
+def _check_change(change: QueueChange) -> None:
+    _check_strings([change.name])
+    if not change.name:
+        raise RequestRefusedError("a queue needs a name")
+    if change.hides:
+        raise RequestRefusedError("only an inspector can delete a queue")
+    for limits in (change.default or QueueLimits(), QueueLimits(**change.overrides)):
+        check_limit("limit", limits.limit)
+        check_limit("limit_per_key", limits.limit_per_key)
+
+
+def _check_query(query: RunQuery) -> None:
+    _check_strings([query.kind, query.queue, query.key, query.id, query.prefix, query.after or ""])
+    is_internal = query.limit != RunQuery().limit or query.is_hung or query.failing_for is not None
+    if is_internal or not (0 <= query.before < 2**63 and math.isfinite((query.since or 0) + (query.until or 0))):
+        raise RequestRefusedError("a client searches workflows only by the filters of find")
 
 
 def _check_command(command: RunCommand, limit: MemoryLimit) -> None:
-    _check_strings([command.kind, command.id, command.run_id, command.queue, command.key, command.token])
+    _check_strings(
+        [command.kind, command.id, command.run_id, command.queue, command.key, command.unique_value, command.token]
+    )
     is_internal = command.call_id or command.waits or command.held_queues or command.position
-    if is_internal or command.action not in ("start", "send", "cancel", "resume"):
-        raise RequestRefusedError("a client can only start, cancel and resume workflows, and send messages to them")
+    if is_internal or command.action not in ("start", "send", "cancel", "resume", "retry"):
+        raise RequestRefusedError("a client can only start, cancel, resume and retry workflows, and send messages to them")
     if not (
         command.kind
         and command.id

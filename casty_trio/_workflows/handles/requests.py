@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Final, Protocol, TypeAlias
+from typing import Annotated, Final, Protocol, TypeAlias
 
 import msgspec
 
 from casty_trio._base.interfaces.workflow_handle import WorkflowInfo
-from casty_trio._stores.runs.records import QueueChange, QueueRow, RunCommand, RunQuery, Verdict
+from casty_trio._stores.runs.records import CommandResult, QueueChange, QueueRow, RunCommand, RunQuery, Verdict
 
 REQUEST_TIMEOUT: Final = 35.0
 """Seconds for which a caller waits by default. That is as long as for the call of an entity."""
+
+MAX_BATCH: Final = 10_000
+"""The maximum number of commands in `ApplyAll`."""
 
 
 class Apply(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -66,7 +69,26 @@ class ChangeQueue(msgspec.Struct, frozen=True, array_like=True, tag=6):
         return f"the change of the queue {self.change.name}, which may still take effect,"
 
 
-RunRequest: TypeAlias = Apply | Describe | AwaitEnd | FindRuns | ListQueues | ChangeQueue
+class ApplyAll(msgspec.Struct, frozen=True, array_like=True, tag=7):
+    """Requests the ``results`` of commands, which are applied in one transaction."""
+
+    commands: Annotated[list[RunCommand], msgspec.Meta(min_length=1, max_length=MAX_BATCH)]
+
+    def __str__(self) -> str:
+        return f"the {self.commands[0].action} of {len(self.commands)} workflows, which may still take effect,"
+
+
+RunRequest: TypeAlias = Apply | ApplyAll | Describe | AwaitEnd | FindRuns | ListQueues | ChangeQueue
+
+
+class FoundRun(msgspec.Struct, frozen=True, array_like=True):
+    """The fields of a `RunRow` that identify it, and its description."""
+
+    number: int
+    kind: str
+    id: str
+    run_id: str
+    info: WorkflowInfo
 
 
 class RunReply(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -77,10 +99,12 @@ class RunReply(msgspec.Struct, frozen=True, omit_defaults=True):
     """
 
     verdict: Verdict = "done"
+    absorbed_by: str = ""
+    results: tuple[CommandResult, ...] = ()
     info: WorkflowInfo | None = None
     outcome: bytes | None = None
     pause: str | None = None
-    found: tuple[tuple[str, WorkflowInfo], ...] = ()
+    found: tuple[FoundRun, ...] = ()
     queues: tuple[QueueRow, ...] = ()
 
 

@@ -14,16 +14,18 @@ from casty_trio._base.failures import ClosedDuringAskError
 from casty_trio._base.logs import ThrottledLogger
 from casty_trio._durable.engine.store_calls import RefusalError
 from casty_trio._durable.entities.gateway import EntityGateway
-from casty_trio._stores.runs.records import CommandResult, RunCommand, RunLookup, RunRow, Verdict
+from casty_trio._stores.runs.records import CommandResult, RunCommand, RunLookup, RunRow
 from casty_trio._stores.state_store import StateStore
 from casty_trio._workflows.handles.batches import BackgroundBatches
 from casty_trio._workflows.handles.requests import (
     REQUEST_TIMEOUT,
     Apply,
+    ApplyAll,
     AwaitEnd,
     ChangeQueue,
     Describe,
     FindRuns,
+    FoundRun,
     ListQueues,
     RunReply,
     RunRequest,
@@ -121,12 +123,12 @@ class StoredRuns:
     async def _perform(self, request: RunRequest, timeout: float) -> RunReply:
         match request:
             case Apply(command):
-                verdict = await self._apply(command)
-                if (command.action, verdict) == ("cancel", "done"):  # for example, the caller may start it anew next
-                    left = anyio.current_effective_deadline() - anyio.current_time()
-                    with anyio.move_on_after(max(0.0, left / 2)):
-                        await self._describe((command.kind, command.id), REACTION_TIME)
-                return RunReply(verdict)
+                result = await self._apply(command)
+                return RunReply(result.verdict, result.absorbed_by)
+            case ApplyAll(commands):
+                results = await self._call(lambda store: store.runs.apply(commands))
+                self._after_commands(commands, results)
+                return RunReply(results=tuple(results))
             case Describe():
                 return await self._describe((request.kind, request.id), min(REACTION_TIME, timeout / 2))
             case AwaitEnd():
@@ -137,7 +139,9 @@ class StoredRuns:
             case FindRuns(query):
                 rows = await self._call(lambda store: store.runs.find(query))
                 now = await self._call(lambda store: store.runs.current_time()) if rows else 0.0
-                return RunReply(found=tuple((row.id, info_of(row, now)) for row in rows))
+                return RunReply(
+                    found=tuple(FoundRun(row.number, row.kind, row.id, row.run_id, info_of(row, now)) for row in rows)
+                )
             case ListQueues(name):
                 return RunReply(queues=tuple(await self._call(lambda store: store.runs.queues(name))))
             case ChangeQueue(change):
@@ -145,13 +149,20 @@ class StoredRuns:
                 self._send_hint(Hint(has_work=True))
                 return RunReply("done" if exists else "unknown")
 
-    async def _apply(self, command: RunCommand) -> Verdict:
-        verdict = (await self._commands.get(command)).verdict
-        if verdict in ("unknown", "ended"):  # the start may have been in the outbox (J10)
-            row = (await self._look_up((command.kind, command.id))).row
-            if row is not None:
-                return "ended" if row.status in ENDED_STATUSES else (await self._commands.get(command)).verdict
-        return verdict
+    async def _apply(self, command: RunCommand) -> CommandResult:
+        key = command.kind, command.id
+        if command.action == "retry":  # its cancellation may be in the outbox
+            await self._look_up(key)
+        result = await self._commands.get(command)
+        # The start may have been in the outbox (J10).
+        if result.verdict in ("unknown", "ended") and (row := (await self._look_up(key)).row) is not None:
+            is_too_late = row.status in ENDED_STATUSES and command.action != "retry"
+            result = CommandResult("ended") if is_too_late else await self._commands.get(command)
+        if (command.action, result.verdict) == ("cancel", "done"):  # for example, the caller may start it anew next
+            left = anyio.current_effective_deadline() - anyio.current_time()
+            with anyio.move_on_after(max(0.0, left / 2)):
+                await self._describe(key, REACTION_TIME)
+        return result
 
     async def _look_up(self, key: RunKey) -> RunLookup:
         """Read a run, after its commands in the outbox have been applied (J10)."""

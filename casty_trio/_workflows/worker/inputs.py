@@ -33,7 +33,7 @@ from casty_trio._workflows.worker.outgoing_messages import blocked_queue
 from casty_trio._workflows.worker.phase_transitions import CRASHED, set_aside_reason
 from casty_trio._workflows.worker.set_aside_calls import SetAsideCalls
 from casty_trio._workflows.worker.transaction import WorkflowTransaction
-from casty_trio.errors import WorkflowExistsError
+from casty_trio.errors import InvalidCallError, WorkflowExistsError
 
 MAX_LONE_CRASHES: Final = 2
 """The number of crashes without another suspect at which a workflow is paused."""
@@ -159,9 +159,9 @@ class RunInputs:
         if event.verdict is None:
             return self._gateway.codec.decode(event.body) if event.body else await self._read_info(kind, workflow_id)
         if (error := error_of("send" if operation.kind == "call" else "watch", name, event.verdict)) is not None:
-            return errors.encode(error)
+            return Refused(str(error)) if isinstance(error, InvalidCallError) else errors.encode(error)
         if operation.kind == "call":
-            return Returned(encode_record(event.verdict == "done"))
+            return Returned(encode_record(event.body.decode() if event.verdict == "absorbed" else event.verdict == "done"))
         if event.verdict == "exists":
             return errors.encode(WorkflowExistsError(f"the workflow {name} exists: leave id= out, or choose another one"))
         return blocked_queue(kind) if event.verdict == "blocked" else decode_outcome(kind, event.body)

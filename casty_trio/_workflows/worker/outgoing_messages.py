@@ -13,6 +13,7 @@ from casty_trio._durable.entities.messages import Call, Refused
 from casty_trio._stores.records import StoredMessage
 from casty_trio._stores.runs.records import RunCommand, RunCommit, RunRow
 from casty_trio._workflows.awaited_calls import CallWork
+from casty_trio._workflows.commands import order_command
 from casty_trio._workflows.journal import Journal
 from casty_trio._workflows.records import Operation, Order, Parent, RunStart, decode_record, encode_record
 from casty_trio._workflows.worker.served_type import ServedType
@@ -54,8 +55,8 @@ class WorkflowMessenger:
 
     def cancel_child(self, operation: Operation, call_id: str, *, force: bool = False) -> None:
         if operation.target is not None:
-            order = encode_record(Order(force, is_from_parent=True))
-            self._commit.commands.append(RunCommand("cancel", *operation.target, order, run_id=call_id))
+            order = Order(force, is_from_parent=True)
+            self._commit.commands.append(order_command("cancel", *operation.target, order, run_id=call_id))
 
     def _start_workflow(self, command: RunCommand, child: tuple[str, str] | None, call_id: str) -> None:
         parent = None if child is None else Parent(self._row.kind, self._row.id, self._held_queues())

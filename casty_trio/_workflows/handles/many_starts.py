@@ -1,0 +1,83 @@
+"""`start_many` checks and encodes all items of a batch before it stores any."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Final, cast
+
+from anyio.lowlevel import checkpoint
+
+from casty_trio._base.validation import refuse
+from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._durable.entities.proxy import stored_calls
+from casty_trio._stores.runs.records import CommandResult, RunCommand
+from casty_trio._wire.serialization.protocol_messages import encode_message
+from casty_trio._workflows.commands import repeatable
+from casty_trio._workflows.handles.handle import offline_handle
+from casty_trio._workflows.handles.requests import MAX_BATCH, REQUEST_TIMEOUT, ApplyAll, RunGateway
+from casty_trio._workflows.workflow_type import workflow_type_of
+from casty_trio.errors import InvalidCallError, UsageError
+
+MAX_BATCH_BYTES: Final = 3 * 1024 * 1024
+"""The maximum size of the commands of a batch. With their tokens, they fit into one message to a node."""
+
+ITEMS_PER_TURN: Final = 500
+"""Items that are encoded before other tasks may run."""
+
+
+async def start_all(
+    gateway: EntityGateway, runs: RunGateway, cls: Any, items: Iterable[object], options: Mapping[str, object]
+) -> list[CommandResult]:
+    """Store the starts of a batch in one transaction, and return their results."""
+    if stored_calls.get() is not None:
+        raise UsageError("each replay of run would repeat start_many: call it in a step")
+    commands: list[RunCommand] = []
+    await checkpoint()
+    for command in _encode_items(gateway, cls, items, options):
+        commands.append(repeatable(command, gateway.runtime.env, REQUEST_TIMEOUT))
+        if len(commands) % ITEMS_PER_TURN == 0:
+            await checkpoint()
+    return list((await runs.request(ApplyAll(commands))).results) if commands else []
+
+
+def start_commands(
+    gateway: EntityGateway, cls: Any, items: Iterable[object], options: Mapping[str, object]
+) -> list[RunCommand]:
+    """Return the commands of a batch, for the outbox."""
+    return list(_encode_items(gateway, cls, items, options))
+
+
+def _encode_items(
+    gateway: EntityGateway, cls: Any, items: Iterable[object], options: Mapping[str, object]
+) -> Iterator[RunCommand]:
+    workflow_type_of(gateway, cls)  # a wrong class is not the fault of an item
+    if not isinstance(items, Iterable):
+        refuse("items", items, "a list of pairs (id, argument)")
+    ids = set[str]()
+    size = 0
+    try:
+        for item in items:
+            command = _encode_item(gateway, cls, item, options)
+            size += len(encode_message(command))
+            _check_room(ids, command.id, size)
+            ids.add(command.id)
+            yield command
+    except UsageError as error:
+        error.args = (f"start_many has stored nothing, because of the item at index {len(ids)}: {error}",)
+        raise
+
+
+def _encode_item(gateway: EntityGateway, cls: Any, item: object, options: Mapping[str, object]) -> RunCommand:
+    values = cast("tuple[Any, ...]", item) if isinstance(item, tuple) else ()
+    if len(values) == 3 and isinstance(values[2], dict):
+        options = {**options, **values[2]}
+    elif len(values) != 2:
+        raise InvalidCallError("an item is a tuple (id, argument) or (id, argument, dict of options)")
+    return offline_handle(gateway, cls, values[0]).as_tell("start", values[1:2], options)
+
+
+def _check_room(earlier_ids: set[str], workflow_id: str, size: int) -> None:
+    if workflow_id in earlier_ids:
+        raise InvalidCallError(f"an earlier item has the id {workflow_id!r:.200}, too")
+    if len(earlier_ids) == MAX_BATCH or size > MAX_BATCH_BYTES:
+        raise InvalidCallError(f"a batch has at most {MAX_BATCH} items and {MAX_BATCH_BYTES} bytes, so split it")
