@@ -59,7 +59,7 @@ from casty_trio._base.interfaces.shared_data import (
     SharedRegister,
     SharedSet,
 )
-from casty_trio._base.interfaces.workflow_handle import WorkflowHandle, WorkflowInfo
+from casty_trio._base.interfaces.workflow_handle import JobStarter, WorkflowHandle, WorkflowInfo
 from casty_trio._base.public_modules import publish_classes as _publish_classes
 from casty_trio._base.recurrence import Cron, Every
 from casty_trio._base.refs.address import ActorAddress
@@ -98,6 +98,7 @@ from casty_trio._wire.serialization.types.type_names import message
 from casty_trio._workflows.context import WorkflowContext, current_workflow
 from casty_trio._workflows.handles.queues import Queues
 from casty_trio._workflows.handles.search import FoundWorkflows
+from casty_trio._workflows.jobs.job import Job, job
 from casty_trio._workflows.loop.saga import Saga
 from casty_trio._workflows.queues.queue_options import Queue
 from casty_trio._workflows.schedules.access import Schedules
@@ -168,6 +169,8 @@ __all__ = [
     "Find",
     "FoundWorkflows",
     "Inspector",
+    "Job",
+    "JobStarter",
     "KeepLease",
     "KeepMajority",
     "KeepOldest",
@@ -247,6 +250,7 @@ __all__ = [
     "as_converter",
     "current_workflow",
     "daemon_id",
+    "job",
     "message",
     "open_mailbox",
     "resource",

@@ -22,11 +22,14 @@ import cattrs
 
 from casty_trio._base.interfaces.context import EntityShape
 from casty_trio._base.interfaces.workflow_handle import (
+    JobArguments,
+    JobShape,
+    JobStarter,
     StartItem,
     StartKeywords,
     WorkflowHandle,
     WorkflowInfo,
-    WorkflowShape,
+    WorkflowOrJob,
     WorkflowStatus,
 )
 from casty_trio._base.recurrence import Cron, Every
@@ -44,10 +47,11 @@ from casty_trio._wire.tls import Config
 from casty_trio._wire.transport.authentication import Secrets
 from casty_trio._workflows.handles.requests import MAX_BATCH
 from casty_trio._workflows.handles.search import FoundWorkflows
+from casty_trio._workflows.job_starter import check_job
 from casty_trio._workflows.queues.queue_options import QueueInfo
 from casty_trio._workflows.schedules.access import NO_ARGUMENT
 from casty_trio._workflows.schedules.schedule_info import ScheduleInfo
-from casty_trio._workflows.workflow import Workflow, is_workflow
+from casty_trio._workflows.workflow import is_workflow, workflow_class
 from casty_trio.errors import CastyError, SettingsError, WaitTimeoutError
 
 A = TypeVar("A")
@@ -151,9 +155,25 @@ class SyncClient:
         """
         return SyncEntity(self._connection, cls, id, _check_timeout(timeout), idempotency_key)
 
+    def job(
+        self,
+        job: JobShape[P, JobArguments, R],
+        /,
+        *,
+        id: str | None = None,  # noqa: A002 - the usual name
+        **options: Unpack[StartKeywords],
+    ) -> SyncJobStarter[P, R]:
+        """Prepare starts of a job. This sends nothing. The parameters are those of `ClusterClient.job`.
+
+        Examples:
+            >>> client.job(send_invoice, key="acme").start(17, language="de").result(timeout=30)
+        """
+        check_job(job)
+        return SyncJobStarter(self._connection, job, lambda client: client.job(job, id=id, **options))
+
     def workflow(
         self,
-        cls: type[WorkflowShape[A, R]],
+        cls: WorkflowOrJob[A, R],
         id: str,  # noqa: A002 - the usual name
         /,
         *,
@@ -169,7 +189,7 @@ class SyncClient:
         return SyncWorkflowHandle(self._connection, cls, id, _check_timeout(timeout))
 
     def start_many(
-        self, cls: type[WorkflowShape[A, Any]], items: Iterable[StartItem[A]], /, **options: Unpack[StartKeywords]
+        self, cls: WorkflowOrJob[A, Any], items: Iterable[StartItem[A]], /, **options: Unpack[StartKeywords]
     ) -> list[bool]:
         """Start many workflows in one transaction; see `ClusterClient.start_many`.
 
@@ -204,7 +224,7 @@ class SyncClient:
     ) -> Iterator[tuple[str, T]]: ...
     @overload
     def find(
-        self, cls: type[Workflow[Any, Any]] | None = None, /, *, prefix: str = "", after: str = "", **fields: object
+        self, cls: WorkflowOrJob[Any, Any] | None = None, /, *, prefix: str = "", after: str = "", **fields: object
     ) -> SyncFoundWorkflows: ...
     def find(self, cls: Any = None, /, *, prefix: str = "", after: str = "", **fields: object) -> Iterator[tuple[str, Any]]:
         """Iterate over the ids and states of entities, or over workflows; see `ClusterClient.find`.
@@ -314,9 +334,9 @@ class SyncWorkflowHandle(Generic[A, R]):
     __slots__ = ("_cls", "_connection", "_timeout", "id")
 
     def __init__(
-        self, connection: SyncConnection, cls: type[WorkflowShape[A, R]], workflow_id: str, timeout: float | None
+        self, connection: SyncConnection, cls: WorkflowOrJob[A, R], workflow_id: str, timeout: float | None
     ) -> None:
-        check_given("cls", cls, type)
+        check_given("cls", workflow_class(cls), type)
         self._connection = connection
         self._cls = cls
         self.id: str = workflow_id
@@ -426,6 +446,27 @@ class _WithCursors(AsyncIterator[tuple[str, tuple[str, WorkflowInfo]]]):
         return self._found.cursor, item
 
 
+class SyncJobStarter(Generic[P, R]):
+    """The result of `SyncClient.job`. Its methods are those of `JobStarter`, but block."""
+
+    __slots__ = ("_connection", "_job", "_starter")
+
+    def __init__(
+        self,
+        connection: SyncConnection,
+        job: JobShape[P, JobArguments, R],
+        starter: Callable[[ClusterClient], JobStarter[P, R]],
+    ) -> None:
+        self._connection = connection
+        self._job = job
+        self._starter = starter
+
+    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> SyncWorkflowHandle[JobArguments, R]:
+        """Store a job with these arguments, and return its handle; see `JobStarter.start`."""
+        handle = self._connection.call(lambda client: self._starter(client).start(*args, **kwargs), needs_node=False)
+        return SyncWorkflowHandle(self._connection, self._job, handle.id, None)
+
+
 class SyncQueues:
     """The value of `SyncClient.queues`. Its methods are those of `Queues`, but block."""
 
@@ -434,7 +475,7 @@ class SyncQueues:
     def __init__(self, connection: SyncConnection) -> None:
         self._connection = connection
 
-    def info(self, queue: str | type[WorkflowShape[Any, Any]], /) -> QueueInfo:
+    def info(self, queue: str | WorkflowOrJob[Any, Any], /) -> QueueInfo:
         """Return the limits of a queue, and the numbers of its workflows; see `Queues.info`."""
         return self._connection.call(lambda client: client.queues.info(queue), needs_node=False)
 
@@ -442,17 +483,17 @@ class SyncQueues:
         """Return all queues that have been used; see `Queues.list`."""
         return self._connection.call(lambda client: client.queues.list(), needs_node=False)
 
-    def pause(self, queue: str | type[WorkflowShape[Any, Any]], /) -> None:
+    def pause(self, queue: str | WorkflowOrJob[Any, Any], /) -> None:
         """Admit no workflows until `resume`; see `Queues.pause`."""
         self._connection.call(lambda client: client.queues.pause(queue), needs_node=False)
 
-    def resume(self, queue: str | type[WorkflowShape[Any, Any]], /) -> None:
+    def resume(self, queue: str | WorkflowOrJob[Any, Any], /) -> None:
         """Admit workflows again; see `Queues.resume`."""
         self._connection.call(lambda client: client.queues.resume(queue), needs_node=False)
 
     def set_limits(
         self,
-        queue: str | type[WorkflowShape[Any, Any]],
+        queue: str | WorkflowOrJob[Any, Any],
         /,
         *,
         limit: int | EllipsisType | None = ...,
@@ -466,7 +507,7 @@ class SyncQueues:
             lambda client: client.queues.set_limits(queue, limit=limit, limit_per_key=limit_per_key), needs_node=False
         )
 
-    def reset_limits(self, queue: str | type[WorkflowShape[Any, Any]], /) -> None:
+    def reset_limits(self, queue: str | WorkflowOrJob[Any, Any], /) -> None:
         """Undo `set_limits`: the queue has the limits that its workflow class declares again."""
         self._connection.call(lambda client: client.queues.reset_limits(queue), needs_node=False)
 
@@ -482,7 +523,7 @@ class SyncSchedules:
     def set(
         self,
         name: str,
-        cls: type[WorkflowShape[A, Any]],
+        cls: WorkflowOrJob[A, Any],
         when: Cron | Every,
         /,
         *,

@@ -70,7 +70,7 @@ from casty_trio._wire.transport.authentication import Secrets, StoredSecret
 from casty_trio._wire.transport.connector import Connector
 from casty_trio._workflows.handles.requests import RunGateway
 from casty_trio._workflows.schedules.access import ScheduleAccess, Schedules
-from casty_trio._workflows.workflow import Workflow, is_workflow
+from casty_trio._workflows.workflow import JobBase, Workflow, is_workflow
 from casty_trio.errors import DecodeError, UnknownActorError
 
 if TYPE_CHECKING:
@@ -652,11 +652,15 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
         """
         return self._cluster.actors.spawn(behavior, name, mailbox=mailbox)
 
-    def serve(self, cls: Callable[P, Entity[Any] | Workflow[Any, Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+    @overload
+    def serve(self, cls: JobBase, /) -> None: ...
+    @overload
+    def serve(self, cls: Callable[P, Entity[Any] | Workflow[Any, Any]], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
+    def serve(self, cls: Any, /, *args: Any, **kwargs: Any) -> None:
         """Let this node run the entities or workflows of a class. They are distributed over all nodes that serve it.
 
         Parameters:
-            cls: a subclass of `Entity` or `Workflow`.
+            cls: a subclass of `Entity` or `Workflow`, or a function with `casty_trio.job`.
             args: arguments for its constructor, which runs for each start of an entity, and for each replay. They are not
                 copied.
             kwargs: further arguments, by name.
@@ -678,7 +682,7 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
         elif Entity in getattr(cls, "__mro__", ()):
             self._cluster.entities.serve(cls, args, kwargs)
         else:
-            refuse("the first argument of serve", cls, "a subclass of Entity or Workflow")
+            refuse("the first argument of serve", cls, "a subclass of Entity or Workflow, or a function with @job")
 
     def _serve_schedule(self, cls: object) -> None:
         self._cluster.schedules.serve(cls)

@@ -13,10 +13,11 @@ from casty_trio._actors.asks.idempotency_keys import fingerprint
 from casty_trio._base.interfaces.workflow_handle import WorkflowInfo
 from casty_trio._durable.entities.entity_type import Method
 from casty_trio._durable.entities.gateway import EntityGateway
-from casty_trio._durable.entities.proxy import RemoteMethod
+from casty_trio._durable.entities.proxy import RemoteMethod, stored_calls
 from casty_trio._stores.runs.records import RunCommand
 from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio._workflows.commands import start_command
+from casty_trio._workflows.job_ids import derived_job_id
 from casty_trio._workflows.records import RunStart
 from casty_trio._workflows.replay.execution import Execution, Request
 from casty_trio._workflows.replay.matching import Arguments
@@ -54,6 +55,7 @@ class WorkflowCalls:
         self._execution = execution
         self._gateway = gateway
         self._own = own
+        self._job_counts: dict[str, int] = {}
 
     def call(
         self, remote: RemoteMethod, args: tuple[object, ...], kwargs: Mapping[str, object], identity: object
@@ -126,6 +128,13 @@ class WorkflowCalls:
         request = Request("child", f"{name}/{child_id}" if child_id else name, arguments, work, (name, child_id))
         return self.perform(name, request, child.run.result.decode)
 
+    def next_job_id(self, kind: str) -> str:
+        """Return an id for a job of the type ``kind``. Each replay gets the same ids."""
+        journal = self._execution.journal
+        number = self._job_counts[kind] = self._job_counts.get(kind, 0) + 1
+        # The time is that of the workflow's start. A later one would change if a deploy moved the line.
+        return derived_job_id(journal.entries[0].at, journal.run_id, kind, number)
+
     def perform(self, title: str, request: Request, decode: Callable[[bytes], Any]) -> Coroutine[Any, Any, Any]:
         return self.expect_await(title, partial(self._execution.perform, request, f"the result of {title}", decode))
 
@@ -160,3 +169,8 @@ class WorkflowCalls:
     def _check(self, gateway: EntityGateway, type_name: str) -> None:
         if gateway is not self._gateway:
             raise UsageError(f"run calls {type_name} through a client or another system: do that in a step")
+
+
+def calls_of_run() -> WorkflowCalls | None:
+    """Return the calls of the workflow if the caller is its ``run``; otherwise None."""
+    return cast("WorkflowCalls | None", stored_calls.get())

@@ -9,10 +9,11 @@ from msgspec.structs import replace
 
 from casty_trio._actors.asks.idempotency_keys import KEY_LIFETIME
 from casty_trio._base.env import Env
+from casty_trio._base.interfaces.workflow_handle import QueueShape
 from casty_trio._base.validation import check_count, check_flag
 from casty_trio._durable.entities.context import seconds_until
 from casty_trio._stores.runs.records import MAX_UNREAD, MAX_UNREAD_BYTES, MAX_WAITERS, Action, RunCommand, Verdict
-from casty_trio._workflows.queues.queue_options import check_stored_text
+from casty_trio._workflows.queues.queue_options import Queue, check_stored_text
 from casty_trio._workflows.records import Order, RunStart, encode_record
 from casty_trio._workflows.workflow_options import WorkflowOptions
 from casty_trio.errors import ApplicationError, InvalidCallError, UnknownWorkflowError, WorkflowInboxFullError
@@ -31,6 +32,7 @@ def start_command(
     *,
     key: str | None = None,
     priority: int = 0,
+    queue: str | QueueShape | None = None,
     delay: float | timedelta | datetime | None = None,
     reuse_id: bool = False,
     unique: str | None = None,
@@ -41,6 +43,8 @@ def start_command(
         InvalidCallError: they do not fit the queue of the class.
         SettingsError: a value is not allowed.
     """
+    if queue is not None:
+        options = replace(options, queue=_declared_queue(options, queue))
     check_flag("reuse_id", reuse_id)
     check_count("priority", priority, -MAX_PRIORITY, MAX_PRIORITY)
     if key is not None:
@@ -79,6 +83,18 @@ def repeatable(command: RunCommand, env: Env, timeout: float) -> RunCommand:
     if command.action == "start" and not command.reuse_id and command.retention > timeout + RETENTION_MARGIN:
         return command  # its run id identifies it, which saves a row for each job
     return replace(command, token=env.token(16).hex(), keep=int(min(timeout, KEY_LIFETIME)))
+
+
+def _declared_queue(options: WorkflowOptions, chosen: object) -> Queue:
+    if isinstance(chosen, Queue) and chosen.name is None:
+        chosen = Queue(chosen.limit, chosen.limit_per_key, options.name)
+    for name, queue in options.queues.items():
+        if chosen in (name, queue):
+            return queue
+    raise InvalidCallError(
+        f"{options.name} does not declare the queue {chosen!r:.200}, but only {list(options.queues)}: correct queue=, or "
+        "add the Queue to other_queues=[...] of the job or the class, so that its nodes know the limits"
+    )
 
 
 def unknown_workflow(name: str) -> UnknownWorkflowError:

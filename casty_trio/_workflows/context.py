@@ -12,14 +12,21 @@ from contextvars import ContextVar, copy_context
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeAlias, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, ParamSpec, TypeAlias, TypeVar, Unpack, overload
 from uuid import UUID  # noqa: TID251 - the type, not a source of ids
 
 import anyio
 
 from casty_trio._actors.asks.idempotency_keys import fingerprint
 from casty_trio._base.interfaces.context import System
-from casty_trio._base.interfaces.workflow_handle import WorkflowHandle, WorkflowShape
+from casty_trio._base.interfaces.workflow_handle import (
+    JobArguments,
+    JobShape,
+    JobStarter,
+    StartKeywords,
+    WorkflowHandle,
+    WorkflowOrJob,
+)
 from casty_trio._base.recurrence import local_time
 from casty_trio._base.validation import check_awaitable, check_callable, check_text
 from casty_trio._durable.engine.events.classes import EventClasses
@@ -51,6 +58,7 @@ from casty_trio.errors import ApplicationError, CastyError, SettingsError, Usage
 
 A = TypeVar("A")
 E = TypeVar("E", bound=Entity[Any])
+P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 U = TypeVar("U")
@@ -104,6 +112,7 @@ class ContextDependencies(NamedTuple):
     Attributes:
         system: returns the node.
         handle: returns the handle for a workflow class and an id.
+        starter: returns the starter for a job, an id and options.
     """
 
     type_name: str
@@ -113,6 +122,7 @@ class ContextDependencies(NamedTuple):
     log: logging.LoggerAdapter[logging.Logger]
     system: Callable[[], System]
     handle: Callable[[Any, str], WorkflowHandle[Any, Any]]
+    starter: Callable[[Any, str | None, StartKeywords], JobStarter[..., Any]]
 
 
 class ReplayLog(logging.LoggerAdapter[Any]):
@@ -314,7 +324,22 @@ class WorkflowContext:
         proxy: E = new_proxy(self._node.gateway, cls, id, None, None)
         return proxy
 
-    def workflow(self, cls: type[WorkflowShape[A, R]], id: str, /) -> WorkflowHandle[A, R]:  # noqa: A002 - the usual name
+    def job(
+        self,
+        job: JobShape[P, JobArguments, R],
+        /,
+        *,
+        id: str | None = None,  # noqa: A002 - the usual name
+        **options: Unpack[StartKeywords],
+    ) -> JobStarter[P, R]:
+        """Prepare starts of independent jobs; see `ClusteredActorSystem.job`. No replay or retry doubles them.
+
+        Examples:
+            >>> await self.ctx.job(send_invoice).start(order.id)
+        """
+        return self._node.starter(job, id, options)
+
+    def workflow(self, cls: WorkflowOrJob[A, R], id: str, /) -> WorkflowHandle[A, R]:  # noqa: A002 - the usual name
         """Return the handle of an independent workflow, which may outlive this one. Its calls are stored as in `entity`.
 
         Examples:
@@ -326,12 +351,12 @@ class WorkflowContext:
 
     @overload
     def child(
-        self, cls: type[WorkflowShape[None, R]], /, *, id: str | None = None, key: str | None = None, priority: int = 0
+        self, cls: WorkflowOrJob[None, R], /, *, id: str | None = None, key: str | None = None, priority: int = 0
     ) -> Coroutine[None, None, R]: ...
     @overload
     def child(
         self,
-        cls: type[WorkflowShape[A, R]],
+        cls: WorkflowOrJob[A, R],
         argument: A,
         /,
         *,
@@ -352,8 +377,8 @@ class WorkflowContext:
         """Run another workflow, and return its result. If the caller is cancelled, it cancels the child and waits for it.
 
         Parameters:
-            cls: the class of the child.
-            argument: the argument of its ``run``.
+            cls: the class of the child, or a job.
+            argument: the argument of its ``run``, or the result of `Job.arguments`.
             id: its id. By default, it is derived from this workflow's run.
             key: its key in its queue; see `WorkflowHandle.start`. The child must not use the queue of this workflow or of
                 one of its ancestors.
@@ -433,7 +458,9 @@ class WorkflowContext:
                 raise UsageError(f"run uses two steps with the name {step.name!r}: give one another name=")
             values = method.bind(args[len(own) :], kwargs)
             encoded = method.encode_arguments(values)
-            if step.key is None:
+            if step.is_job:  # the start has the arguments, and there is no other step to tell it from
+                arguments = Arguments()
+            elif step.key is None:
                 arguments = Arguments.of(encoded, method)
             else:
                 arguments = _key_arguments(step.key(*args[len(own) :], **kwargs))

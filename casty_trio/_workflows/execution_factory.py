@@ -11,6 +11,7 @@ from casty_trio._base.interfaces.context import System
 from casty_trio._base.interfaces.workflow_handle import WorkflowHandle
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._workflows.context import ContextDependencies, WorkflowContext
+from casty_trio._workflows.job_starter import RunStarter
 from casty_trio._workflows.journal import Journal
 from casty_trio._workflows.loop.blocking_detection import refuse_blocking_io
 from casty_trio._workflows.replay.execution import Execution
@@ -37,7 +38,10 @@ class ExecutionFactory(NamedTuple):
         self, workflow_id: str, journal: Journal, log: logging.LoggerAdapter[logging.Logger], system: Callable[[], System]
     ) -> Execution:
         options = self.type.options
-        node = ContextDependencies(options.name, workflow_id, self.gateway, self.type.steps, log, system, self.handle)
+        starter = partial(RunStarter, self.gateway, self.handle)
+        node = ContextDependencies(
+            options.name, workflow_id, self.gateway, self.type.steps, log, system, self.handle, starter
+        )
         if self.gateway.runtime.all_settings.workflows.audit_hook:
             refuse_blocking_io()
         execution = Execution(journal, partial(self._run, node), self.gateway.errors, options.retired)

@@ -79,6 +79,7 @@ class WorkflowService:
         gateway = self._entities.gateway
         gateway.runtime.check_running()
         workflow_type = workflow_type_of(gateway, cls)
+        cls = workflow_type.cls
         options = workflow_type.options
         if self._calls is None:
             raise UsageError(f"{cls.__name__} stores its journal: give the system a store, such as store='state.db'")
@@ -90,7 +91,7 @@ class WorkflowService:
             self.limits.rates.define(rate, f"{options.name}.{step}")
             self.limits.rates.serve()
         executions = ExecutionFactory(workflow_type, constructor_of(cls, args, kwargs), gateway, self._handle)
-        self._declare_queue(workflow_type)
+        self._declare_queues(workflow_type)
         if self.worker is None:
             check_loop()
             self.worker = Worker(self._cluster, self._calls, self._hints, self.limits, self._nursery, self.queues)
@@ -101,9 +102,10 @@ class WorkflowService:
         if options.role is None or options.role in self._cluster.self_node.roles:
             self.worker.add_type(served)
 
-    def _declare_queue(self, workflow_type: WorkflowType) -> None:
-        if (queue := workflow_type.options.queue) is not None:
-            name = workflow_type.options.queue_name
+    def _declare_queues(self, workflow_type: WorkflowType) -> None:
+        options = workflow_type.options
+        for queue in filter(None, (options.queue, *options.other_queues)):
+            name = queue.name or options.name
             limits = QueueLimits(queue.limit, queue.limit_per_key)
             if (other := self.queues.setdefault(name, limits)) != limits:
                 raise SettingsError(

@@ -38,6 +38,7 @@ class WorkflowKeywords(TypedDict, total=False):
     journal_limit: int
     retired: Iterable[str]
     queue: Queue | None
+    other_queues: Iterable[Queue]
     role: str | None
     schedule: Cron | Every | None
 
@@ -63,6 +64,7 @@ class Workflow(ABC, Generic[A, R]):
         retired: the names of steps that a deploy has removed. Replays ignore their entries. A call is named like
             ``"Stock.reserve"``, a child like ``"Delivery"``, and a receive like ``"receive Approval"``.
         queue: a `Queue`, which limits the number of workflows that run at the same time.
+        other_queues: further queues with a name, which a start may choose with ``queue=``.
         role: only nodes with this role run the workflows.
         schedule: a `Cron` or an `Every`, at whose times the cluster starts a workflow. ``run`` takes the planned time as a
             `datetime`, or None. The schedule has the name of the type; see `Schedules`.
@@ -86,11 +88,10 @@ class Workflow(ABC, Generic[A, R]):
         given: dict[str, Any] = {"schedule": None, **keywords}
         if "retention" in given:
             given["retention"] = as_seconds(given["retention"])
-        if "retired" in given:
-            names = given["retired"]
-            given["retired"] = (
-                tuple(cast("Iterable[object]", names)) if isinstance(names, list | tuple | set | frozenset) else (names,)
-            )
+        for keyword in given.keys() & {"retired", "other_queues"}:
+            items = given[keyword]
+            is_single = isinstance(items, str | bytes) or not isinstance(items, Iterable)
+            given[keyword] = (items,) if is_single else tuple(cast("Iterable[object]", items))
         options = inherit_options(cls, given, _options, WorkflowOptions())
         options.check()
         _options[cls] = replace(options, name=options.name or cls.__name__)
@@ -133,8 +134,25 @@ def refuse_in_step(workflow: object, verb: str, name: str) -> None:
         )
 
 
+class JobBase(ABC):
+    """The base class of `Job`, by which the code for workflow classes recognizes one."""
+
+    __name__: str
+    __qualname__: str
+
+    @property
+    @abstractmethod
+    def workflow(self) -> type[Workflow[Any, Any]]: ...
+
+
+def workflow_class(cls: Any) -> Any:
+    """Return the class of a job, and any other value unchanged."""
+    return cls.workflow if isinstance(cls, JobBase) else cls
+
+
 def is_workflow(cls: object) -> bool:
-    return isinstance(cls, type) and cls in _options
+    """Whether a value is a workflow class or a job."""
+    return cls in _options if isinstance(cls, type) else isinstance(cls, JobBase)
 
 
 def options_of(cls: Any) -> WorkflowOptions:
@@ -144,8 +162,8 @@ def options_of(cls: Any) -> WorkflowOptions:
         SettingsError: it is no subclass of `Workflow`.
     """
     if not is_workflow(cls):
-        refuse("the type of a workflow", cls, "a subclass of Workflow")
-    options = _options[cls]
+        refuse("the type of a workflow", cls, "a subclass of Workflow, or a function with @job")
+    options = _options[workflow_class(cls)]
     if options.queue is None or options.queue.name is not None:
         return options
     return replace(options, queue=dataclasses.replace(options.queue, name=options.name))  # subclasses do not inherit it

@@ -13,14 +13,15 @@ from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCod
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
 from casty_trio._wire.serialization.types.message_types import union_members
 from casty_trio._wire.serialization.types.type_inspection import runtime_class
+from casty_trio._workflows.arguments import NamedArguments, orm_advice
 from casty_trio._workflows.records import RunStart
 from casty_trio._workflows.replay.execution import Execution
 from casty_trio._workflows.steps.attempts import RunStep
 from casty_trio._workflows.steps.decorator import StepCodecs, check_size, is_async, step_of
 from casty_trio._workflows.steps.rate import Rate
-from casty_trio._workflows.workflow import Workflow, options_of
+from casty_trio._workflows.workflow import Workflow, options_of, workflow_class
 from casty_trio._workflows.workflow_options import WorkflowOptions
-from casty_trio.errors import EncodeError, InvalidCallError, UsageError
+from casty_trio.errors import EncodeError, InvalidCallError, NameInUseError, UsageError
 
 
 class ExecutionObserver(Protocol):
@@ -53,6 +54,7 @@ class WorkflowType:
         self.options: WorkflowOptions = options_of(cls)
         self.run: Method = _run_method(cls, codec)
         self.argument: AnnotationCodec = next(iter(self.run.parameters.values()))
+        self._title = str(self.run)
         self.steps: StepCodecs = StepCodecs(codec)
         self.run_step: RunStep = lambda _, perform: perform()
         self.observer: ExecutionObserver | None = None
@@ -65,7 +67,10 @@ class WorkflowType:
                 self.rates[step.name] = step.options.rate
             if owners.setdefault(step.name, attribute) != attribute:
                 raise UsageError(f"{cls.__name__} has two steps with the name {step.name!r}: give one another name=")
-            self.steps.method_of(step)
+            method = self.steps.method_of(step)
+            if step.is_job:
+                self.argument = self.run.parameters["arguments"] = NamedArguments(codec, method)
+                self._title = str(method)
         self.step_names: tuple[str, ...] = tuple(owners)
         if self.options.schedule is not None:
             self.check_scheduled_argument("remove schedule=, and pass argument= to system.schedules.set")
@@ -79,7 +84,7 @@ class WorkflowType:
         try:
             return check_size(self.argument.encode(argument, check=True))
         except EncodeError as error:
-            raise InvalidCallError(f"{self.run} has got a wrong argument: {error}") from error
+            raise InvalidCallError(f"{self._title} has got a wrong argument: {orm_advice(argument) or error}") from error
 
     def scheduled_argument(self, start: RunStart) -> bytes:
         """Return the encoded argument of ``run`` for a workflow that a schedule starts.
@@ -100,6 +105,10 @@ class WorkflowType:
         try:
             self.scheduled_argument(RunStart(zone="UTC"))
         except InvalidCallError:
+            if isinstance(self.argument, NamedArguments):
+                raise InvalidCallError(
+                    f"a schedule passes no arguments to the job {self._title}: give its parameters defaults, or {remedy}"
+                ) from None
             raise InvalidCallError(
                 f"a schedule passes the planned time or None to {self.run}: let it take a datetime or None, or {remedy}"
             ) from None
@@ -111,9 +120,19 @@ def workflow_type_of(gateway: EntityGateway, cls: Any) -> WorkflowType:
     Raises:
         UsageError: it is no workflow class, or one that cannot be served.
     """
+    cls = workflow_class(cls)
     if not (isinstance(cls, type) and cls in gateway.wrapped_types):
+        _check_job_name(cls, gateway)
         gateway.wrapped_types[cls] = WorkflowType(cls, gateway.codec)
     return cast("WorkflowType", gateway.wrapped_types[cls])
+
+
+def _check_job_name(cls: Any, gateway: EntityGateway) -> None:
+    """Refuse two jobs whose functions happen to have the same name, because a start of one would run the other."""
+    if origin := getattr(cls, "_casty_origin", ""):  # the module and the name of a function without name=
+        for known in gateway.wrapped_types:
+            if known.__name__ == cls.__name__ and (other := getattr(known, "_casty_origin", "")) not in ("", origin):
+                raise NameInUseError(f"the jobs {other} and {origin} have the same name: give one @job(name=...)")
 
 
 def _run_method(cls: type[Workflow[Any, Any]], codec: StateCodec) -> Method:

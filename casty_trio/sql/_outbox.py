@@ -11,15 +11,22 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from os import PathLike
-from typing import Any, Final, NoReturn, ParamSpec, TypeVar, Unpack, overload
+from typing import Any, Final, Generic, NoReturn, ParamSpec, TypeVar, Unpack, overload
 
 import cattrs
 
 from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._actors.tracing.switch import open_tracer
-from casty_trio._base.env import RealEnv
+from casty_trio._base.env import Env, RealEnv
 from casty_trio._base.interfaces.context import EntityShape
-from casty_trio._base.interfaces.workflow_handle import StartItem, StartKeywords, WorkflowHandle, WorkflowShape
+from casty_trio._base.interfaces.workflow_handle import (
+    JobArguments,
+    JobShape,
+    StartItem,
+    StartKeywords,
+    WorkflowHandle,
+    WorkflowOrJob,
+)
 from casty_trio._base.settings import Settings, SettingsSection, merge_settings
 from casty_trio._base.validation import check_types, refuse
 from casty_trio._durable.entities.gateway import EntityGateway
@@ -34,6 +41,8 @@ from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
 from casty_trio._workflows.handles.handle import offline_handle
 from casty_trio._workflows.handles.many_starts import start_commands
+from casty_trio._workflows.job_ids import new_job_id
+from casty_trio._workflows.job_starter import check_job
 from casty_trio.errors import SettingsError, UsageError
 from casty_trio.sql._drivers import Driver, async_driver, run_to_end, sync_driver
 from casty_trio.sql._outbox_table import OutboxTable, PostgresOutbox, ProcessLock, RunBlocking, SqliteOutbox
@@ -100,11 +109,11 @@ class Outbox:
 
     @overload
     def start(
-        self, session: object, cls: type[WorkflowShape[None, Any]], id: str, /, **options: Unpack[StartKeywords]
+        self, session: object, cls: WorkflowOrJob[None, Any], id: str, /, **options: Unpack[StartKeywords]
     ) -> Coroutine[Any, Any, None]: ...
     @overload
     def start(
-        self, session: object, cls: type[WorkflowShape[A, Any]], id: str, argument: A, /, **options: Unpack[StartKeywords]
+        self, session: object, cls: WorkflowOrJob[A, Any], id: str, argument: A, /, **options: Unpack[StartKeywords]
     ) -> Coroutine[Any, Any, None]: ...
     def start(
         self, session: object, cls: Any, id: str, argument: object = None, /, **options: Unpack[StartKeywords]
@@ -133,11 +142,11 @@ class Outbox:
 
     @overload
     def start_sync(
-        self, session: object, cls: type[WorkflowShape[None, Any]], id: str, /, **options: Unpack[StartKeywords]
+        self, session: object, cls: WorkflowOrJob[None, Any], id: str, /, **options: Unpack[StartKeywords]
     ) -> None: ...
     @overload
     def start_sync(
-        self, session: object, cls: type[WorkflowShape[A, Any]], id: str, argument: A, /, **options: Unpack[StartKeywords]
+        self, session: object, cls: WorkflowOrJob[A, Any], id: str, argument: A, /, **options: Unpack[StartKeywords]
     ) -> None: ...
     def start_sync(
         self, session: object, cls: Any, id: str, argument: object = None, /, **options: Unpack[StartKeywords]
@@ -155,7 +164,7 @@ class Outbox:
     def start_many(
         self,
         session: object,
-        cls: type[WorkflowShape[A, Any]],
+        cls: WorkflowOrJob[A, Any],
         items: Iterable[StartItem[A]],
         /,
         **options: Unpack[StartKeywords],
@@ -172,7 +181,7 @@ class Outbox:
     def start_many_sync(
         self,
         session: object,
-        cls: type[WorkflowShape[A, Any]],
+        cls: WorkflowOrJob[A, Any],
         items: Iterable[StartItem[A]],
         /,
         **options: Unpack[StartKeywords],
@@ -180,9 +189,7 @@ class Outbox:
         """The form of `start_many` for a synchronous session."""
         run_to_end(self._insert(sync_driver(session), self._encode_starts(cls, items, options), _call_directly))
 
-    def send(
-        self, session: object, cls: type[WorkflowShape[Any, Any]], id: str, message: object, /
-    ) -> Coroutine[Any, Any, None]:
+    def send(self, session: object, cls: WorkflowOrJob[Any, Any], id: str, message: object, /) -> Coroutine[Any, Any, None]:
         """Send a message to a workflow if the transaction commits. Await it. It raises the errors of `start`.
 
         If the workflow does not exist or its inbox is full, the message is set aside. A message for a workflow that has
@@ -193,7 +200,7 @@ class Outbox:
         """
         return self.tell(session, self.workflow(cls, id).send, message)
 
-    def send_sync(self, session: object, cls: type[WorkflowShape[Any, Any]], id: str, message: object, /) -> None:
+    def send_sync(self, session: object, cls: WorkflowOrJob[Any, Any], id: str, message: object, /) -> None:
         """The form of `send` for a synchronous session."""
         self.tell_sync(session, self.workflow(cls, id).send, message)
 
@@ -220,6 +227,24 @@ class Outbox:
         """The form of `tell` for a synchronous session."""
         run_to_end(self._insert(sync_driver(session), [self._encode(method, args, kwargs)], _call_directly))
 
+    def job(
+        self,
+        job: JobShape[P, JobArguments, Any],
+        /,
+        *,
+        id: str | None = None,
+        **options: Unpack[StartKeywords],
+    ) -> OutboxJobStarter[P]:
+        """Prepare starts of a job. The parameters are those of `ClusterClient.job`.
+
+        The result has ``start``, ``start_many`` and their forms with ``_sync``. They take the session first, and return ids.
+
+        Examples:
+            >>> job_id = await outbox.job(send_invoice, key="acme").start(session, 17, language="de")
+        """
+        check_job(job)
+        return OutboxJobStarter(self, self._env, job, id, options)
+
     def entity(self, cls: type[E], id: str, /) -> E:
         """Return a proxy whose methods can be passed to `tell`, but cannot be awaited.
 
@@ -230,7 +255,7 @@ class Outbox:
             proxy: E = new_proxy(self._gateway, cls, id, None, None)
         return proxy
 
-    def workflow(self, cls: type[WorkflowShape[A, R]], id: str, /) -> WorkflowHandle[A, R]:
+    def workflow(self, cls: WorkflowOrJob[A, R], id: str, /) -> WorkflowHandle[A, R]:
         """Like `entity`, for ``start``, ``send``, ``cancel``, ``resume`` and ``retry`` of a workflow.
 
         Examples:
@@ -266,6 +291,40 @@ class Outbox:
     def _check_own(self, target: object, gateway: EntityGateway) -> None:
         if gateway is not self._gateway:
             raise UsageError(f"{target!r} does not belong to this outbox: use outbox.entity(...) or outbox.workflow(...)")
+
+
+class OutboxJobStarter(Generic[P]):
+    """The result of `Outbox.job`. Its methods raise the errors of `Outbox.start`."""
+
+    def __init__(
+        self, outbox: Outbox, env: Env, job: JobShape[P, JobArguments, Any], id: str | None, options: StartKeywords
+    ) -> None:
+        self._outbox = outbox
+        self._env = env
+        self._job = job
+        self._id = id
+        self._options = options
+
+    def start(self, session: object, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, str]:
+        """Start a job with these arguments if the transaction commits. Await it for the id."""
+        job_id = self._next_id()
+        return _then(
+            self._outbox.start(session, self._job, job_id, self._job.arguments(*args, **kwargs), **self._options), job_id
+        )
+
+    def start_sync(self, session: object, /, *args: P.args, **kwargs: P.kwargs) -> str:
+        """The form of `start` for a synchronous session."""
+        job_id = self._next_id()
+        self._outbox.start_sync(session, self._job, job_id, self._job.arguments(*args, **kwargs), **self._options)
+        return job_id
+
+    def _next_id(self) -> str:
+        return new_job_id(self._env) if self._id is None else self._id
+
+
+async def _then(insertion: Awaitable[object], result: R) -> R:
+    await insertion
+    return result
 
 
 def take_rows(outbox: Outbox) -> list[StoredMessage]:

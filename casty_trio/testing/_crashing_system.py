@@ -7,7 +7,7 @@ import random
 from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
 from itertools import count
-from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, cast
+from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, cast, overload
 
 import anyio
 from anyio.abc import TaskGroup
@@ -34,7 +34,7 @@ from casty_trio._workflows.handles.requests import (
     RunRequest,
 )
 from casty_trio._workflows.steps.decorator import as_seconds
-from casty_trio._workflows.workflow import Workflow, is_workflow, options_of
+from casty_trio._workflows.workflow import JobBase, Workflow, is_workflow, options_of
 from casty_trio.errors import SystemClosedError, UsageError, WaitTimeoutError
 from casty_trio.testing._crashing_node import CrashingNode, CrashingStore, RunRecord
 from casty_trio.testing._system import EndCheck, TestSystem
@@ -68,14 +68,22 @@ class CrashingSystem(WorkflowAccess):
     def _entities(self) -> EntityGateway:
         return self._gateway
 
-    def serve(self, cls: Callable[P, Entity[Any] | Workflow[Any, Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+    @overload
+    def serve(self, cls: JobBase, /) -> None: ...
+    @overload
+    def serve(self, cls: Callable[P, Entity[Any] | Workflow[Any, Any]], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
+    def serve(self, cls: Any, /, *args: Any, **kwargs: Any) -> None:
         """See `ClusteredActorSystem.serve`. The node after the crash gets the same arguments, so fakes keep their data."""
         self._process.node.serve(cls, *args, **kwargs)
         self._process.served[_type_name(cls)] = lambda node: node.serve(cls, *args, **kwargs)
 
+    @overload
+    def serve_after_crash(self, cls: JobBase, /) -> None: ...
+    @overload
     def serve_after_crash(
         self, cls: Callable[P, Entity[Any] | Workflow[Any, Any]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> None:
+    ) -> None: ...
+    def serve_after_crash(self, cls: Any, /, *args: Any, **kwargs: Any) -> None:
         """Let the node after the crash serve a new version of a class, as after a deploy. Call it after `serve`.
 
         Raises:

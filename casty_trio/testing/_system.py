@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
+from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, overload
 
 import anyio
 import cattrs
@@ -27,7 +27,7 @@ from anyio.lowlevel import checkpoint, current_token
 
 from casty_trio._actors.actor_task import running_task
 from casty_trio._base.env import LOOPBACK, Env, RealEnv
-from casty_trio._base.interfaces.workflow_handle import UNDER_WAY, WorkflowHandle, WorkflowShape
+from casty_trio._base.interfaces.workflow_handle import UNDER_WAY, WorkflowHandle, WorkflowOrJob
 from casty_trio._base.settings import Settings, SettingsSection, WorkflowSettings, merge_settings
 from casty_trio._base.validation import check_callable, check_instance, check_seconds, refuse
 from casty_trio._durable.engine.inbox import MAX_MESSAGES, RECURRING
@@ -43,7 +43,7 @@ from casty_trio._workflows.records import WorkflowState, decode_record
 from casty_trio._workflows.steps.attempts import Attempt, current_step
 from casty_trio._workflows.steps.rate_waiters import RateLine
 from casty_trio._workflows.worker.worker import Worker
-from casty_trio._workflows.workflow import Workflow
+from casty_trio._workflows.workflow import JobBase, Workflow
 from casty_trio.errors import DecodeError, UnknownActorError, WaitTimeoutError
 from casty_trio.sql._outbox import Outbox, take_rows
 from casty_trio.testing._event_loops import is_on_real_time
@@ -207,7 +207,11 @@ class TestSystem(ClusteredActorSystem):
                     for key in dict.fromkeys((each.kind, each.entity_id) for each in messages if not each.is_command):
                         self._persistence.messages.wake_actor(*key, position=0)
 
-    def serve(self, cls: Callable[P, Entity[Any] | Workflow[Any, Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+    @overload
+    def serve(self, cls: JobBase, /) -> None: ...
+    @overload
+    def serve(self, cls: Callable[P, Entity[Any] | Workflow[Any, Any]], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
+    def serve(self, cls: Any, /, *args: Any, **kwargs: Any) -> None:
         """See `ClusteredActorSystem.serve`. A fixture that is a plain function may call it, too."""
         serve = super().serve
         loop = self._native_loop
@@ -220,7 +224,7 @@ class TestSystem(ClusteredActorSystem):
         else:
             serve(cls, *args, **kwargs)
 
-    def workflow(self, cls: type[WorkflowShape[A, R]], id: str, /, *, timeout: float | None = None) -> WorkflowHandle[A, R]:  # noqa: A002 - the usual name
+    def workflow(self, cls: WorkflowOrJob[A, R], id: str, /, *, timeout: float | None = None) -> WorkflowHandle[A, R]:  # noqa: A002 - the usual name
         """Return the handle of a workflow; see `ClusteredActorSystem.workflow`.
 
         On an event loop with a real clock, the handle's ``result()`` skips the delays between the attempts of a step. It

@@ -9,10 +9,24 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, TypeVarTuple, cast, get_args, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    Generic,
+    ParamSpec,
+    Protocol,
+    TypeVar,
+    TypeVarTuple,
+    Unpack,
+    cast,
+    get_args,
+    overload,
+)
 
 import msgspec
 
+from casty_trio._base.interfaces.workflow_handle import JobArguments, JobShape, JobStarter, StartKeywords
 from casty_trio._base.settings import ASK_TIMEOUT, Overflow
 from casty_trio._base.validation import check_choice, check_count, check_number, check_seconds
 from casty_trio.errors import AskTimeoutError, UsageError
@@ -24,7 +38,7 @@ if TYPE_CHECKING:
     from casty_trio._base.interfaces.pubsub import PubSub
     from casty_trio._base.interfaces.services import Listing, ReceptionistMessage, ServiceKey
     from casty_trio._base.interfaces.shared_data import SharedData
-    from casty_trio._base.interfaces.workflow_handle import WorkflowHandle, WorkflowShape
+    from casty_trio._base.interfaces.workflow_handle import WorkflowHandle, WorkflowOrJob
     from casty_trio._base.refs.entity import EntityInfo
     from casty_trio._base.refs.ref import ActorRef, BroadcastRef
 
@@ -33,6 +47,7 @@ E = TypeVar("E", bound="EntityShape")
 M = TypeVar("M")
 M_contra = TypeVar("M_contra", contravariant=True)
 N = TypeVar("N")
+P = ParamSpec("P")
 R = TypeVar("R")
 M_co = TypeVar("M_co", covariant=True)
 R_co = TypeVar("R_co", covariant=True)
@@ -351,7 +366,18 @@ class System(Asker):
         """
         raise UsageError(f"{self.name} has no entities: only a ClusteredActorSystem has any")
 
-    def workflow(self, cls: type[WorkflowShape[M, R]], id: str, /, *, timeout: float | None = None) -> WorkflowHandle[M, R]:  # noqa: A002 - the usual name
+    def job(
+        self,
+        job: JobShape[P, JobArguments, R],
+        /,
+        *,
+        id: str | None = None,  # noqa: A002 - the usual name
+        **options: Unpack[StartKeywords],
+    ) -> JobStarter[P, R]:
+        """Prepare starts of a job; see `ClusteredActorSystem.job`. Any other system raises a `UsageError`."""
+        raise UsageError(f"{self.name} has no jobs: only a ClusteredActorSystem has any")
+
+    def workflow(self, cls: WorkflowOrJob[M, R], id: str, /, *, timeout: float | None = None) -> WorkflowHandle[M, R]:  # noqa: A002 - the usual name
         """Return the handle of a workflow; see `ClusteredActorSystem.workflow`.
 
         Raises:

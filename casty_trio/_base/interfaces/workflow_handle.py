@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Coroutine, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import Any, Final, Generic, Literal, Protocol, TypeAlias, TypedDict, TypeVar, Unpack, overload
+from typing import Any, Final, Generic, Literal, ParamSpec, Protocol, TypeAlias, TypedDict, TypeVar, Unpack, overload
 
 A = TypeVar("A")
+P = ParamSpec("P")
 R = TypeVar("R")
 A_contra = TypeVar("A_contra", contravariant=True)
 R_co = TypeVar("R_co", covariant=True)
@@ -24,6 +26,31 @@ class WorkflowShape(Protocol[A_contra, R_co]):
     @property
     def ctx(self) -> Any: ...
     async def run(self, argument: A_contra, /) -> R_co: ...
+
+
+class JobShape(Protocol[P, A_contra, R_co]):
+    """The members of `Job`, for type checkers."""
+
+    __name__: str
+
+    @property
+    def workflow(self) -> type[WorkflowShape[A_contra, R_co]]: ...
+    def arguments(self, /, *args: P.args, **kwargs: P.kwargs) -> dict[str, Any]: ...
+
+
+class QueueShape(Protocol):
+    """The members of `Queue`, for type checkers."""
+
+    @property
+    def name(self) -> str | None: ...
+    @property
+    def limit_per_key(self) -> int | None: ...
+
+
+WorkflowOrJob: TypeAlias = type[WorkflowShape[A, R]] | JobShape[..., A, R]
+
+JobArguments: TypeAlias = Mapping[str, Any] | None
+"""The argument of the workflow of a job: the arguments of the function by their names, or None for none."""
 
 
 @dataclass(frozen=True)
@@ -78,6 +105,7 @@ class StartKeywords(TypedDict, total=False):
 
     key: str | None
     priority: int
+    queue: str | QueueShape | None
     delay: float | timedelta | datetime | None
     reuse_id: bool
     unique: str | None
@@ -119,6 +147,7 @@ class WorkflowHandle(ABC, Generic[A, R]):
             key: the group of the workflow in its `Queue`, such as a tenant. Keys take turns, and the workflows of one key
                 run in the order of their starts. It is required if the queue has ``limit_per_key``.
             priority: a higher one goes first, but overtakes no workflow of the same key; 0 by default.
+            queue: one of the ``other_queues`` of the class, or its name. By default, its ``queue``.
             delay: seconds, a `timedelta`, or a point in time with a time zone. Until then, the status is ``"queued"``.
                 Then it runs, or enters its queue.
             reuse_id: start a new run if the workflow with this id has ended. Its journal and its result are deleted.
@@ -214,4 +243,34 @@ class WorkflowHandle(ABC, Generic[A, R]):
         Examples:
             >>> await system.workflow(Checkout, "17").retry()
             True
+        """
+
+
+class JobStarter(ABC, Generic[P, R]):
+    """Starts jobs of one function with the same options; the result of ``system.job(function)``.
+
+    If a step or the method of an entity runs again, its starts with the same arguments have no second effect.
+    """
+
+    __slots__ = ()
+
+    @abstractmethod
+    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[None, None, WorkflowHandle[JobArguments, R]]:
+        """Store a job with these arguments, and return its handle. Await it, or pass it to ``ctx.tell`` of an entity.
+
+        If a job with the given ``id`` exists, nothing changes, and the handle is that of this job.
+
+        Raises:
+            InvalidCallError: an argument does not fit the function. `WorkflowHandle.start` lists the other errors.
+
+        Examples:
+            >>> handle = await system.job(send_invoice).start(17, language="de")
+        """
+
+    @abstractmethod
+    def start_sync(self, /, *args: P.args, **kwargs: P.kwargs) -> str:
+        """The form of `start` for a job or a step that is a plain ``def``. It returns the id.
+
+        Examples:
+            >>> current_workflow().job(send_invoice).start_sync(17)
         """

@@ -36,7 +36,7 @@ from casty_trio._wire.discovery.lookups import DEFAULT_PORT
 from casty_trio._wire.discovery.text_form import from_text
 from casty_trio._wire.serialization.types.message_types import signature_of
 from casty_trio._workflows.steps.attempts import current_step
-from casty_trio._workflows.workflow import is_workflow
+from casty_trio._workflows.workflow import is_workflow, workflow_class
 from casty_trio.errors import SettingsError
 
 FROZEN_AFTER = 30.0
@@ -228,7 +228,7 @@ def _import_program(name: str, options: argparse.Namespace) -> Any:
     if options.store is None:
         raise SettingsError(f"{name} stores its state: add --store, such as --store state.db")
     try:
-        signature_of(program).bind()
+        signature_of(workflow_class(program)).bind()
     except TypeError:
         raise SettingsError(f"{name} needs arguments: name a function that passes them to system.serve(...)") from None
     return methodcaller("serve", program)

@@ -30,7 +30,7 @@ from casty_trio._stores.state_store import StateStore
 from casty_trio._wire.serialization.types.message_types import signature_of
 from casty_trio._workflows.deploy_check import pause_after_replay, pause_at_start
 from casty_trio._workflows.records import RunStart, decode_record
-from casty_trio._workflows.workflow import is_workflow
+from casty_trio._workflows.workflow import is_workflow, workflow_class
 from casty_trio._workflows.workflow_type import WorkflowType, workflow_type_of
 from casty_trio.errors import DecodeError, SettingsError, UsageError
 
@@ -140,7 +140,7 @@ class _Program:
         known = len(self.types)
         if is_workflow(found):
             used = list[str]()
-            self._add_class(found, *_placeholders(found, used), used)
+            self._add_class(found, *_placeholders(workflow_class(found), used), used)
         elif callable(found) and not isinstance(found, type):
             anyio.run(self._call, name, found, backend="trio")
         if len(self.types) == known:
@@ -160,7 +160,7 @@ class _Program:
         workflow = workflow_type_of(self.gateway, cls)
         if workflow.options.name in self.types:
             raise SettingsError(f"the type {workflow.options.name} is named twice: check one class at a time")
-        self.types[workflow.options.name] = _CheckedType(workflow, constructor_of(cls, args, kwargs), used)
+        self.types[workflow.options.name] = _CheckedType(workflow, constructor_of(workflow.cls, args, kwargs), used)
 
     def __getattr__(self, name: str) -> NoReturn:
         raise UsageError(f"a check runs no system, so it has no system.{name}: name a function that only calls serve")

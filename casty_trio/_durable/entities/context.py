@@ -7,13 +7,20 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar, Unpack
 
 from casty_trio._actors.mailbox.timers import DelayUntil
 from casty_trio._base.env import Env
 from casty_trio._base.held_calls import HeldCall, HeldTimer, start_holding, stop_holding
 from casty_trio._base.interfaces.context import ActorContext, System
-from casty_trio._base.interfaces.workflow_handle import WorkflowHandle, WorkflowShape
+from casty_trio._base.interfaces.workflow_handle import (
+    JobArguments,
+    JobShape,
+    JobStarter,
+    StartKeywords,
+    WorkflowHandle,
+    WorkflowOrJob,
+)
 from casty_trio._base.recurrence import Cron, Every
 from casty_trio._base.validation import check_seconds, check_text, refuse
 from casty_trio._durable.engine.inbox import RECURRING
@@ -102,7 +109,22 @@ class EntityContext:
         proxy: E = new_proxy(self._gateway, cls, id, timeout, idempotency_key)
         return proxy
 
-    def workflow(self, cls: type[WorkflowShape[T, S]], id: str, /) -> WorkflowHandle[T, S]:  # noqa: A002 - the usual name
+    def job(
+        self,
+        job: JobShape[P, JobArguments, T],
+        /,
+        *,
+        id: str | None = None,  # noqa: A002 - the usual name
+        **options: Unpack[StartKeywords],
+    ) -> JobStarter[P, T]:
+        """Prepare starts of a job; see `ClusteredActorSystem.job`.
+
+        Examples:
+            >>> self.ctx.tell(self.ctx.job(send_invoice).start, 17)  # with the commit of this method
+        """
+        return self._actor.system.job(job, id=id, **options)
+
+    def workflow(self, cls: WorkflowOrJob[T, S], id: str, /) -> WorkflowHandle[T, S]:  # noqa: A002 - the usual name
         """Return the handle of a workflow; see `ClusteredActorSystem.workflow`.
 
         Examples:

@@ -21,6 +21,7 @@ from casty_trio._durable.entities.resources import resource, resources_of
 from casty_trio._durable.entities.state_reuse import members_of_classes
 from casty_trio._wire.serialization.json_values import from_json
 from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCodec
+from casty_trio._wire.serialization.stored.json_codec import JsonCodec, JsonValue
 from casty_trio._wire.serialization.stored.state_codec import StateCodec, apply_upcasters
 from casty_trio._wire.serialization.types.encoding_errors import name_of
 from casty_trio._wire.serialization.types.message_types import resolved_annotation, signature_of, union_members
@@ -79,6 +80,8 @@ class Method:
         if isinstance(target, type) and issubclass(target, EntityBase):
             raise UnsupportedTypeError(f"{self.title}: an entity cannot be sent; send its id, and use self.ctx.entity(...)")
         field = "result" if name == "return" else name
+        if found[0] is JsonValue:
+            return JsonCodec(codec, function.__module__, self.title, field)
         return AnnotationCodec(codec, function.__module__, self.title, field, found[0])
 
     @cached_property

@@ -198,6 +198,11 @@ class NestedCalls:
         self.waiting += 1
         return call
 
+    def count(self, target: CalledMethod) -> int:
+        """Return 1 for the first use of ``target`` in this attempt, 2 for the second, and so on. This registers no call."""
+        self._counts[target] = self._counts.get(target, 0) + 1
+        return self._counts[target]
+
     async def send(self, call: NestedCall, ask: Callable[[AskKey], Awaitable[object]]) -> object:
         """Send a nested call with its idempotency key, record whether it had an effect, and return the reply.
 

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Iterable
-from typing import Any, TypeVar, Unpack, overload
+from typing import Any, ParamSpec, TypeVar, Unpack, overload
 
 from casty_trio._base.interfaces.workflow_handle import (
+    JobArguments,
+    JobShape,
+    JobStarter,
     StartItem,
     StartKeywords,
     WorkflowHandle,
-    WorkflowShape,
+    WorkflowOrJob,
 )
 from casty_trio._durable.entities.access import EntityAccess
 from casty_trio._durable.entities.entity import Entity
@@ -21,9 +24,11 @@ from casty_trio._workflows.handles.many_starts import start_all
 from casty_trio._workflows.handles.queues import Queues
 from casty_trio._workflows.handles.requests import RunGateway
 from casty_trio._workflows.handles.search import FoundWorkflows, query_of
-from casty_trio._workflows.workflow import Workflow, is_workflow, options_of
+from casty_trio._workflows.job_starter import RunStarter
+from casty_trio._workflows.workflow import is_workflow, options_of
 
 A = TypeVar("A")
+P = ParamSpec("P")
 R = TypeVar("R")
 S = TypeVar("S")
 
@@ -41,7 +46,31 @@ class WorkflowAccess(EntityAccess):
     def _declared_queues(self) -> dict[str, QueueLimits]:
         return {}
 
-    def workflow(self, cls: type[WorkflowShape[A, R]], id: str, /, *, timeout: float | None = None) -> WorkflowHandle[A, R]:  # noqa: A002 - the usual name
+    def job(
+        self,
+        job: JobShape[P, JobArguments, R],
+        /,
+        *,
+        id: str | None = None,  # noqa: A002 - the usual name
+        **options: Unpack[StartKeywords],
+    ) -> JobStarter[P, R]:
+        """Prepare starts of a job. This sends nothing. ``workflow(job, id)`` returns the handle of an earlier one.
+
+        Parameters:
+            job: a function with `casty_trio.job`.
+            id: the id of the job. By default, each start gets a new one, and these sort by time.
+            options: ``key``, ``priority``, ``delay`` and the other keywords of `WorkflowHandle.start`.
+
+        Raises:
+            SettingsError: the function is no job.
+
+        Examples:
+            >>> handle = await system.job(send_invoice, key="acme").start(17, language="de")
+            >>> await handle.result()
+        """
+        return RunStarter(self._entities, self.workflow, job, id, options)
+
+    def workflow(self, cls: WorkflowOrJob[A, R], id: str, /, *, timeout: float | None = None) -> WorkflowHandle[A, R]:  # noqa: A002 - the usual name
         """Return the handle of a workflow on any node. This sends nothing, and the workflow need not exist.
 
         Parameters:
@@ -61,7 +90,7 @@ class WorkflowAccess(EntityAccess):
         return RunHandle(self._entities, self._runs, cls, id, timeout)
 
     async def start_many(
-        self, cls: type[WorkflowShape[A, Any]], items: Iterable[StartItem[A]], /, **options: Unpack[StartKeywords]
+        self, cls: WorkflowOrJob[A, Any], items: Iterable[StartItem[A]], /, **options: Unpack[StartKeywords]
     ) -> list[bool]:
         """Start up to 10 000 workflows with 3 MiB in one transaction, in their order. If an item is wrong, none starts.
 
@@ -96,7 +125,7 @@ class WorkflowAccess(EntityAccess):
     ) -> AsyncIterator[tuple[str, S]]: ...
     @overload
     def find(
-        self, cls: type[Workflow[Any, Any]] | None = None, /, *, prefix: str = "", after: str = "", **fields: object
+        self, cls: WorkflowOrJob[Any, Any] | None = None, /, *, prefix: str = "", after: str = "", **fields: object
     ) -> FoundWorkflows: ...
     def find(
         self, cls: Any = None, /, *, prefix: str = "", after: str = "", **fields: object

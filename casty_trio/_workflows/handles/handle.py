@@ -19,11 +19,11 @@ from casty_trio._base.validation import check_seconds
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.messages import Returned
 from casty_trio._durable.entities.nested_calls import CalledMethod, NestedCalls
-from casty_trio._durable.entities.proxy import OTHER_ARGUMENTS, ProxyWrapper, stored_calls
+from casty_trio._durable.entities.proxy import OTHER_ARGUMENTS, ProxyWrapper
 from casty_trio._durable.entities.running_method import current_method
 from casty_trio._stores.runs.records import Action, RunCommand
 from casty_trio._stores.state_store import check_key
-from casty_trio._workflows.awaited_calls import ChildType, WorkflowCalls
+from casty_trio._workflows.awaited_calls import ChildType, calls_of_run
 from casty_trio._workflows.commands import error_of, order_command, repeatable, start_command, unknown_workflow
 from casty_trio._workflows.handles.requests import (
     REQUEST_TIMEOUT,
@@ -113,7 +113,7 @@ class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
             return await self._apply(self._order("retry"), []) is True
 
     async def info(self) -> WorkflowInfo:
-        if (calls := _calls_of_run()) is not None:
+        if (calls := calls_of_run()) is not None:
             return await calls.info(self.gateway, self._kind, self._id)
         reply = await self._runs.request(Describe(self._kind, self._id), self._timeout)
         if reply.info is None:
@@ -122,7 +122,7 @@ class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
 
     async def result(self) -> R:
         decode = self._type.run.result.decode
-        if (calls := _calls_of_run()) is not None:
+        if (calls := calls_of_run()) is not None:
             return cast("R", await calls.result(self.gateway, self._kind, self._id, decode))
         if (step := current_step.get()) is not None and step.admission is not None:
             step.admission.leave_place_on_node()
@@ -168,7 +168,7 @@ class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
 
     def _span(self, action: Action) -> AbstractContextManager[None]:
         tracer = self.gateway.runtime.tracer
-        if tracer is None or _calls_of_run() is not None:  # each replay would repeat the span
+        if tracer is None or calls_of_run() is not None:  # each replay would repeat the span
             return nullcontext()
         return tracer.command(self._kind, self._id, action)
 
@@ -176,7 +176,7 @@ class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
         for name in keywords.keys() - StartKeywords.__annotations__:
             raise InvalidCallError(f"start has no option {name}=: it has {', '.join(StartKeywords.__annotations__)}")
         encoded = self._type.encode_argument(argument)
-        if _calls_of_run() is not None:  # each replay has to make the same command, so its worker adds the rest
+        if calls_of_run() is not None:  # each replay has to make the same command, so its worker adds the rest
             return start_command(self._type.options, self._id, "", RunStart(encoded), **keywords)
         runtime = self.gateway.runtime
         start = RunStart(
@@ -200,7 +200,7 @@ class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
 
         A repeated caller must pass the same ``identity``.
         """
-        if (calls := _calls_of_run()) is not None:
+        if (calls := calls_of_run()) is not None:
             return await calls.command(self.gateway, command, identity)
         if (method := current_method.get()) is not None and method.is_open:
             reply = await self._apply_nested(method.nested, command, identity)
@@ -227,10 +227,6 @@ class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
         call = nested.add(target, fingerprint(identity), None)
         call.coroutine = nested.send(call, apply)
         return msgspec.msgpack.decode(cast("Returned", await call.coroutine).value, type=RunReply)
-
-
-def _calls_of_run() -> WorkflowCalls | None:
-    return cast("WorkflowCalls | None", stored_calls.get())
 
 
 class _NoStore:

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from types import EllipsisType
 from typing import Any
 
-from casty_trio._base.interfaces.workflow_handle import WorkflowShape
+from casty_trio._base.interfaces.workflow_handle import WorkflowOrJob
 from casty_trio._stores.runs.records import QueueChange, QueueLimits, QueueRow
 from casty_trio._workflows.handles.requests import ChangeQueue, ListQueues, RunGateway
 from casty_trio._workflows.queues.queue_options import Queue, QueueInfo, check_limit, check_stored_text
@@ -36,7 +36,7 @@ class Queues:
         self._runs = runs
         self._queue_of = queue_of
 
-    async def info(self, queue: str | type[WorkflowShape[Any, Any]], /) -> QueueInfo:
+    async def info(self, queue: str | WorkflowOrJob[Any, Any], /) -> QueueInfo:
         """Return the limits of a queue, and the numbers of its workflows."""
         name, default = self._name_and_limits(queue)
         if rows := (await self._runs.request(ListQueues(name))).queues:
@@ -49,17 +49,17 @@ class Queues:
         """Return all queues that have been served or used, in the order of their names."""
         return [queue_info(row) for row in (await self._runs.request(ListQueues())).queues]
 
-    async def pause(self, queue: str | type[WorkflowShape[Any, Any]], /) -> None:
+    async def pause(self, queue: str | WorkflowOrJob[Any, Any], /) -> None:
         """Admit no workflows until `resume`. Those that have a place continue, and starts are still accepted."""
         await self._change(QueueChange(*self._name_and_limits(queue), is_paused=True))
 
-    async def resume(self, queue: str | type[WorkflowShape[Any, Any]], /) -> None:
+    async def resume(self, queue: str | WorkflowOrJob[Any, Any], /) -> None:
         """Admit workflows again, after `pause`."""
         await self._change(QueueChange(*self._name_and_limits(queue), is_paused=False))
 
     async def set_limits(
         self,
-        queue: str | type[WorkflowShape[Any, Any]],
+        queue: str | WorkflowOrJob[Any, Any],
         /,
         *,
         limit: int | EllipsisType | None = ...,
@@ -86,7 +86,7 @@ class Queues:
             check_limit(name, value)
         await self._change(QueueChange(*self._name_and_limits(queue), overrides=limits))
 
-    async def reset_limits(self, queue: str | type[WorkflowShape[Any, Any]], /) -> None:
+    async def reset_limits(self, queue: str | WorkflowOrJob[Any, Any], /) -> None:
         """Return to the limits of the class, after `set_limits`."""
         await self._change(QueueChange(*self._name_and_limits(queue), resets=True))
 
@@ -98,7 +98,7 @@ class Queues:
         known = ", ".join(each.name for each in await self.list()) or "none"
         return UnknownQueueError(f"there is no queue {name!r}: pass its name or its class (known here: {known})")
 
-    def _name_and_limits(self, queue: str | type[WorkflowShape[Any, Any]]) -> tuple[str, QueueLimits | None]:
+    def _name_and_limits(self, queue: str | WorkflowOrJob[Any, Any]) -> tuple[str, QueueLimits | None]:
         if isinstance(queue, str):
             check_stored_text("the name of a queue", queue)
             return queue, self._declared.get(queue)

@@ -7,7 +7,7 @@ from typing import Any, Final, Self, TypeVar
 
 from anyio.lowlevel import checkpoint
 
-from casty_trio._base.interfaces.workflow_handle import WorkflowShape
+from casty_trio._base.interfaces.workflow_handle import WorkflowOrJob
 from casty_trio._base.recurrence import Cron, Every, check_recurrence
 from casty_trio._base.validation import refuse
 from casty_trio._durable.entities.find import FoundEntities
@@ -56,7 +56,7 @@ class Schedules:
     async def set(
         self,
         name: str,
-        cls: type[WorkflowShape[A, Any]],
+        cls: WorkflowOrJob[A, Any],
         when: Cron | Every,
         /,
         *,

@@ -106,6 +106,7 @@ class Attempt:
         start: the start of its workflow.
         since: the time from which it counts as waiting. The oldest attempt passes a limit first.
         recorder: collects its usage while it runs.
+        run_started: the time at which its workflow has started to run.
         started: the time at which its task has started; 0 before.
         admission: holds its concurrency slots and its rate permit; None before its task runs.
         is_admitted: whether it has passed the limits.
@@ -130,6 +131,7 @@ class Attempt:
     since: float
     recorder: UsageRecorder
     scope: StopScope = field(default_factory=StopScope)
+    run_started: float = 0.0
     started: float = 0.0
     admission: Admission | None = None
     is_admitted: bool = False

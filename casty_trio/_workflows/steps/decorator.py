@@ -63,7 +63,7 @@ FOR_TEN_MINUTES: Final = RetryPolicy(16, Backoff(1.0, 60.0))
 
 
 class StepOptions(msgspec.Struct, frozen=True):
-    """The options of one step; `step` describes them."""
+    """The options of one step; `step` describes them. Only jobs have ``on_failure="fail"``."""
 
     attempts: float | None = None
     timeout: float = 300.0
@@ -106,6 +106,7 @@ class StepDefinition(msgspec.Struct, frozen=True, eq=False):
 
     Attributes:
         owner: the name of its class; empty if it has no ``self``.
+        is_job: whether it is the only step of a job.
     """
 
     function: Callable[..., Any]
@@ -113,6 +114,7 @@ class StepDefinition(msgspec.Struct, frozen=True, eq=False):
     owner: str
     options: StepOptions
     key: Callable[..., object] | None = None
+    is_job: bool = False
 
 
 StepCaller = Callable[[StepDefinition, tuple[Any, ...], dict[str, Any]], Coroutine[Any, Any, Any]]

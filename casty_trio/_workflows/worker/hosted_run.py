@@ -285,6 +285,8 @@ class HostedRun:
     def _declared_lane(self) -> tuple[str, str]:
         """The queue and the key by the class of this node. The starter may have had another release, or no class."""
         options = self._served.type.options
+        if any(each.name == self.row.queue for each in options.other_queues):
+            return self.row.queue, self.row.key
         needs_key = options.queue is not None and options.queue.limit_per_key is not None
         return options.queue_name, self.row.key or (self._loader.start.schedule if needs_key else "")
 

@@ -73,6 +73,7 @@ class RunInputs:
         transaction.end_backoffs()
         transaction.fire_timers(transaction.now)
         transaction.respond()
+        transaction.fail_interrupted_job()
         await self._check_calls(transaction)
         return None
 

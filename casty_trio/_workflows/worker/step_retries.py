@@ -55,7 +55,7 @@ class StepRetries(NamedTuple):
         if not is_final and attempt.attempt < policy.attempts:
             failure.due = self.now + max(MIN_DELAY, policy.backoff.delay(attempt.attempt, rng))
             self._report_retry(failure, attempt, error)
-        elif attempt.work.options.on_failure == "raise" and not failed.is_mistake:
+        elif attempt.work.options.on_failure != "pause" and not failed.is_mistake:
             self.defer(self.reporter.report_failure, attempt, error, "was the last one")
             return StepFailedError(attempt.title, attempt.attempt, cause, type(error).__name__)
         else:
@@ -87,3 +87,9 @@ class StepRetries(NamedTuple):
         failure.reason = short_text(pause.reason) if is_first else f"the step {title} has failed"
         if is_first:
             self.defer(self.reporter.report_pause, pause, sentry)
+
+
+def interrupted_job(title: str) -> StepFailedError:
+    """Return the error of a job with ``attempts=1`` whose node has stopped or crashed while it ran."""
+    cause = "it was interrupted, so its outcome is unknown: check whether it has taken effect. retry() runs it again"
+    return StepFailedError(title, 1, cause, InterruptedError.__name__)

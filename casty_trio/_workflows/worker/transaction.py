@@ -32,7 +32,7 @@ from casty_trio._workflows.steps.usage import Usage, UsageRecorder, add_usage
 from casty_trio._workflows.worker.failure_reports import WorkflowFailureReporter
 from casty_trio._workflows.worker.outgoing_messages import WorkflowMessenger
 from casty_trio._workflows.worker.served_type import ServedType
-from casty_trio._workflows.worker.step_retries import StepRetries
+from casty_trio._workflows.worker.step_retries import StepRetries, interrupted_job
 from casty_trio._workflows.worker.tracebacks import StepError, checksum_of, keep_traceback
 
 OPENED_PER_ENTRY: Final = 100
@@ -359,6 +359,15 @@ class WorkflowTransaction:
     def _retries(self) -> StepRetries:
         return StepRetries(self.state, self.store_time, self.reporter, self.defer)
 
+    def fail_interrupted_job(self) -> None:
+        """Let a job with ``attempts=1`` fail if its attempt has ended without an outcome."""
+        for number in self.state.single_attempts:
+            request = None if self.running is None else self.running.open.get(number)
+            is_over = number not in self.attempts.active and all(each.is_taken for each in self.attempts.ended)
+            if request is not None and request.work.options.on_failure == "fail" and is_over:
+                error = interrupted_job(request.work.title)
+                self.end_operation(number, self._parts.served.executions.gateway.errors.encode(error))
+
     def pause_interrupted_steps(self) -> None:
         """Pause the steps with ``attempts=1`` whose attempt has ended without an outcome, on this node or another one."""
         numbers, self.state.single_attempts = self.state.single_attempts, []
@@ -449,6 +458,7 @@ class WorkflowTransaction:
             attempt = Attempt(number, request.name, work, call_id, count, failure.calls, repeats, start, since, recorder)
             # An attempt may wait long for its limits. A crash meanwhile must neither pause it nor make it a suspect again.
             attempt.needs_record = work.options.attempts == 1 or (self.row.crashes > 0 and work.options.has_limits)
+            attempt.run_started = journal.entries[0].at
             self.attempts.plan(attempt)
         self.run.startable.clear()
 

@@ -1,0 +1,1 @@
+"""Jobs: workflows of one step that are made from functions. Read `job.py` first."""
