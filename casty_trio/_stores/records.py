@@ -174,6 +174,7 @@ class StoredReply(msgspec.Struct, frozen=True):
         reply: the encoded reply; empty if it is not known.
         keep: seconds for which the reply is kept in addition to the ``age`` of `StateStore.forget_replies`.
         message: position of a stored message, or 0. The reply stays as long as this message, also if that is set aside.
+            For the call of a step, it is the negative number of the run, and the reply stays until that run has ended.
         replaces: whether it replaces a stored reply with this id. Otherwise, such a reply refuses the commit.
     """
 

@@ -215,9 +215,19 @@ uses its id again."""
 
 # `at` includes `StoredReply.keep`, so one index serves replies of any lifetime. Deleting replies with their actor would need
 # an index by actor, which would cost a quarter of all asks per second.
+OPEN_RUN: Final = "(SELECT 1 FROM casty_run r WHERE r.number = -a.message AND r.stage <> 'ended')"
+
+POSTPONED: Final = f"UPDATE casty_reply SET at = {AGE_COUNTER} + 86400"
+REPLIES_OF_OPEN_RUNS: Final = f"""
+SELECT ask FROM casty_reply a WHERE at < {AGE_COUNTER} - CAST(? AS bigint) AND a.message < 0 AND {OPEN_RUN} IS NOT NULL
+ORDER BY at LIMIT ?
+"""
+"""Selects the old replies that unfinished runs keep. They are `POSTPONED` by a day, or each search would read them all."""
+
 OLD_REPLIES: Final = f"""
 SELECT ask FROM casty_reply a WHERE at < {AGE_COUNTER} - CAST(? AS bigint)
-AND (a.message = 0 OR (SELECT 1 FROM casty_message m WHERE m.position = a.message) IS NULL)
+AND (a.message <= 0 OR (SELECT 1 FROM casty_message m WHERE m.position = a.message) IS NULL)
+AND (a.message >= 0 OR {OPEN_RUN} IS NULL)
 ORDER BY at LIMIT ?
 """
 """Selects expired replies. The deletion of an actor does not make its replies expire."""

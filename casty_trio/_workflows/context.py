@@ -315,8 +315,8 @@ class WorkflowContext:
 
         In ``run``, a call and its reply are stored messages. The call takes effect exactly once, and has no time limit.
 
-        In a step, the proxy makes ordinary calls. If a retry of the step repeats a call within 30 days, the call has no
-        second effect.
+        In a step, the proxy makes ordinary calls. If a retry of the step repeats a call, the call has no second effect,
+        however late the retry is.
 
         Examples:
             >>> await self.ctx.entity(Stock, "tea").reserve(3)

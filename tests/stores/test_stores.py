@@ -524,7 +524,7 @@ async def test_postgres_deletes_many_old_replies_in_several_statements() -> None
 
         with patch.object(store, "_execute", execute_counted):
             await store.forget_replies(-1)
-        assert deleted == [10_000, 10_000, 5_000]
+        assert deleted == [10_000, 10_000, 5_000, 0]  # the last statement postpones the replies that runs keep
 
 
 @pytest.mark.slow

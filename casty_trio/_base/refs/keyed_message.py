@@ -14,7 +14,7 @@ class AskKey(msgspec.Struct, frozen=True, array_like=True):
         text: identifies the ask among those of one actor. It contains the method, or the class of the message.
         fingerprint: the `fingerprint` or `request_fingerprint` of the arguments.
         keep: seconds for which the reply is kept in addition to the usual ten minutes; at most `KEY_LIFETIME` count.
-        message: position of a stored message, or 0. The reply is also kept as long as this message is in the store.
+        message: the stored message or the run that keeps the reply for longer, or 0; see `StoredReply.message`.
         round: a retry number for nested calls. If the first call changed nothing (a read or a refusal), a call with a
             higher number runs again instead of getting the stored reply.
     """
@@ -22,7 +22,7 @@ class AskKey(msgspec.Struct, frozen=True, array_like=True):
     text: str
     fingerprint: Annotated[bytes, msgspec.Meta(max_length=64)]
     keep: Annotated[int, msgspec.Meta(ge=0)] = 0
-    message: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] = 0
+    message: Annotated[int, msgspec.Meta(ge=1 - 2**63, le=2**63 - 1)] = 0
     round: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 

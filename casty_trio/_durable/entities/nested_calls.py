@@ -143,7 +143,7 @@ class NestedCalls:
     Parameters:
         call_id: identifies the call of the method itself, the *outer* call; the same in each attempt.
         keep: extra seconds for which the called entities keep their replies.
-        position: the position of the stored message that has caused the outer call, directly or not; 0 for none.
+        position: the stored message or the run that has caused the outer call, directly or not; see `StoredReply.message`.
         outer_round: the retry number of the outer call. If its caller wants a fresh reply, nested reads get fresh ones, too.
         read_record: reads the stored record of the calls that failed attempts have made, by ``call_id``; None if no attempt
             can have failed before.

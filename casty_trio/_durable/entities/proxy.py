@@ -193,8 +193,8 @@ class ProxyWrapper(ABC):
 def user_key(method: str, key: str, arguments_fingerprint: bytes, position: int = 0) -> AskKey:
     """Build the `AskKey` for a call to which the program has passed ``idempotency_key=key``.
 
-    It never equals a generated key of a nested call. ``position`` identifies the stored message whose handler makes the
-    call; 0 for none. The reply is kept at least as long as that message.
+    It never equals a generated key of a nested call. ``position`` identifies the stored message or the run that has
+    caused the call, and keeps its reply; see `StoredReply.message`.
     """
     return AskKey(f"{method}/{key}", arguments_fingerprint, KEY_LIFETIME, position)
 

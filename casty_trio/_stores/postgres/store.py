@@ -46,8 +46,10 @@ from casty_trio._stores.sql_store import (
     NEXT_IN_OUTBOX,
     OLD_REPLIES,
     POSTED_COLUMNS,
+    POSTPONED,
     REMOVE_DELETIONS,
     REMOVED_REVISION,
+    REPLIES_OF_OPEN_RUNS,
     SqlStore,
     channel_of,
     claimed_state,
@@ -587,6 +589,10 @@ SELECT count(*) FROM removed
 """
 """Deletes events with their tags. It skips those that another node is deleting, so that two nodes cannot deadlock."""
 
+POSTPONE_REPLIES: Final = f"""
+WITH postponed AS ({POSTPONED} WHERE ask = ANY(ARRAY({REPLIES_OF_OPEN_RUNS})) RETURNING 1) SELECT count(*) FROM postponed
+"""
+
 FORGET: Final = f"""
 WITH removed AS (
     DELETE FROM casty_reply WHERE ask = ANY(ARRAY({OLD_REPLIES})) RETURNING 1
@@ -912,8 +918,9 @@ class PostgresStore(SqlStore):
         )
 
     async def forget_replies(self, age: float) -> None:
-        while await self._execute(FORGET, age, MAX_FORGOTTEN) == [(MAX_FORGOTTEN,)]:
-            pass
+        for statement in (FORGET, POSTPONE_REPLIES):
+            while await self._execute(statement, age, MAX_FORGOTTEN) == [(MAX_FORGOTTEN,)]:
+                pass
 
     async def delete(self, kind: str, entity_id: str) -> bool:
         was_found = bool(await self._execute_script(literal(DELETE), kind=kind, id=entity_id))

@@ -52,8 +52,10 @@ from casty_trio._stores.sql_store import (
     OLD_REPLIES,
     OUTSIDE,
     POSTED_COLUMNS,
+    POSTPONED,
     REMOVE_DELETIONS,
     REMOVED_REVISION,
+    REPLIES_OF_OPEN_RUNS,
     SqlStore,
     channel_of,
     claimed_state,
@@ -327,8 +329,10 @@ class SqliteTables(SqlStore):
 
     async def forget_replies(self, age: float) -> None:
         forget = f"DELETE FROM casty_reply WHERE ask IN ({OLD_REPLIES}) RETURNING 1"
-        while len(await self._execute(forget, age, MAX_FORGOTTEN)) == MAX_FORGOTTEN:
-            pass
+        postpone = f"{POSTPONED} WHERE ask IN ({REPLIES_OF_OPEN_RUNS}) RETURNING 1"
+        for statement in (forget, postpone):
+            while len(await self._execute(statement, age, MAX_FORGOTTEN)) == MAX_FORGOTTEN:
+                pass
 
     async def extend_index(self, kind: str, additions: Sequence[tuple[UnindexedState, IndexValues]]) -> None:
         await self._transaction(lambda database: _extend_index(database, kind, additions))

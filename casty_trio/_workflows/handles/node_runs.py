@@ -144,7 +144,7 @@ def _check_command(command: RunCommand, limit: MemoryLimit) -> None:
         and math.isfinite(command.delay + command.not_before)
         and command.retention >= 0
         and 0 <= command.keep <= KEY_LIFETIME
-        and 0 <= command.message < 2**63
+        and abs(command.message) < 2**63
         and len(command.fingerprint) <= DIGEST_BYTES
     ):
         raise RequestRefusedError("a value of the command is out of range")

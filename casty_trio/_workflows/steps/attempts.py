@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import anyio
 
+from casty_trio._actors.asks.idempotency_keys import KEY_LIFETIME
 from casty_trio._actors.base_runtime import BaseRuntime
 from casty_trio._actors.metrics.meters import WorkflowMeter
 from casty_trio._actors.tracing.switch import leave_trace
@@ -50,9 +51,6 @@ from casty_trio.errors import RetryAfter, UsageError
 
 THREAD_INTERVAL: Final = 0.1
 """Seconds between two searches for the threads of an attempt that has ended."""
-
-CALL_LIFETIME: Final = 30 * 24 * 60 * 60
-"""Seconds for which entities keep their replies to the calls of a step. The step may be paused meanwhile."""
 
 ROUNDS_PER_STEP: Final = 10_000
 
@@ -205,6 +203,8 @@ class StepOwner(NamedTuple):
 
     type_name: str
     workflow_id: str
+    number: int
+    retention: float
     log: logging.LoggerAdapter[logging.Logger]
     meter: WorkflowMeter
     errors: ErrorCodec
@@ -417,7 +417,9 @@ class StepAttempts:
         async def read_record(_: str) -> bytes | None:
             return attempt.calls or None
 
-        nested = NestedCalls(attempt.call_id, CALL_LIFETIME, 0, first_round, read_record)
+        # The replies stay until the run ends, however long it is paused; see `StoredReply.message`.
+        keep = int(min(self._owner.retention, KEY_LIFETIME))
+        nested = NestedCalls(attempt.call_id, keep, -self._owner.number, first_round, read_record)
         nested.task_id = id(self._runtime.loop.current_task())
         running = RunningMethod(self, None, [], lambda: nested)  # gives its calls of entities their keys
         current_step.set(attempt)

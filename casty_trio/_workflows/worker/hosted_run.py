@@ -83,7 +83,10 @@ class HostedRun:
         self._served = served
         self._runtime = gateway.runtime
         self._reporter = WorkflowFailureReporter(gateway.runtime, row, served.meter, gateway.codec)
-        owner = StepOwner(row.kind, row.id, self._reporter.log, served.meter, gateway.errors, served.type.run_step)
+        retention = served.type.options.retention
+        owner = StepOwner(
+            row.kind, row.id, row.number, retention, self._reporter.log, served.meter, gateway.errors, served.type.run_step
+        )
         self.row: RunRow = row
         self.attempts: StepAttempts = StepAttempts(node.steps, owner, self.notify)
         self.wakes_at: float = math.inf

@@ -69,6 +69,16 @@ async def test_token_repeats_the_verdict_without_the_effect(store: SqlStore) -> 
     assert await take(store) == []
 
 
+async def test_run_keeps_the_replies_to_its_steps_until_it_ends(store: SqlStore) -> None:
+    [row] = await take(store, start("a"))
+    await verdicts(store, start("b", token="t", message=-row.number))
+    await store.forget_replies(-1e6)
+    assert await store.replies(["t"]) != [None]
+    await store.runs.exchange(1, [end(row)], None)
+    await store.forget_replies(-1e6)
+    assert await store.replies(["t"]) == [None]
+
+
 async def test_run_id_tells_a_repeated_start_from_another_one(store: SqlStore) -> None:
     first = start("a")
     late = RunCommand("send", "job", "a", run_id="previous")

@@ -205,7 +205,7 @@ class MethodRunner(Runner):
         read_record = partial(_read_failure_record, transaction.storage)
         if key is None:
             return NestedCalls(call_id, 0, 0 if item is None else item.stored.position, 0, read_record)
-        return NestedCalls(call_id, KEY_LIFETIME if key.keep else 0, key.message, key.round, read_record)
+        return NestedCalls(call_id, min(key.keep, KEY_LIFETIME), key.message, key.round, read_record)
 
     # --- The method ---------------------------------------------------------------------------------------------------
 
