@@ -151,6 +151,9 @@ class Env(ABC):
     has_virtual_time: bool = False
     """Whether the clocks stand still while code runs, as in a simulation."""
 
+    has_child_processes: bool = False
+    """Whether steps with ``process=True`` get a process. Otherwise, `run_sync` runs them."""
+
     @property
     @abstractmethod
     def rng(self) -> random.Random:
@@ -263,6 +266,8 @@ else:
 
 class RealEnv(Env):
     """The real environment: clocks and randomness of the operating system, TCP sockets and worker threads."""
+
+    has_child_processes: bool = True
 
     def __init__(self) -> None:
         self._rng = random.Random(secrets.randbits(128))

@@ -51,6 +51,7 @@ from casty_trio._workflows.steps.decorator import (
     StepKeywords,
     StepOptions,
     call_nested,
+    check_process_function,
     is_async,
     step_caller,
 )
@@ -441,6 +442,8 @@ class WorkflowContext:
                 [returns] = resolved_annotation(annotated, "return") or [Any]
             result = self._node.steps.result_of(returns)
             work = StepWork(name, function, is_async(function), StepOptions.of(options), result, copy_context())
+            if work.options.process:
+                check_process_function(function)
             request = Request("step", name, _key_arguments(key), work)
         return self._calls.perform(name, request, result.decode)
 
@@ -450,6 +453,8 @@ class WorkflowContext:
         if (caller := current_step.get()) is not None:
             if step.options.has_limits:
                 self._refuse(f"the step {caller.title} calls the step {step.name}, and would bypass its limit: do it in run")
+            if step.options.process:
+                self._refuse(f"the step {caller.title} calls {step.name}, and would bypass its process=True: do it in run")
             nested: Coroutine[Any, Any, Any] = call_nested(step, args, kwargs)
             return nested
         with self._in_run(f"the step {step.name}"):

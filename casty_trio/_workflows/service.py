@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from typing import Any
 
 from casty_trio._actors.metrics.meters import StepMeter, WorkflowMeter
@@ -18,6 +18,7 @@ from casty_trio._workflows.execution_factory import ExecutionFactory
 from casty_trio._workflows.hints import RunHints
 from casty_trio._workflows.loop.blocking_detection import EndlessCodeDetector
 from casty_trio._workflows.loop.startup_check import check_loop
+from casty_trio._workflows.processes.pool import ProcessPool, check_libraries, refuse_in_child
 from casty_trio._workflows.replay.nondeterminism import find_nondeterministic_calls
 from casty_trio._workflows.steps.limits import NodeLimits
 from casty_trio._workflows.steps.rate_waiters import NodeRates
@@ -51,6 +52,7 @@ class WorkflowService:
         hints: RunHints,
         handle: Callable[[Any, str], WorkflowHandle[Any, Any]],
     ) -> None:
+        refuse_in_child()
         self.served: dict[str, ServedType] = {}
         self.queues: dict[str, QueueLimits] = {}
         self.limits: NodeLimits = NodeLimits(cluster.runtime, NodeRates(entities))
@@ -61,13 +63,14 @@ class WorkflowService:
         self._entity_ref = entity_ref
         self._hints = hints
         self._handle = handle
+        self._processes = ProcessPool(cluster.runtime.env, cluster.runtime.all_settings.workflows.runs_per_process)
         self._nursery = ServiceNursery(cluster.runtime.name)
         cluster.runtime.on_blocked = EndlessCodeDetector().check
 
     @asynccontextmanager
     async def open(self) -> AsyncGenerator[None]:
         """Run the worker, its runs and their steps during the block."""
-        async with self._nursery.open():
+        async with aclosing(self._processes), self._nursery.open():
             try:
                 yield
             finally:
@@ -85,6 +88,9 @@ class WorkflowService:
             raise UsageError(f"{cls.__name__} stores its journal: give the system a store, such as store='state.db'")
         if options.name in self.served or options.name in self._entities.served:
             raise NameInUseError(f"this node already serves {options.name!r}: serve a class once, or give it another name=")
+        has_role = options.role is None or options.role in self._cluster.self_node.roles
+        if has_role and workflow_type.needs_processes:
+            check_libraries()
         for warning in find_nondeterministic_calls(cls):
             gateway.runtime.log.warning("%s.%s", cls.__name__, warning)
         for step, rate in workflow_type.rates.items():
@@ -94,12 +100,14 @@ class WorkflowService:
         self._declare_queues(workflow_type)
         if self.worker is None:
             check_loop()
-            self.worker = Worker(self._cluster, self._calls, self._hints, self.limits, self._nursery, self.queues)
+            self.worker = Worker(
+                self._cluster, self._calls, self._hints, self.limits, self._processes, self._nursery, self.queues
+            )
             self._nursery.start_soon(self.worker.run, "worker")
         meter = WorkflowMeter(options.queue_name)
         meter.steps.update({step: StepMeter() for step in workflow_type.step_names})
         served = self.served[options.name] = ServedType(workflow_type, executions, self._entity_ref, meter)
-        if options.role is None or options.role in self._cluster.self_node.roles:
+        if has_role:
             self.worker.add_type(served)
 
     def _declare_queues(self, workflow_type: WorkflowType) -> None:

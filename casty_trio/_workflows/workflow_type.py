@@ -42,6 +42,7 @@ class WorkflowType:
         steps: encodes the arguments and the result of each step.
         step_names: the names of the steps that are its methods.
         rates: the rates of these steps, by their names.
+        needs_processes: whether one of them has ``process=True``.
         run_step: performs an attempt of a step. ``check_workflow`` replaces it, to crash before and after the attempt.
         observer: None, except in ``check_workflow``.
 
@@ -59,12 +60,14 @@ class WorkflowType:
         self.run_step: RunStep = lambda _, perform: perform()
         self.observer: ExecutionObserver | None = None
         self.rates: dict[str, Rate] = {}
+        self.needs_processes: bool = False
         owners: dict[str, str] = {}
         for attribute, member in (item for base in cls.__mro__ for item in vars(base).items()):
             if (step := step_of(member)) is None:
                 continue
             if step.name not in owners and step.options.rate is not None:  # otherwise, a subclass has overridden it
                 self.rates[step.name] = step.options.rate
+            self.needs_processes |= step.options.process
             if owners.setdefault(step.name, attribute) != attribute:
                 raise UsageError(f"{cls.__name__} has two steps with the name {step.name!r}: give one another name=")
             method = self.steps.method_of(step)

@@ -421,7 +421,7 @@ class CrashingNode(TestSystem):
                 if not step.is_taken:
                     self._unstored_failures[attempt.place] = None
                 return
-            if step.work.is_async:
+            if step.work.is_async or step.work.options.process:
                 step.result = None  # a cancellation from now on comes after the effect, but before the reply
             await self._attempts.hold(attempt)
             await self._pass(f"after the step {step.title}")

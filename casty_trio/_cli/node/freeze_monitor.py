@@ -106,9 +106,8 @@ def run_monitor(node: int, limit: float, ready_file: Path | None) -> None:
     _delete(ready_file)
     if frozen >= limit:
         with suppress(OSError):  # nobody reads the output any more
-            os.write(
-                STDERR, f"the event loop has been blocked for {limit:g} s, so the node ends (--frozen-after)\n".encode()
-            )
+            text = f"the event loop has been blocked for {limit:g} s, so the node ends (--frozen-after)"
+            os.write(STDERR, f"{text}. If a job or a step holds the GIL, give it process=True\n".encode())
         os.kill(node, signal.SIGABRT)
         if not has_ended.wait(ABORT_TIMEOUT) and os.getppid() == parent:
             os.kill(node, signal.SIGKILL)

@@ -132,6 +132,7 @@ class SplitBrainResolver:
         """Handle a pause of this process of ``seconds``: postpone downing, and check that this node is still a member."""
         if seconds >= SHORT_PAUSE:
             text = "this process was blocked or had no CPU time for %.1f s, so it does not judge other nodes for now"
+            text += ". If a job or a step holds the GIL, give it process=True"
             self._node.throttled_log.warning(("late",), text, seconds)
         self._downing.restart_wait(now)
         self._drop_outdated_suspects(now)

@@ -18,7 +18,7 @@ from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context, ContextVar
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 import anyio
 
@@ -183,6 +183,14 @@ class _PermitExpiredError(Exception):
     """
 
 
+class Processes(Protocol):
+    """Runs the attempts with ``process=True``; see `processes/pool.py`."""
+
+    async def reserve(self, attempt: Attempt) -> None: ...
+    async def call(self, attempt: Attempt, owner: StepOwner, function: Callable[[], object]) -> object: ...
+    async def release(self, attempt: Attempt) -> None: ...
+
+
 class StepNode(NamedTuple):
     """The parts of a node that attempts use.
 
@@ -193,6 +201,7 @@ class StepNode(NamedTuple):
 
     runtime: BaseRuntime
     limits: NodeLimits
+    processes: Processes
     start_task: Callable[[Callable[[], Any], str], None]
     wait_confirmed: Callable[[], Awaitable[None]]
     is_stopping: Callable[[], bool]
@@ -333,6 +342,8 @@ class StepAttempts:
                     self.unstarted.discard(attempt.number)
                     started_at = current_time()
                     await self._owner.run_step(attempt, partial(self._attempt, attempt))
+            if attempt.work.options.process:
+                await self._node.processes.release(attempt)
             if attempt.is_admitted or attempt.result is not None:
                 meter.attempts[_outcome_of(attempt.result)] += 1
                 meter.durations.add(current_time() - started_at)
@@ -355,16 +366,20 @@ class StepAttempts:
     async def _admit(self, attempt: Attempt, admission: Admission) -> None:
         """Wait until the rate and concurrency limits let an attempt start, and set ``attempt.is_admitted``.
 
-        An invalid rate sets ``attempt.result`` to a failure. If the node has started to stop, neither field is set, and
-        the step gets a new attempt elsewhere.
+        An invalid rate, or a process that cannot start, sets ``attempt.result`` to a failure. If the node has started to
+        stop, neither field is set, and the step gets a new attempt elsewhere.
         """
         try:
             await admission.pass_own_limits(f"{self._owner.type_name}.{attempt.name}", attempt.work.options)
-        except UsageError as error:
-            attempt.result = Failed(error, True)
+            if attempt.work.options.process:
+                await admission.take_process()
+                with fail_on_exit():
+                    await self._node.processes.reserve(attempt)
+            elif not attempt.work.is_async:
+                await admission.take_thread()
+        except (Exception, LoopMistake) as error:  # noqa: BLE001 - the imports of a process may raise anything
+            attempt.result = Failed(error, isinstance(error, UsageError | LoopMistake))
             return
-        if not attempt.work.is_async:
-            await admission.take_thread()
         await admission.take_place_on_node()
         if attempt.needs_record:
             await self._wait_for_record(attempt)
@@ -460,6 +475,10 @@ class StepAttempts:
             if work.is_async:
                 with self._enter(attempt):  # outside the time limit, so that middleware sees the `TimeoutError`
                     value = await self._within_limit(attempt, nested, function)
+            elif work.options.process:
+                in_process = partial(self._node.processes.call, attempt, self._owner, function)
+                with self._enter(attempt):
+                    value = await self._within_limit(attempt, nested, in_process)
             else:
                 value = await self._within_limit(attempt, nested, partial(self._in_thread, attempt, function))
         except _PermitExpiredError:
@@ -486,7 +505,8 @@ class StepAttempts:
         middleware: list[Middleware] = [] if attempt.sentry is None else [attempt.sentry.around]
         if attempt.is_in_thread and "django.db" in sys.modules:
             middleware.append(django_connections)
-        middleware += program_middleware()
+        if not attempt.work.options.process:  # otherwise, it runs in the child
+            middleware += program_middleware()
         return within(middleware, attempt.describe(self._owner)) if middleware else nullcontext()
 
     async def _within_limit(
@@ -500,8 +520,9 @@ class StepAttempts:
         def time_out() -> None:  # the function has not ended after its cancellation
             self._report(attempt, Failed(timeout_error(), False, nested.record_failure(None)))
 
-        deadline = current_time() + timeout if attempt.work.is_async else math.inf
-        limit = self._runtime.call_later(timeout + THREAD_INTERVAL * attempt.work.is_async, time_out)
+        is_cancellable = attempt.work.is_async or attempt.work.options.process
+        deadline = current_time() + timeout if is_cancellable else math.inf
+        limit = self._runtime.call_later(timeout + THREAD_INTERVAL * is_cancellable, time_out)
         try:
             with StopScope(deadline), allow_clean_up():
                 try:

@@ -51,6 +51,7 @@ class StepKeywords(TypedDict, total=False):
     on_failure: Literal["pause", "raise"]
     rate: Rate | None
     limit_per_node: int | None
+    process: bool
 
 
 class RetryPolicy(NamedTuple):
@@ -72,6 +73,7 @@ class StepOptions(msgspec.Struct, frozen=True):
     on_failure: str = "pause"
     rate: Rate | None = None
     limit_per_node: int | None = None
+    process: bool = False
 
     @property
     def has_limits(self) -> bool:
@@ -93,6 +95,7 @@ class StepOptions(msgspec.Struct, frozen=True):
         check_seconds("timeout", options.timeout, positive=True)
         check_given("backoff", keywords.get("backoff", FOR_A_DAY.backoff), Backoff)
         check_flag("shield", options.shield)
+        check_flag("process", options.process)
         if options.on_failure not in ("pause", "raise"):
             refuse("on_failure", options.on_failure, '"pause" or "raise"')
         check_instance("rate", options.rate, Rate)
@@ -115,6 +118,27 @@ class StepDefinition(msgspec.Struct, frozen=True, eq=False):
     options: StepOptions
     key: Callable[..., object] | None = None
     is_job: bool = False
+
+    def __post_init__(self) -> None:
+        if self.options.process:
+            check_process_function(self.function)
+            process_functions[self.function.__module__, self.function.__qualname__] = self.function
+
+
+process_functions: Final[dict[tuple[str, str], Callable[..., object]]] = {}
+"""The functions with ``process=True``, by module and name. `pickle` would find the results of their decorators instead."""
+
+
+def check_process_function(function: Callable[..., object]) -> None:
+    """Raise a `SettingsError` if a child process cannot import and call a function."""
+    name = getattr(function, "__qualname__", "the function")
+    if is_async(function):
+        raise SettingsError(f"{name} is async, and process=True needs a plain def: remove async, or call asyncio.run in one")
+    if "<" in name:
+        raise SettingsError(
+            f"{name} is a closure or a lambda, which process=True cannot import: define it at the top level of a module, "
+            "and pass its values as arguments"
+        )
 
 
 StepCaller = Callable[[StepDefinition, tuple[Any, ...], dict[str, Any]], Coroutine[Any, Any, Any]]
@@ -155,8 +179,8 @@ def step(
     step. Outside a workflow, a step is an ordinary async function.
 
     A step that another step calls is a part of the caller: it has the caller's options and ``call_id``, and its result is
-    not stored. Only ``run`` may call a step with ``rate`` or ``limit_per_node``. A step must not assign attributes of the
-    workflow, because a replay would lose them.
+    not stored. Only ``run`` may call a step with ``rate``, ``limit_per_node`` or ``process``. A step must not assign
+    attributes of the workflow, because a replay would lose them.
 
     Parameters:
         function: the function, if the decorator has no parentheses. Its parameters and its result need annotations.
@@ -176,6 +200,9 @@ def step(
         rate: a `Rate` that limits the attempts in the whole cluster.
         limit_per_node: the number of attempts of this step that run on one node at the same time. A thread counts until it
             has ended. Waiting for this limit or for ``rate`` is no failure, and can be cancelled even with ``shield``.
+        process: whether a plain ``def`` runs in a child process, where it may crash, hang or hold the GIL. The process is
+            killed at ``timeout`` or a cancellation. The step gets copies of its arguments, but no attributes of ``self``,
+            and cannot call entities. It needs ``casty-trio[process]``.
 
     Raises:
         SettingsError: a value is not allowed.

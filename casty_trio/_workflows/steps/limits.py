@@ -4,14 +4,14 @@
 | --- | --- |
 | ``limit_per_node`` | a place among the attempts of its step on this node |
 | ``rate`` | a permit; see `rate_waiters.py` |
-| ``thread`` | a place among the plain functions |
+| ``thread`` or ``process`` | a place among the plain functions, or among those with ``process=True`` |
 | ``max_steps`` | a place among all attempts on this node |
 
 An attempt keeps what it has got while it waits for the rest. The limits that many steps share come last, so the steps that
 wait for one rate take nothing from others. The places for threads are only counted: no thread waits.
 
-The places of ``limit_per_node``, of threads and in the line of a rate are *slots*, which have names. A run that waits only
-for a slot is released, and a node takes it again when it has a free slot of that name.
+The places of ``limit_per_node``, of threads, of processes and in the line of a rate are *slots*, which have names. A run
+that waits only for a slot is released, and a node takes it again when it has a free slot of that name.
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ MAX_SLOT_NAMES: Final = 1_000
 """The number of slot names at which unused ones are forgotten. ``ctx.step`` may compute any number of names."""
 
 THREAD: Final = "thread"
+PROCESS: Final = "process"
 
 TURN: Final = "crashes/"
 """Starts the names of the slots for workflows that are suspected of crashing nodes. The size of their group follows."""
@@ -153,6 +154,7 @@ class NodeLimits:
         waits_for_rates: False in ``check_workflow``, where a crash must not change the times at which steps run.
         on_room: called when a full limit has a free place again.
         steps: limits all running attempts to ``max_steps``.
+        max_processes: the number of slots for attempts with ``process=True``.
     """
 
     def __init__(self, runtime: BaseRuntime, rates: NodeRates) -> None:
@@ -161,6 +163,7 @@ class NodeLimits:
         self.on_room: Callable[[], None] = lambda: None
         max_steps = runtime.all_settings.workflows.max_steps
         self.steps: OrderedSemaphore = OrderedSemaphore(max_steps, runtime, self._report_room, self._raise_max_steps)
+        self.max_processes: int = runtime.all_settings.workflows.max_processes
         self._runtime = runtime
         self._slots: dict[str, OrderedSemaphore] = {}
 
@@ -204,7 +207,7 @@ class NodeLimits:
             )
 
     def _report_stall(self, step: str, places: OrderedSemaphore) -> None:
-        if step != THREAD and "/" not in step and self._runtime.repeat_log.allows("limit_per_node"):
+        if step not in (THREAD, PROCESS) and "/" not in step and self._runtime.repeat_log.allows("limit_per_node"):
             self._runtime.log.warning(
                 "%d attempts of the step %s wait for its limit_per_node=%d, and no running one has ended for %g s. If "
                 "these hang, or wait for the others, give their I/O a timeout, raise the limit, or let run do the waiting",
@@ -272,6 +275,9 @@ class Admission(ExitStack):
         """Reserve one of the node's `MAX_THREADS` threads for a sync step, and wait if all are busy."""
         self._free_thread = await self._take_slot(THREAD, MAX_THREADS, "thread", "a thread")
         self.callback(self._leave_thread)
+
+    async def take_process(self) -> None:
+        self.callback(await self._take_slot(PROCESS, self._limits.max_processes, "process", "a process"))
 
     def _leave_thread(self) -> None:
         if self._free_thread is not None:

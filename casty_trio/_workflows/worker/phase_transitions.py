@@ -12,7 +12,8 @@ from casty_trio._workflows.worker.tracebacks import checksum_of, keep_traceback
 from casty_trio._workflows.worker.transaction import WorkflowTransaction
 
 CRASHED: Final = PauseReason(
-    "its node has ended each time that its steps ran, also when no other suspect ran: check them, and call resume()"
+    "its node has ended each time that its steps ran, also when no other suspect ran: check them, and call resume(). "
+    "Give process=True to a step that may crash or hold the GIL"
 )
 
 

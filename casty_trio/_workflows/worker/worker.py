@@ -27,7 +27,7 @@ from casty_trio._durable.engine.committer import BATCH_BYTES
 from casty_trio._durable.engine.store_calls import BATCH, BatchQueue, RefusalError, StoreCalls
 from casty_trio._stores.runs.records import CommitVerdict, ExchangeResult, QueueLimits, RunCommit, RunRow, Take, WorkerRow
 from casty_trio._workflows.hints import RunHints
-from casty_trio._workflows.steps.attempts import StepNode
+from casty_trio._workflows.steps.attempts import Processes, StepNode
 from casty_trio._workflows.steps.limits import NodeLimits
 from casty_trio._workflows.worker.hosted_run import HostedRun, RunNode
 from casty_trio._workflows.worker.served_type import ServedType
@@ -86,6 +86,7 @@ class Worker:
         calls: StoreCalls,
         hints: RunHints,
         limits: NodeLimits,
+        processes: Processes,
         nursery: ServiceNursery,
         queues: Mapping[str, QueueLimits],
     ) -> None:
@@ -116,7 +117,7 @@ class Worker:
         self._confirmed_at = -math.inf  # the start of the last exchange that has found this node among the members
         self._wakeup = ParkingLot()
         self._changed = ParkingLot()
-        steps = StepNode(self._runtime, limits, self._start_task, self._wait_confirmed, lambda: self._is_stopping)
+        steps = StepNode(self._runtime, limits, processes, self._start_task, self._wait_confirmed, lambda: self._is_stopping)
         self._node = RunNode(
             steps,
             calls,

@@ -1,0 +1,98 @@
+"""Copies calls, results and exceptions between a node and its children. They run the same code, and trust each other."""
+
+from __future__ import annotations
+
+import pickle  # noqa: TID251 - its data never comes from the network or the store
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from importlib import import_module
+from io import BytesIO
+from types import FunctionType, TracebackType
+from typing import Any, Final, cast
+
+from casty_trio._base.failures import describe_error
+from casty_trio._base.validation import import_extra
+from casty_trio._durable.entities.application_errors import fields_of
+from casty_trio._workflows.loop.workflow_loop import LoopMistake
+from casty_trio._workflows.processes.stand_ins import WorkflowStandIn
+from casty_trio._workflows.steps.decorator import process_functions
+from casty_trio._workflows.workflow import is_workflow
+from casty_trio.errors import ApplicationError, NonRetryableError, RetryAfter
+
+LINKS: Final = ("__traceback__", "__cause__", "__context__", "__suppress_context__", "__notes__")
+"""The attributes of an exception that `pickle` may drop. Setting the cause changes ``__suppress_context__``."""
+
+load: Final[Callable[[bytes], Any]] = pickle.loads
+
+
+def dump(value: object, what: str) -> bytes:
+    """Pickle a value, or raise a `LoopMistake` that calls it ``what``. Any exception can be pickled, with its traceback."""
+    file = BytesIO()
+    try:
+        _Pickler(file).dump(value)
+    except Exception as error:
+        raise LoopMistake(
+            f"process=True cannot pickle {what} ({describe_error(error)}): use plain data, and functions and classes from "
+            "the top level of a module"
+        ) from error
+    return file.getvalue()
+
+
+class _Pickler(pickle.Pickler):
+    def reducer_override(self, obj: object) -> Any:
+        if isinstance(obj, FunctionType) and process_functions.get((obj.__module__, obj.__qualname__)) is obj:
+            return _find_function, (obj.__module__, obj.__qualname__)
+        if is_workflow(type(obj)):
+            return WorkflowStandIn, (type(obj), frozenset(vars(obj)))
+        if isinstance(obj, TracebackType):
+            [support] = import_extra("process", "tblib.pickling_support")
+            return support.pickle_traceback(obj)
+        if isinstance(obj, BaseException):
+            links = {name: getattr(obj, name) for name in LINKS if hasattr(obj, name)}
+            return _copier_of(obj), (), links, None, None, _set_attributes
+        return NotImplemented
+
+
+def _find_function(module: str, name: str) -> Callable[..., object]:
+    imported = import_module(module).__name__  # `__main__` has another name in a child
+    if (imported, name) not in process_functions:
+        raise LoopMistake(f"{name} has process=True, but an import of {module} does not define it: move it to the top level")
+    return process_functions[imported, name]
+
+
+def _copier_of(error: BaseException) -> Callable[[], BaseException]:
+    """Return a function that can be pickled, and that creates the best possible copy of an exception."""
+    cls = type(error)
+    text = describe_error(error)
+    if isinstance(error, BaseExceptionGroup):
+        group = cast("BaseExceptionGroup[BaseException]", error)
+        return partial(BaseExceptionGroup[BaseException], group.message, group.exceptions)
+    # `pickle` calls the constructor with `args`, which is wrong for most classes that have their own.
+    attributes = {**fields_of(cast("Exception", error)), "args": error.args}
+    without_constructor = partial(_new_error, cls, attributes)
+    with suppress(Exception):
+        if describe_error(load(pickle.dumps(without_constructor))()) == text:
+            return without_constructor
+    with suppress(Exception):  # classes in C, such as `OSError`, need their constructor
+        if describe_error(load(pickled := pickle.dumps(error))) == text:
+            return partial(load, pickled)
+    if isinstance(error, ApplicationError | RetryAfter):
+        return partial(LoopMistake, f"process=True cannot pickle {text}: give it only plain data, and a top-level class")
+    base = NonRetryableError if isinstance(error, NonRetryableError) else Exception
+    return partial(_imitate_error, cls.__module__, cls.__name__, base, text.partition(": ")[2])
+
+
+def _new_error(cls: type[BaseException], attributes: dict[str, object]) -> BaseException:
+    error = cls.__new__(cls)
+    _set_attributes(error, attributes)
+    return error
+
+
+def _imitate_error(module: str, name: str, base: type[Exception], message: str) -> BaseException:
+    return cast("BaseException", type(name, (base,), {"__module__": module})(message))
+
+
+def _set_attributes(error: BaseException, attributes: dict[str, object]) -> None:
+    for name, value in attributes.items():
+        BaseException.__setattr__(error, name, value)  # the class may be frozen
