@@ -12,6 +12,15 @@ TIMEOUT = 100.0  # seconds; most programs take a few, but those that kill nodes 
 AGENT_LIBRARIES = re.compile(r"^from (pydantic_ai|agents|langgraph)\b", re.MULTILINE)
 BRIEF_BLOCK = re.compile(r"^.*the event loop has been blocked for \d\.\d s.*\n", re.MULTILINE)
 
+TRACEBACK = r"(?:Traceback .*\n(?: .*\n)+.*\n|(?: .*\n)+)"
+CHAINED = rf"{TRACEBACK}(?:\n(?:The above|During handling).*\n\n{TRACEBACK})*"
+DECLINED = re.compile(rf"^.*: failed after [\d.]+ s: (?!\S*StepFailedError).*\n{CHAINED}", re.MULTILINE)
+
+
+def without_declined_workflows(log: str) -> str:
+    """Remove the records of the workflows that a program has ended on purpose, with its own `ApplicationError`."""
+    return DECLINED.sub("", log)
+
 
 def run_program(program: Path, *arguments: str) -> str:
     """Run a Python file to its end. Fails if it has an error, hangs, or writes to standard error."""
@@ -37,5 +46,5 @@ def run_program(program: Path, *arguments: str) -> str:
     assert process.returncode == 0, f"{program.name} ended with {process.returncode}.\n{output}\n{errors}"
     if AGENT_LIBRARIES.search(program.read_text(encoding="utf-8")):
         errors = BRIEF_BLOCK.sub("", errors)
-    assert errors == "", f"{program.name} writes errors.\n{errors}"
+    assert without_declined_workflows(errors) == "", f"{program.name} writes errors.\n{errors}"
     return output
