@@ -366,6 +366,7 @@ class WorkflowTransaction:
             is_over = number not in self.attempts.active and all(each.is_taken for each in self.attempts.ended)
             if request is not None and request.work.options.on_failure == "fail" and is_over:
                 error = interrupted_job(request.work.title)
+                self.state.attempts += 1
                 self.end_operation(number, self._parts.served.executions.gateway.errors.encode(error))
 
     def pause_interrupted_steps(self) -> None:

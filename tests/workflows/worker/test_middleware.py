@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from pathlib import Path
+from secrets import token_urlsafe
 from typing import Any, TypeAlias
 
 import anyio
@@ -21,6 +22,8 @@ from tests.workflows.jobs import DeclinedError, Job, Office, fail, hang
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
 Add: TypeAlias = Callable[..., object]
+
+SECRET = token_urlsafe(32)
 
 tenant = ContextVar("tenant", default="nobody")
 local = threading.local()
@@ -160,7 +163,7 @@ async def test_values_get_from_the_thread_of_the_caller_to_that_of_the_step(tmp_
 
     def start_and_wait(port: int) -> list[str]:
         with (
-            SyncClient(system_name="shop", contact_points=[("127.0.0.1", port)]) as client,
+            SyncClient(system_name="shop", secret=SECRET, contact_points=[("127.0.0.1", port)]) as client,
             closing(sqlite3.connect(store)) as database,
         ):
             local.user = "ann"
@@ -178,6 +181,6 @@ async def test_values_get_from_the_thread_of_the_caller_to_that_of_the_step(tmp_
             return [client.workflow(Blocking, each).result(timeout=60) for each in "1234"]
 
     add(as_user, carry=lambda: {"user": local.user})
-    async with ClusteredActorSystem("shop", store=store) as node:
+    async with ClusteredActorSystem("shop", store=store, secret=SECRET) as node:
         node.serve(Blocking)
         assert await anyio.to_thread.run_sync(start_and_wait, node.self_node.port) == ["ann", "bob", "cy", "bob"]
