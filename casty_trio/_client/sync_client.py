@@ -23,6 +23,7 @@ import cattrs
 from casty_trio._base.interfaces.context import EntityShape
 from casty_trio._base.interfaces.workflow_handle import (
     JobArguments,
+    JobItem,
     JobShape,
     JobStarter,
     StartItem,
@@ -465,6 +466,11 @@ class SyncJobStarter(Generic[P, R]):
         """Store a job with these arguments, and return its handle; see `JobStarter.start`."""
         handle = self._connection.call(lambda client: self._starter(client).start(*args, **kwargs), needs_node=False)
         return SyncWorkflowHandle(self._connection, self._job, handle.id, None)
+
+    def start_many(self, items: Iterable[JobItem], /) -> list[str]:
+        """Store many jobs in one transaction, and return their ids; see `JobStarter.start_many`."""
+        batch = list(islice(items, MAX_BATCH + 1))  # in this thread, because a generator may query a database
+        return self._connection.call(lambda client: self._starter(client).start_many(batch), needs_node=False)
 
 
 class SyncQueues:

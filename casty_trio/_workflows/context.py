@@ -113,7 +113,7 @@ class ContextDependencies(NamedTuple):
     Attributes:
         system: returns the node.
         handle: returns the handle for a workflow class and an id.
-        starter: returns the starter for a job, an id and options.
+        starter: returns the starter that ``run`` uses for a job, an id and options.
     """
 
     type_name: str
@@ -338,7 +338,7 @@ class WorkflowContext:
         Examples:
             >>> await self.ctx.job(send_invoice).start(order.id)
         """
-        return self._node.starter(job, id, options)
+        return self.system.job(job, id=id, **options) if self.in_step else self._node.starter(job, id, options)
 
     def workflow(self, cls: WorkflowOrJob[A, R], id: str, /) -> WorkflowHandle[A, R]:  # noqa: A002 - the usual name
         """Return the handle of an independent workflow, which may outlive this one. Its calls are stored as in `entity`.

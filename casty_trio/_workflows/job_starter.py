@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Generator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeAlias, TypeVar, cast
 
 import anyio.from_thread
 
 from casty_trio._actors.asks.idempotency_keys import fingerprint
 from casty_trio._base.event_loop.loop_thread import is_in_event_loop
-from casty_trio._base.interfaces.workflow_handle import JobArguments, JobShape, JobStarter, StartKeywords, WorkflowHandle
+from casty_trio._base.interfaces.workflow_handle import (
+    JobArguments,
+    JobItem,
+    JobShape,
+    JobStarter,
+    StartKeywords,
+    WorkflowHandle,
+)
 from casty_trio._base.validation import refuse
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.nested_calls import CalledMethod, NestedCalls
 from casty_trio._durable.entities.proxy import ProxyWrapper
 from casty_trio._durable.entities.running_method import RunningMethod, current_method
-from casty_trio._stores.runs.records import RunCommand
+from casty_trio._stores.runs.records import CommandResult, RunCommand
 from casty_trio._workflows.awaited_calls import calls_of_run
 from casty_trio._workflows.job_ids import derived_job_id, new_job_id
 from casty_trio._workflows.steps.attempts import current_step
@@ -27,17 +34,26 @@ from casty_trio.errors import InvalidCallError, UsageError
 
 P = ParamSpec("P")
 R = TypeVar("R")
+T = TypeVar("T")
+
+StartAll: TypeAlias = Callable[[Any, Iterable[object], Mapping[str, object]], Awaitable[list[CommandResult]]]
 
 
 class RunStarter(JobStarter[P, R], ProxyWrapper):
-    """The `JobStarter` of nodes and clients. ``handle`` returns the `RunHandle` for a job and an id."""
+    """The `JobStarter` of nodes and clients.
 
-    __slots__ = ("_handle", "_id", "_job", "_options", "gateway")
+    Parameters:
+        handle: returns the `RunHandle` for a job and an id.
+        start_all: stores a batch; None in ``run``.
+    """
+
+    __slots__ = ("_handle", "_id", "_job", "_options", "_start_all", "gateway")
 
     def __init__(
         self,
         gateway: EntityGateway,
         handle: Callable[[Any, str], Any],
+        start_all: StartAll | None,
         job: JobShape[P, JobArguments, R],
         job_id: str | None,
         options: StartKeywords,
@@ -45,6 +61,7 @@ class RunStarter(JobStarter[P, R], ProxyWrapper):
         check_job(job)
         self.gateway: EntityGateway = gateway
         self._handle = handle
+        self._start_all = start_all
         self._job = job
         self._id = job_id
         self._options = options
@@ -53,18 +70,16 @@ class RunStarter(JobStarter[P, R], ProxyWrapper):
         return f"<JobStarter of {self._job.__name__}>"
 
     def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[None, None, WorkflowHandle[JobArguments, R]]:
-        # No `async def`: a plain job would call it without an error, and nothing would start.
-        start = partial(self._start, self._job.arguments(*args, **kwargs))
-        if (calls := calls_of_run()) is not None:
-            return calls.expect_await(f"the start of {self._job.__name__}", start)
-        if not is_in_event_loop():
-            raise UsageError(f"this thread cannot await the start of {self._job.__name__}: call start_sync(...)")
-        return start()
+        return self._in_loop("start", partial(self._start, self._job.arguments(*args, **kwargs)))
 
     def start_sync(self, /, *args: P.args, **kwargs: P.kwargs) -> str:
-        if is_in_event_loop() or current_step.get() is None:
-            raise UsageError("start_sync belongs to a job or a step that is a plain def: await start, or use a SyncClient")
-        return anyio.from_thread.run(self._start, self._job.arguments(*args, **kwargs)).id
+        return _from_thread("start", partial(self._start, self._job.arguments(*args, **kwargs))).id
+
+    def start_many(self, items: Iterable[JobItem], /) -> Coroutine[None, None, list[str]]:
+        return self._in_loop("start_many", partial(self._start_many, items))
+
+    def start_many_sync(self, items: Iterable[JobItem], /) -> list[str]:
+        return _from_thread("start_many", partial(self._start_many, list(items)))  # a generator may query a database
 
     def as_tell(self, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> RunCommand:
         if name != "start":
@@ -74,14 +89,28 @@ class RunStarter(JobStarter[P, R], ProxyWrapper):
         bind: Callable[..., object] = self._job.arguments
         return handle.as_tell(name, (bind(*args, **kwargs),), self._options)
 
-    async def _start(self, arguments: JobArguments) -> WorkflowHandle[JobArguments, R]:
-        job_id = self._new_id(arguments) if self._id is None else self._id
-        handle: WorkflowHandle[JobArguments, R] = self._handle(self._job, job_id)
-        with _independent_calls() if self._id is None else nullcontext():
-            await handle.start(arguments, **self._options)
-        return handle
+    def _in_loop(self, name: str, start: Callable[[], Coroutine[None, None, T]]) -> Coroutine[None, None, T]:
+        # The public methods are no `async def`: a plain job would call them without an error, and nothing would start.
+        if (calls := calls_of_run()) is not None:
+            return calls.expect_await(f"self.ctx.job({self._job.__name__}).{name}", start)
+        if not is_in_event_loop():
+            raise UsageError(f"this thread cannot await the start of {self._job.__name__}: call {name}_sync(...)")
+        return start()
 
-    def _new_id(self, arguments: JobArguments) -> str:
+    async def _start(self, arguments: JobArguments) -> WorkflowHandle[JobArguments, R]:
+        job_id = self._new_id(arguments, self._options) if self._id is None else self._id
+        with _independent_calls() if self._id is None else nullcontext():
+            job_id = await self._handle(self._job, job_id).start_or_join(arguments, **self._options)
+        return cast("WorkflowHandle[JobArguments, R]", self._handle(self._job, job_id))
+
+    async def _start_many(self, items: Iterable[JobItem]) -> list[str]:
+        if self._start_all is None:
+            raise UsageError("each replay of run would repeat start_many: call it in a step")
+        batch = JobBatch(items, self._id, self._options, self._new_id)
+        results = await self._start_all(self._job, batch, {})
+        return [result.absorbed_by or job_id for job_id, result in zip(batch.ids, results, strict=True)]
+
+    def _new_id(self, arguments: JobArguments, options: StartKeywords) -> str:
         """Return an id that is the same in each replay of ``run``, and in each attempt of a step or a method."""
         workflow = workflow_type_of(self.gateway, self._job)
         name = workflow.options.name
@@ -89,12 +118,49 @@ class RunStarter(JobStarter[P, R], ProxyWrapper):
             return calls.next_job_id(name)
         if (method := current_method.get()) is None or not method.is_open:
             return new_job_id(self.gateway.runtime.env)
+        method.may_have_outside_effect = True
         workflow.encode_argument(arguments)  # its errors are clearer than those of `fingerprint`
         # The arguments decide, and not the position, because the next attempt may find other work, or another order.
-        digest = fingerprint([arguments, self._options.get("key")]).hex()
+        digest = fingerprint([arguments, options.get("key"), options.get("unique")]).hex()
         number = method.nested.count(CalledMethod(name, digest, "job"))
         step = current_step.get()
         return derived_job_id(None if step is None else step.run_started, method.nested.call_id, name, digest, number)
+
+
+class JobBatch:
+    """Turns the items of `JobStarter.start_many` into those of ``start_many`` for workflows, and keeps their ``ids``."""
+
+    def __init__(
+        self,
+        items: Iterable[JobItem],
+        given_id: str | None,
+        options: StartKeywords,
+        new_id: Callable[[JobArguments, StartKeywords], str],
+    ) -> None:
+        if given_id is not None:
+            raise InvalidCallError("many jobs cannot share one id=: leave it out, or pass ids to start_many(job, items)")
+        if not isinstance(items, Iterable):
+            refuse("items", items, "a list of results of the job's method arguments(...)")
+        self.ids: list[str] = []
+        self._items = items
+        self._options = options
+        self._new_id = new_id
+
+    def __iter__(self) -> Iterator[tuple[str, JobArguments, StartKeywords]]:
+        for item in self._items:
+            arguments: Any = item
+            options = self._options
+            if isinstance(item, tuple) and len(item) == 2 and isinstance(item[1], dict):
+                arguments = item[0]
+                options = options | item[1]
+            self.ids.append(self._new_id(arguments, options))
+            yield self.ids[-1], arguments, options
+
+
+def _from_thread(name: str, start: Callable[[], Coroutine[None, None, T]]) -> T:
+    if is_in_event_loop() or current_step.get() is None:
+        raise UsageError(f"{name}_sync belongs to a job or a step that is a plain def: await {name}, or use a SyncClient")
+    return anyio.from_thread.run(start)
 
 
 @contextmanager
@@ -106,7 +172,6 @@ def _independent_calls() -> Generator[None]:
     if (method := current_method.get()) is None or not method.is_open:
         yield
         return
-    method.may_have_outside_effect = True
     outer = method.nested
     new_nested = partial(NestedCalls, outer.call_id, outer.keep, outer.position)
     token = current_method.set(RunningMethod(None, None, [], new_nested))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, Protocol, cast
 
@@ -55,7 +56,7 @@ class WorkflowType:
         self.options: WorkflowOptions = options_of(cls)
         self.run: Method = _run_method(cls, codec)
         self.argument: AnnotationCodec = next(iter(self.run.parameters.values()))
-        self._title = str(self.run)
+        self._job: Method | None = None
         self.steps: StepCodecs = StepCodecs(codec)
         self.run_step: RunStep = lambda _, perform: perform()
         self.observer: ExecutionObserver | None = None
@@ -73,7 +74,7 @@ class WorkflowType:
             method = self.steps.method_of(step)
             if step.is_job:
                 self.argument = self.run.parameters["arguments"] = NamedArguments(codec, method)
-                self._title = str(method)
+                self._job = method
         self.step_names: tuple[str, ...] = tuple(owners)
         if self.options.schedule is not None:
             self.check_scheduled_argument("remove schedule=, and pass argument= to system.schedules.set")
@@ -87,7 +88,15 @@ class WorkflowType:
         try:
             return check_size(self.argument.encode(argument, check=True))
         except EncodeError as error:
-            raise InvalidCallError(f"{self._title} has got a wrong argument: {orm_advice(argument) or error}") from error
+            raise InvalidCallError(
+                f"{self._job or self.run} has got a wrong argument: {orm_advice(argument) or error}"
+            ) from error
+
+    def argument_from_json(self, given: Mapping[str, object]) -> object:
+        """Convert a JSON object with the parameters of ``run``, or of a job. Raises `InvalidCallError` for wrong ones."""
+        if self._job is not None:
+            return self._job.convert_json(given)
+        return next(iter(self.run.convert_json(given).values()), None)
 
     def scheduled_argument(self, start: RunStart) -> bytes:
         """Return the encoded argument of ``run`` for a workflow that a schedule starts.
@@ -108,9 +117,9 @@ class WorkflowType:
         try:
             self.scheduled_argument(RunStart(zone="UTC"))
         except InvalidCallError:
-            if isinstance(self.argument, NamedArguments):
+            if self._job is not None:
                 raise InvalidCallError(
-                    f"a schedule passes no arguments to the job {self._title}: give its parameters defaults, or {remedy}"
+                    f"a schedule passes no arguments to the job {self._job}: give its parameters defaults, or {remedy}"
                 ) from None
             raise InvalidCallError(
                 f"a schedule passes the planned time or None to {self.run}: let it take a datetime or None, or {remedy}"

@@ -21,6 +21,7 @@ from casty_trio._base.env import Env, RealEnv
 from casty_trio._base.interfaces.context import EntityShape
 from casty_trio._base.interfaces.workflow_handle import (
     JobArguments,
+    JobItem,
     JobShape,
     StartItem,
     StartKeywords,
@@ -42,7 +43,7 @@ from casty_trio._wire.serialization.stored.state_codec import StateCodec
 from casty_trio._workflows.handles.handle import offline_handle
 from casty_trio._workflows.handles.many_starts import start_commands
 from casty_trio._workflows.job_ids import new_job_id
-from casty_trio._workflows.job_starter import check_job
+from casty_trio._workflows.job_starter import JobBatch, check_job
 from casty_trio.errors import SettingsError, UsageError
 from casty_trio.sql._drivers import Driver, async_driver, run_to_end, sync_driver
 from casty_trio.sql._outbox_table import OutboxTable, PostgresOutbox, ProcessLock, RunBlocking, SqliteOutbox
@@ -238,6 +239,7 @@ class Outbox:
         """Prepare starts of a job. The parameters are those of `ClusterClient.job`.
 
         The result has ``start``, ``start_many`` and their forms with ``_sync``. They take the session first, and return ids.
+        If ``unique`` drops a start at its delivery, no job ever has this id.
 
         Examples:
             >>> job_id = await outbox.job(send_invoice, key="acme").start(session, 17, language="de")
@@ -317,6 +319,20 @@ class OutboxJobStarter(Generic[P]):
         job_id = self._next_id()
         self._outbox.start_sync(session, self._job, job_id, self._job.arguments(*args, **kwargs), **self._options)
         return job_id
+
+    def start_many(self, session: object, items: Iterable[JobItem], /) -> Coroutine[Any, Any, list[str]]:
+        """Start many jobs with one statement; see `JobStarter.start_many`. Await it for the ids."""
+        batch = self._batch(items)
+        return _then(self._outbox.start_many(session, self._job, batch), batch.ids)
+
+    def start_many_sync(self, session: object, items: Iterable[JobItem], /) -> list[str]:
+        """The form of `start_many` for a synchronous session."""
+        batch = self._batch(items)
+        self._outbox.start_many_sync(session, self._job, batch)
+        return batch.ids
+
+    def _batch(self, items: Iterable[JobItem]) -> JobBatch:
+        return JobBatch(items, self._id, self._options, lambda arguments, options: self._next_id())
 
     def _next_id(self) -> str:
         return new_job_id(self._env) if self._id is None else self._id

@@ -3,11 +3,11 @@
 import sqlite3
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import assert_type
+from typing import Any, assert_type
 
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from casty_trio import ClusterClient, ClusteredActorSystem, Cron, Entity, Every, Queue, Rate, SyncClient, Workflow, step
+from casty_trio import ClusterClient, ClusteredActorSystem, Cron, Entity, Every, Queue, Rate, SyncClient, Workflow, job, step
 from casty_trio._workflows.queues.queue_options import QueueInfo
 from casty_trio._workflows.schedules.schedule_info import ScheduleInfo
 from casty_trio.sql import Outbox, first_time, first_time_sync, prune_calls, prune_calls_sync
@@ -72,7 +72,7 @@ async def use_queues(system: ClusteredActorSystem, client: ClusterClient) -> Non
     assert_type(await client.queues.list(), list[QueueInfo])
     await client.queues.set_limits("documents", limit=10, limit_per_key=None)
     await document.start(Job(), delay="soon")  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
-    await document.start(Job(), queue="other")  # type: ignore[call-arg] # pyright: ignore[reportCallIssue]
+    await document.start(Job(), role="other")  # type: ignore[call-arg] # pyright: ignore[reportCallIssue]
     await client.queues.pause(Tenant)  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
 
 
@@ -112,3 +112,46 @@ def use_sync_transaction(outbox: Outbox, connection: sqlite3.Connection) -> None
     assert_type(prune_calls_sync(connection, older_than=timedelta(days=365)), int)
     outbox.start_sync(connection, Document, "17", "acme")  # type: ignore[misc] # pyright: ignore[reportArgumentType]
     outbox.tell_sync(connection, outbox.entity(Tenant, "acme").sweep)  # type: ignore[call-arg] # pyright: ignore[reportCallIssue]
+
+
+@job(queue=Queue(limit=5), attempts=5, timeout=30)
+def send_invoice(order: int, language: str = "en") -> str:
+    return f"{order} {language}"
+
+
+@job
+async def count_words(text: str) -> int:
+    return len(text)
+
+
+@job
+async def import_row(row: dict[str, Any]) -> int:
+    return len(row)
+
+
+async def start_functions(
+    system: ClusteredActorSystem, client: ClusterClient, outbox: Outbox, session: AsyncSession
+) -> None:
+    system.serve(send_invoice)
+    assert_type(send_invoice(17), str)
+    assert_type(await count_words("a"), int)
+    assert_type(await (await client.job(send_invoice, key="acme").start(17, language="de")).result(), str)
+    assert_type(await (await client.job(import_row).start({})).result(), int)
+    assert_type(await system.workflow(count_words, "17").result(), int)
+    assert_type(await client.job(count_words).start_many(count_words.arguments(each) for each in "ab"), list[str])
+    assert_type(await outbox.job(send_invoice).start(session, 17), str)
+    await client.schedules.set("acme", send_invoice, Every(days=1), argument=send_invoice.arguments(17))
+    await client.job(send_invoice).start("17")  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
+    await client.job(import_row).start(17)  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
+    await system.job(count_words).start()  # type: ignore[call-arg] # pyright: ignore[reportCallIssue]
+    await outbox.job(send_invoice).start(session, 17, language=1)  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
+    send_invoice.arguments("17")  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
+
+
+async def start_functions_elsewhere(client: SyncClient, entity: Tenant, workflow: Document) -> None:
+    assert_type(client.job(send_invoice).start(17).result(), str)
+    assert_type(await workflow.ctx.child(count_words, count_words.arguments("a")), int)
+    entity.ctx.tell(entity.ctx.job(send_invoice).start, 17)
+    entity.ctx.tell(entity.ctx.job(send_invoice).start, "17")  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
+    client.job(send_invoice).start("17")  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
+    await workflow.ctx.job(count_words).start(17)  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]

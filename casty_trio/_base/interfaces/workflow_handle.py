@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Final, Generic, Literal, ParamSpec, Protocol, TypeAlias, TypedDict, TypeVar, Unpack, overload
@@ -113,6 +113,9 @@ class StartKeywords(TypedDict, total=False):
 
 StartItem: TypeAlias = tuple[str, A] | tuple[str, A, StartKeywords]
 """An item of ``start_many``: the id, the argument, and perhaps keywords of its own."""
+
+JobItem: TypeAlias = Mapping[str, Any] | tuple[Mapping[str, Any], StartKeywords]
+"""The same for a job, whose id is generated."""
 
 
 class WorkflowHandle(ABC, Generic[A, R]):
@@ -258,7 +261,8 @@ class JobStarter(ABC, Generic[P, R]):
     def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[None, None, WorkflowHandle[JobArguments, R]]:
         """Store a job with these arguments, and return its handle. Await it, or pass it to ``ctx.tell`` of an entity.
 
-        If a job with the given ``id`` exists, nothing changes, and the handle is that of this job.
+        If a job has the given ``id``, or waits with the same ``unique``, nothing changes, and the handle is that of this
+        job.
 
         Raises:
             InvalidCallError: an argument does not fit the function. `WorkflowHandle.start` lists the other errors.
@@ -274,3 +278,18 @@ class JobStarter(ABC, Generic[P, R]):
         Examples:
             >>> current_workflow().job(send_invoice).start_sync(17)
         """
+
+    @abstractmethod
+    def start_many(self, items: Iterable[JobItem], /) -> Coroutine[None, None, list[str]]:
+        """Store many jobs in one transaction, and return their ids. `ClusterClient.start_many` has the limits and errors.
+
+        Parameters:
+            items: the results of `Job.arguments`, or pairs of such a result and a dict of options for this job only.
+
+        Examples:
+            >>> await system.job(send_invoice).start_many(send_invoice.arguments(each) for each in order_ids)
+        """
+
+    @abstractmethod
+    def start_many_sync(self, items: Iterable[JobItem], /) -> list[str]:
+        """The form of `start_many` for a job or a step that is a plain ``def``."""

@@ -46,7 +46,7 @@ FROZEN_AFTER = 30.0
 def add_node_command(commands: Subcommands) -> None:
     parser = commands.add_parser("node", help="run a node until SIGTERM or Ctrl-C")
     parser.set_defaults(run=_node)
-    program = "an entity or workflow class to serve, or a function that takes the system, may be async and has to return"
+    program = "a class or a job to serve, or a function that takes the system, may be async and has to return"
     parser.add_argument("program", nargs="*", metavar="MODULE:NAME", help=program)
     loop = "event loop of the node; libraries for asyncio need asyncio or uvloop (default: %(default)s)"
     parser.add_argument("--loop", choices=LOOPS, default="trio", help=loop)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Iterable
+from functools import partial
 from typing import Any, ParamSpec, TypeVar, Unpack, overload
 
 from casty_trio._base.interfaces.workflow_handle import (
@@ -68,7 +69,7 @@ class WorkflowAccess(EntityAccess):
             >>> handle = await system.job(send_invoice, key="acme").start(17, language="de")
             >>> await handle.result()
         """
-        return RunStarter(self._entities, self.workflow, job, id, options)
+        return RunStarter(self._entities, self.workflow, partial(start_all, self._entities, self._runs), job, id, options)
 
     def workflow(self, cls: WorkflowOrJob[A, R], id: str, /, *, timeout: float | None = None) -> WorkflowHandle[A, R]:  # noqa: A002 - the usual name
         """Return the handle of a workflow on any node. This sends nothing, and the workflow need not exist.

@@ -122,7 +122,7 @@ def job(function: Callable[..., Any] | None = None, /, **options: Unpack[JobKeyw
 
     Serve it like a class, and start it with ``system.job(function).start(...)``. In the function, `current_workflow` has
     its id, its ``call_id`` and its ``attempt``. Arguments are stored by name, so a deploy may add a parameter with a
-    default. Without an annotation, a parameter or the result takes plain values, such as those of JSON.
+    default. Without an annotation, a parameter or the result takes the types of JSON.
 
     A failure is retried, by default for about a day. After the last attempt, the job has failed, and ``retry()`` starts it
     anew. A crash repeats the attempt, but a job with ``attempts=1`` fails instead.

@@ -365,6 +365,7 @@ class WorkflowTransaction:
             request = None if self.running is None else self.running.open.get(number)
             is_over = number not in self.attempts.active and all(each.is_taken for each in self.attempts.ended)
             if request is not None and request.work.options.on_failure == "fail" and is_over:
+                self.state.attempts += 1
                 error = interrupted_job(request.work.title)
                 self.state.attempts += 1
                 self.end_operation(number, self._parts.served.executions.gateway.errors.encode(error))

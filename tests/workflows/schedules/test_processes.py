@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from casty_trio import Cron, SyncClient
-from casty_trio.errors import AskError, LinkError, UnknownScheduleError
-from tests.workflows.schedules.ticking_node import HALF_SECOND, Beat, Times
+from casty_trio.errors import AskError, LinkError, StepFailedError, UnknownScheduleError
+from tests.workflows.schedules.ticking_node import HALF_SECOND, Beat, Times, never_repeated, repeated
 
 pytestmark = pytest.mark.slow
 
@@ -38,7 +38,7 @@ def wait_until(condition: Callable[[], bool]) -> None:
 
 
 def test_each_planned_time_is_started_or_counted_once_although_the_node_is_killed(tmp_path: Path) -> None:
-    """J6, J7."""
+    """J6, J7. The kill also interrupts two jobs (F14)."""
     store = str(tmp_path / "clock.db")
     with closing(SyncClient(system_name="clock", store=store)) as client:
         runs, calls, schedules = client.entity(Times, "schedule"), client.entity(Times, "timer"), client.schedules
@@ -50,8 +50,15 @@ def test_each_planned_time_is_started_or_counted_once_although_the_node_is_kille
 
         with node(store, "trio"):
             wait_for_progress()
+            [job_id] = client.job(repeated).start_many([repeated.arguments("a")])
+            single = client.job(never_repeated).start("b")
+            wait_until(lambda: all(client.entity(Times, name).call(Times.read) for name in "ab"))
         with node(store, "asyncio"):
             wait_for_progress()
+            client.workflow(repeated, job_id).result(timeout=60)
+            with pytest.raises(StepFailedError, match="was interrupted"):
+                single.result(timeout=60)
+            assert len(client.entity(Times, "a").call(Times.read)) == 1
             schedules.pause("Beat")
             [info] = schedules.list()
             wait_until(lambda: len(runs.call(Times.read)) >= info.started)

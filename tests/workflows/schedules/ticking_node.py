@@ -1,11 +1,11 @@
-"""A node with a declared schedule and a recurring timer, which its test kills."""
+"""A node with a declared schedule, a recurring timer and jobs, which its test kills."""
 
 import sys
-from datetime import datetime
+from datetime import UTC, datetime
 
 import anyio
 
-from casty_trio import ClusteredActorSystem, Entity, Every, Workflow
+from casty_trio import ClusteredActorSystem, Entity, Every, Workflow, current_workflow, job
 
 HALF_SECOND = Every(seconds=0.5, overlap="allow")
 
@@ -28,10 +28,23 @@ class Beat(Workflow[datetime, None], schedule=HALF_SECOND):
         await self.ctx.entity(Times, "schedule").note(planned)
 
 
+async def _note_and_hang(name: str) -> None:
+    ctx = current_workflow()
+    await ctx.entity(Times, name).note(datetime(2040, 1, 1, tzinfo=UTC))
+    if sys.argv[2] == "trio":  # the first process is killed here
+        await anyio.sleep_forever()
+
+
+repeated = job(name="repeated")(_note_and_hang)
+never_repeated = job(name="never_repeated", attempts=1)(_note_and_hang)
+
+
 async def main(store: str) -> None:
     async with ClusteredActorSystem("clock", store=store) as system:
         system.serve(Times)
         system.serve(Beat)
+        system.serve(repeated)
+        system.serve(never_repeated)
         await system.entity(Times, "timer").plan()
         await anyio.sleep_forever()
 
