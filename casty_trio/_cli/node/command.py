@@ -25,7 +25,14 @@ from casty_trio._cli.node.freeze_monitor import open_monitor
 from casty_trio._cli.node.http_server import HttpServer, add_http_options
 from casty_trio._cli.node.log_formats import LOG_FORMATS, set_up_logging
 from casty_trio._cli.node.process import NodeProcess, Programs
-from casty_trio._cli.node.workers import MAX_WORKERS, Supervisor, follow_supervisor, options_of_worker, worker_number
+from casty_trio._cli.node.workers import (
+    MAX_WORKERS,
+    Reloader,
+    Supervisor,
+    follow_supervisor,
+    options_of_worker,
+    worker_number,
+)
 from casty_trio._cli.option_parser import Subcommands, split_commas
 from casty_trio._cli.state import create_store
 from casty_trio._cluster import leases
@@ -41,6 +48,12 @@ from casty_trio.errors import SettingsError
 
 FROZEN_AFTER = 30.0
 """The default of ``--frozen-after``, in seconds. It is longer than the cluster takes to remove a blocked node."""
+
+RELOAD_STOP_TIMEOUT = 1.0
+"""The default of ``--stop-timeout`` with ``--reload``, in seconds."""
+
+RELOAD_KILL_AFTER = 10.0
+"""Seconds after the stop timeout at which ``--reload`` kills a node, for example because an import never ends."""
 
 
 def add_node_command(commands: Subcommands) -> None:
@@ -83,6 +96,8 @@ def add_node_command(commands: Subcommands) -> None:
 def _add_process_options(parser: argparse.ArgumentParser) -> None:
     workers = "run so many nodes as processes, and restart one that ends; each adds its number, from 0, to the ports"
     parser.add_argument("--workers", type=_worker_count, metavar="NUMBER", help=workers)
+    reload = "for development: restart when a Python file below this folder changes; needs casty-trio[reload]"
+    parser.add_argument("--reload", action="store_true", help=reload)
     parser.add_argument("--log-format", choices=LOG_FORMATS, default="text", help="of the log (default: %(default)s)")
     frozen = "exit if the event loop is blocked for so long, and print where; 'inf' for never (default: %(default)s)"
     parser.add_argument("--frozen-after", type=_freeze_limit, default=FROZEN_AFTER, metavar="SECONDS", help=frozen)
@@ -126,6 +141,10 @@ def _node(options: argparse.Namespace, env: Env) -> int:
     number = worker_number(env)
     if options.workers is not None:  # the supervisor checks the options of the last worker, so that mistakes show early
         options = options_of_worker(options, options.workers - 1 if number is None else number)
+    if options.reload:
+        options.stop_timeout = RELOAD_STOP_TIMEOUT if options.stop_timeout is None else options.stop_timeout
+        if number is None:  # it does not import the program, so that it survives a syntax error
+            return _reload(options, env)
     programs: Programs = {name: _import_program(name, options) for name in options.program if name}
     announce = set_up_logging(options.log_format)  # after the program, which may add handlers
     credentials = read_credentials(options, env)
@@ -136,7 +155,7 @@ def _node(options: argparse.Namespace, env: Env) -> int:
         programs = {"--http": partial(http.announce_link, announce), **programs}
     must_join = options.store is not None
     node: NodeProcess = NodeProcess(system, programs, env, announce, ready_file=options.ready_file, must_join=must_join)
-    if options.workers is not None:
+    if options.workers is not None or options.reload:
         if number is None:
             return run_on("trio", lambda: Supervisor(options.arguments, options.workers, env).run())
         follow_supervisor(node.stop)
@@ -153,6 +172,12 @@ def _node(options: argparse.Namespace, env: Env) -> int:
             stack.push(_exit_despite_steps)
         run_on(options.loop, partial(node.run, beat, server))
     return 0
+
+
+def _reload(options: argparse.Namespace, env: Env) -> int:
+    set_up_logging(options.log_format)
+    kill_after = _settings(options).workflows.stop_timeout + RELOAD_KILL_AFTER
+    return run_on("trio", lambda: Reloader(options.arguments, options.workers or 1, env, kill_after).run())
 
 
 def _exit_despite_steps(failure: type[BaseException] | None, *_: object) -> None:

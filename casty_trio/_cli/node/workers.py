@@ -3,6 +3,8 @@
 Each *worker* runs the command line of the supervisor, with its number in the variable ``CASTY_WORKER``. It shuts down when
 its standard input ends. That is a pipe from the supervisor, so the workers also stop if the supervisor is killed. The
 supervisor sends no SIGTERM: systemd sends one to every process, and a second one would end a worker immediately.
+
+With ``--reload``, a change of the code stops the workers, and one that has ended starts again only after a change.
 """
 
 from __future__ import annotations
@@ -17,11 +19,12 @@ from copy import copy
 from typing import Final
 
 import anyio
-from anyio.abc import Process
+from anyio.abc import Process, TaskGroup, TaskStatus
 
 from casty_trio._base.env import Env, start_thread
 from casty_trio._base.logs import Log, library_logger
 from casty_trio._cli.node.freeze_monitor import NEW_PROCESS_GROUP
+from casty_trio._cli.node.source_changes import SourceChanges
 from casty_trio._node.shutdown_signals import SIGNAL_RECEIVED, termination_signals
 from casty_trio.errors import SettingsError
 
@@ -104,11 +107,15 @@ class Supervisor:
 
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(handle_signals)
-                async with anyio.create_task_group() as workers:
-                    for number in range(self._count):
-                        workers.start_soon(self._keep_running, number)
+                await self._supervise(tasks)
                 tasks.cancel_scope.cancel()
         return int(self._has_failed)
+
+    async def _supervise(self, helpers: TaskGroup) -> None:
+        """Run the workers until all have stopped. Then the tasks in ``helpers`` are cancelled."""
+        async with anyio.create_task_group() as workers:
+            for number in range(self._count):
+                workers.start_soon(self._keep_running, number)
 
     async def _keep_running(self, number: int) -> None:
         delay = MIN_RESTART_DELAY
@@ -125,7 +132,8 @@ class Supervisor:
                 await self._stopping.wait()
             delay = min(2 * delay, MAX_RESTART_DELAY)
 
-    async def _run_once(self, number: int) -> int:
+    async def _run_once(self, number: int, on_start: Callable[[], None] = lambda: None) -> int:
+        """Run a worker, and return its exit code. A cancellation kills it."""
         variables = {**os.environ, NUMBER_VARIABLE: str(number)}
         # A new session, so that Ctrl-C in a terminal reaches only the supervisor.
         process = await anyio.open_process(
@@ -134,11 +142,49 @@ class Supervisor:
         async with process:
             self._running[number] = process
             log.info("worker %d is process %d", number, process.pid)
-            if self._stopping.is_set():
-                await _ask_to_stop(process)
-            code = await process.wait()
-            del self._running[number]
-        return code
+            on_start()
+            try:
+                if self._stopping.is_set():
+                    await _ask_to_stop(process)
+                return await process.wait()
+            finally:
+                del self._running[number]
+
+
+class Reloader(Supervisor):
+    """Restarts the workers after each change of the code. One that takes ``kill_after`` seconds to stop is killed."""
+
+    def __init__(self, arguments: Sequence[str], count: int, env: Env, kill_after: float) -> None:
+        super().__init__(arguments, count, env)
+        self._kill_after = kill_after
+        self._changes = SourceChanges()
+        self._outdated = anyio.Event()  # set when the current workers have to end
+
+    async def _supervise(self, helpers: TaskGroup) -> None:
+        helpers.start_soon(self._changes.watch, self._on_change)
+        helpers.start_soon(self._wait_for_stop)
+        while not self._stopping.is_set():
+            self._outdated = anyio.Event()
+            async with anyio.create_task_group() as workers:
+                for number in range(self._count):
+                    await workers.start(self._run_until_outdated, number)
+                await self._outdated.wait()
+                workers.cancel_scope.deadline = anyio.current_time() + self._kill_after
+                for process in list(self._running.values()):
+                    await _ask_to_stop(process)
+
+    def _on_change(self, file: str) -> None:
+        log.info("%s has changed, so the node restarts", file)
+        self._outdated.set()
+
+    async def _wait_for_stop(self) -> None:
+        await self._stopping.wait()
+        self._outdated.set()
+
+    async def _run_until_outdated(self, number: int, *, task_status: TaskStatus[None]) -> None:
+        code = await self._run_once(number, task_status.started)
+        if not self._outdated.is_set():
+            log.warning("worker %d has ended with exit code %d, and starts again when a file changes", number, code)
 
 
 async def _ask_to_stop(process: Process) -> None:
