@@ -1592,6 +1592,12 @@ MUTANTS += [
         ("StepAttempts.only_waiting", "each.slot", "False"),
     ),
     _mutant(
+        "F17",
+        "a step runs in the process of its node",
+        "workflows/processes/test_children.py::test_jobs_wait_for_a_process_that_is_replaced_after_its_runs",
+        ("ProcessPool.call", "not self._env.has_child_processes", "True"),
+    ),
+    _mutant(
         "F16",
         "a worker uses its own wall clock",
         "workflows/worker/test_lost_nodes.py::test_wrong_clock_changes_neither_a_delay_nor_a_back_off",

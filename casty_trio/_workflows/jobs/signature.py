@@ -37,6 +37,7 @@ def with_named_arguments(function: Callable[..., Any]) -> Callable[..., Any]:
     wrapper.__qualname__ = function.__qualname__
     wrapper.__annotations__ = {}
     vars(wrapper)["__signature__"] = Signature([_as_keyword(each) for each in signature.parameters.values()])
+    vars(wrapper)["_casty_reduce"] = (with_named_arguments, (function,))  # a child process creates it again
     return wrapper
 
 

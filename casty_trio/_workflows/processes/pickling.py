@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from io import BytesIO
+from operator import attrgetter
 from types import FunctionType, TracebackType
 from typing import Any, Final, cast
 
@@ -16,12 +17,14 @@ from casty_trio._base.validation import import_extra
 from casty_trio._durable.entities.application_errors import fields_of
 from casty_trio._workflows.loop.workflow_loop import LoopMistake
 from casty_trio._workflows.processes.stand_ins import WorkflowStandIn
-from casty_trio._workflows.steps.decorator import process_functions
 from casty_trio._workflows.workflow import is_workflow
 from casty_trio.errors import ApplicationError, NonRetryableError, RetryAfter
 
 LINKS: Final = ("__traceback__", "__cause__", "__context__", "__suppress_context__", "__notes__")
 """The attributes of an exception that `pickle` may drop. Setting the cause changes ``__suppress_context__``."""
+
+MAX_DEPTH: Final = 20
+"""The number of decorators below which a function is searched."""
 
 load: Final[Callable[[bytes], Any]] = pickle.loads
 
@@ -41,8 +44,8 @@ def dump(value: object, what: str) -> bytes:
 
 class _Pickler(pickle.Pickler):
     def reducer_override(self, obj: object) -> Any:
-        if isinstance(obj, FunctionType) and process_functions.get((obj.__module__, obj.__qualname__)) is obj:
-            return _find_function, (obj.__module__, obj.__qualname__)
+        if isinstance(obj, FunctionType):
+            return vars(obj).get("_casty_reduce") or _reduce_decorated(obj)
         if is_workflow(type(obj)):
             return WorkflowStandIn, (type(obj), frozenset(vars(obj)))
         if isinstance(obj, TracebackType):
@@ -54,11 +57,19 @@ class _Pickler(pickle.Pickler):
         return NotImplemented
 
 
-def _find_function(module: str, name: str) -> Callable[..., object]:
-    imported = import_module(module).__name__  # `__main__` has another name in a child
-    if (imported, name) not in process_functions:
-        raise LoopMistake(f"{name} has process=True, but an import of {module} does not define it: move it to the top level")
-    return process_functions[imported, name]
+def _reduce_decorated(function: FunctionType) -> Any:
+    """Name a function by its path through its decorators, because its own name leads only to the outermost one."""
+    path = function.__qualname__
+    with suppress(AttributeError, ImportError):  # `pickle` reports it
+        while (found := _find_function(function.__module__, path)) is not function and path.count(".") < MAX_DEPTH:
+            path += ".__wrapped__" if hasattr(found, "__wrapped__") else ".func"  # the latter for the tasks of Django
+        if found is function and path != function.__qualname__:
+            return _find_function, (function.__module__, path)
+    return NotImplemented
+
+
+def _find_function(module: str, path: str) -> object:
+    return attrgetter(path)(import_module(module))
 
 
 def _copier_of(error: BaseException) -> Callable[[], BaseException]:

@@ -122,11 +122,6 @@ class StepDefinition(msgspec.Struct, frozen=True, eq=False):
     def __post_init__(self) -> None:
         if self.options.process:
             check_process_function(self.function)
-            process_functions[self.function.__module__, self.function.__qualname__] = self.function
-
-
-process_functions: Final[dict[tuple[str, str], Callable[..., object]]] = {}
-"""The functions with ``process=True``, by module and name. `pickle` would find the results of their decorators instead."""
 
 
 def check_process_function(function: Callable[..., object]) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import ClusteredActorSystem, add_middleware
+from casty_trio import ClusteredActorSystem, add_middleware, job
 from casty_trio.errors import AwaitedWorkflowCancelledError, StepFailedError
 from casty_trio.settings import WorkflowSettings
 from tests.real_processes import is_running, until
@@ -97,6 +97,7 @@ async def test_cancelled_node_leaves_neither_busy_nor_idle_processes(tmp_path: P
 
 
 async def test_jobs_wait_for_a_process_that_is_replaced_after_its_runs(tmp_path: Path) -> None:
+    """F17"""
     async with open_node(tmp_path, max_processes=1, runs_per_process=3) as node:
         handles = [await node.job(risky.process_id).start() for _ in range(6)]
         processes = [await each.result() for each in handles]
@@ -150,6 +151,13 @@ async def test_method_has_its_class_and_its_context(tmp_path: Path) -> None:
         node.serve(risky.Report)
         await node.workflow(risky.Report, "a").start("")
         assert await node.workflow(risky.Report, "a").result() == "REPORT A"
+
+
+async def test_job_may_wrap_a_function_of_another_module(tmp_path: Path) -> None:
+    shout = job(process=True, attempts=1)(risky.shout)
+    async with open_node(tmp_path) as node:
+        node.serve(shout)
+        assert await run(node, shout, "a") == "A"
 
 
 PROGRAM = """
@@ -224,3 +232,58 @@ def test_script_needs_the_usual_guard(tmp_path: Path, condition: str, text: str)
         [sys.executable, "script.py"], cwd=tmp_path, capture_output=True, text=True, timeout=90, check=False
     )
     assert text in done.stdout + done.stderr
+
+
+DJANGO_PROJECT = {
+    "settings.py": """
+import os, sentry_sdk
+
+def show(event, hint):
+    errors = event.get("exception", {}).get("values")
+    print("event:", errors[-1]["stacktrace"]["frames"][-1]["function"] if errors else event["logentry"]["message"])
+
+sentry_sdk.init("http://key@127.0.0.1:1/1", before_send=show, auto_enabling_integrations=False, send_client_reports=False)
+INSTALLED_APPS = ["django.contrib.contenttypes"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "real.db"}}
+LOGGING = {
+    "version": 1,
+    "handlers": {"out": {"class": "logging.StreamHandler", "stream": "ext://sys.stdout"}},
+    "loggers": {"shop": {"handlers": ["out"], "propagate": False}},
+}
+""",
+    "shop.py": """
+import logging
+from django.contrib.contenttypes.models import ContentType
+from casty_trio import job
+
+@job(process=True, attempts=1)
+def count():
+    logging.getLogger("shop").error("%d row", ContentType.objects.count())
+    raise ValueError
+""",
+    "script.py": """
+import asyncio, contextlib, os, django, django.core.management, django.db
+from casty_trio import ApplicationError, ClusteredActorSystem
+
+async def main():
+    from shop import count
+    async with ClusteredActorSystem("app", store="app.db") as node:
+        node.serve(count)
+        with contextlib.suppress(ApplicationError):
+            await (await node.job(count).start()).result()
+
+if __name__ == "__main__":
+    os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+    django.setup()
+    django.db.connection.settings_dict["NAME"] = "test.db"  # as the test runner does
+    django.core.management.call_command("migrate", verbosity=0)
+    asyncio.run(main())
+""",
+}
+
+
+def test_child_uses_the_database_the_log_and_the_sentry_of_a_node_with_django(tmp_path: Path) -> None:
+    for name, code in DJANGO_PROJECT.items():
+        (tmp_path / name).write_text(code)
+    output = subprocess.check_output([sys.executable, "script.py"], cwd=tmp_path, text=True, timeout=90)
+    assert sorted(output.splitlines()) == ["1 row", "event: 1 row", "event: count"]
