@@ -70,7 +70,7 @@ from casty_trio._wire.transport.authentication import Secrets, StoredSecret
 from casty_trio._wire.transport.connector import Connector
 from casty_trio._workflows.handles.requests import RunGateway
 from casty_trio._workflows.schedules.access import ScheduleAccess, Schedules
-from casty_trio._workflows.workflow import JobBase, Workflow, is_workflow
+from casty_trio._workflows.workflow import Servable, is_workflow
 from casty_trio.errors import DecodeError, UnknownActorError
 
 if TYPE_CHECKING:
@@ -652,11 +652,7 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
         """
         return self._cluster.actors.spawn(behavior, name, mailbox=mailbox)
 
-    @overload
-    def serve(self, cls: JobBase, /) -> None: ...
-    @overload
-    def serve(self, cls: Callable[P, Entity[Any] | Workflow[Any, Any]], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
-    def serve(self, cls: Any, /, *args: Any, **kwargs: Any) -> None:
+    def serve(self, cls: Servable[P], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Let this node run the entities or workflows of a class. They are distributed over all nodes that serve it.
 
         Parameters:

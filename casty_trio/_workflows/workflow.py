@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from datetime import timedelta
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypedDict, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeAlias, TypedDict, TypeVar, Unpack, cast
 from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from casty_trio._base.recurrence import Cron, Every
 from casty_trio._base.validation import refuse
 from casty_trio._durable.entities.class_options import inherit_options
+from casty_trio._durable.entities.entity import Entity
 from casty_trio._workflows.context import WorkflowContext, current_context
 from casty_trio._workflows.loop.workflow_loop import CancelledError, LoopMistake
 from casty_trio._workflows.queues.queue_options import Queue
@@ -24,6 +25,7 @@ from casty_trio._workflows.workflow_options import WorkflowOptions
 from casty_trio.errors import UsageError
 
 A = TypeVar("A")
+P = ParamSpec("P")
 R = TypeVar("R")
 
 WorkflowCancelled: TypeAlias = CancelledError
@@ -143,6 +145,15 @@ class JobBase(ABC):
     @property
     @abstractmethod
     def workflow(self) -> type[Workflow[Any, Any]]: ...
+
+
+class _HasWorkflow(Protocol[P]):
+    @property
+    def workflow(self) -> Callable[P, Workflow[Any, Any]]: ...
+
+
+Servable: TypeAlias = Callable[P, Entity[Any] | Workflow[Any, Any]] | _HasWorkflow[P]
+"""A class whose constructor has the parameters ``P``, or a job."""
 
 
 def workflow_class(cls: Any) -> Any:

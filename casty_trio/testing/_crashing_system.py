@@ -7,7 +7,7 @@ import random
 from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
 from itertools import count
-from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, cast, overload
+from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, cast
 
 import anyio
 from anyio.abc import TaskGroup
@@ -17,7 +17,6 @@ from casty_trio._actors.asks.idempotency_keys import AskKey, KeyedMessage
 from casty_trio._base.interfaces.workflow_handle import UNDER_WAY, WorkflowInfo
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._base.validation import check_callable, check_seconds
-from casty_trio._durable.entities.entity import Entity
 from casty_trio._durable.entities.entity_type import EntityType
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.options import EntityBase, options_of as entity_options_of
@@ -34,7 +33,7 @@ from casty_trio._workflows.handles.requests import (
     RunRequest,
 )
 from casty_trio._workflows.steps.decorator import as_seconds
-from casty_trio._workflows.workflow import JobBase, Workflow, is_workflow, options_of
+from casty_trio._workflows.workflow import Servable, is_workflow, options_of
 from casty_trio.errors import SystemClosedError, UsageError, WaitTimeoutError
 from casty_trio.testing._crashing_node import CrashingNode, CrashingStore, RunRecord
 from casty_trio.testing._system import EndCheck, TestSystem
@@ -68,22 +67,12 @@ class CrashingSystem(WorkflowAccess):
     def _entities(self) -> EntityGateway:
         return self._gateway
 
-    @overload
-    def serve(self, cls: JobBase, /) -> None: ...
-    @overload
-    def serve(self, cls: Callable[P, Entity[Any] | Workflow[Any, Any]], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
-    def serve(self, cls: Any, /, *args: Any, **kwargs: Any) -> None:
+    def serve(self, cls: Servable[P], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """See `ClusteredActorSystem.serve`. The node after the crash gets the same arguments, so fakes keep their data."""
         self._process.node.serve(cls, *args, **kwargs)
         self._process.served[_type_name(cls)] = lambda node: node.serve(cls, *args, **kwargs)
 
-    @overload
-    def serve_after_crash(self, cls: JobBase, /) -> None: ...
-    @overload
-    def serve_after_crash(
-        self, cls: Callable[P, Entity[Any] | Workflow[Any, Any]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> None: ...
-    def serve_after_crash(self, cls: Any, /, *args: Any, **kwargs: Any) -> None:
+    def serve_after_crash(self, cls: Servable[P], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Let the node after the crash serve a new version of a class, as after a deploy. Call it after `serve`.
 
         Raises:

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, overload
+from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
 
 import anyio
 import cattrs
@@ -33,7 +33,6 @@ from casty_trio._base.validation import check_callable, check_instance, check_se
 from casty_trio._durable.engine.inbox import MAX_MESSAGES, RECURRING
 from casty_trio._durable.engine.service import PersistenceService
 from casty_trio._durable.engine.store_calls import BATCH
-from casty_trio._durable.entities.entity import Entity
 from casty_trio._node.system import ClusteredActorSystem
 from casty_trio._stores.records import DueMessage
 from casty_trio._stores.sqlite.store import MemoryClock, MemoryStore
@@ -43,7 +42,7 @@ from casty_trio._workflows.records import WorkflowState, decode_record
 from casty_trio._workflows.steps.attempts import Attempt, current_step
 from casty_trio._workflows.steps.rate_waiters import RateLine
 from casty_trio._workflows.worker.worker import Worker
-from casty_trio._workflows.workflow import JobBase, Workflow
+from casty_trio._workflows.workflow import Servable
 from casty_trio.errors import DecodeError, UnknownActorError, WaitTimeoutError
 from casty_trio.sql._outbox import Outbox, take_rows
 from casty_trio.testing._event_loops import is_on_real_time
@@ -207,11 +206,7 @@ class TestSystem(ClusteredActorSystem):
                     for key in dict.fromkeys((each.kind, each.entity_id) for each in messages if not each.is_command):
                         self._persistence.messages.wake_actor(*key, position=0)
 
-    @overload
-    def serve(self, cls: JobBase, /) -> None: ...
-    @overload
-    def serve(self, cls: Callable[P, Entity[Any] | Workflow[Any, Any]], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
-    def serve(self, cls: Any, /, *args: Any, **kwargs: Any) -> None:
+    def serve(self, cls: Servable[P], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """See `ClusteredActorSystem.serve`. A fixture that is a plain function may call it, too."""
         serve = super().serve
         loop = self._native_loop

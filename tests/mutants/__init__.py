@@ -375,7 +375,7 @@ MUTANTS = [
         "F9",
         "run gets the failure of a step without having asked for it",
         "workflows/test_steps.py::test_step_pauses_after_its_last_attempt_and_resume_gives_it_new_ones",
-        ("StepRetries.on_failure", "attempt.work.options.on_failure == 'raise'", "True"),
+        ("StepRetries.on_failure", "attempt.work.options.on_failure != 'pause'", "True"),
     ),
     _mutant(
         "F12",

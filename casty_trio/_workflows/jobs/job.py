@@ -106,13 +106,13 @@ class JobDecorator(Protocol):
     """The type of the decorator that ``@job(...)`` returns when it is called with options."""
 
     @overload
-    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncJob[P, R]: ...  # type: ignore[overload-overlap] # async functions match first
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncJob[P, R]: ...  # type: ignore[overload-overlap] # pyright: ignore[reportOverlappingOverload] # async functions match first
     @overload
     def __call__(self, function: Callable[P, R], /) -> PlainJob[P, R]: ...
 
 
 @overload
-def job(function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncJob[P, R]: ...  # type: ignore[overload-overlap] # async functions match first
+def job(function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncJob[P, R]: ...  # type: ignore[overload-overlap] # pyright: ignore[reportOverlappingOverload] # async functions match first
 @overload
 def job(function: Callable[P, R], /) -> PlainJob[P, R]: ...
 @overload

@@ -15,7 +15,7 @@ import pytest
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from trio.testing import MockClock
 
-from casty_trio import ClusteredActorSystem, Entity, Every, Queue, Workflow, current_workflow, job, step
+from casty_trio import ClusteredActorSystem, Entity, Every, Job, Queue, Workflow, current_workflow, job, step
 from casty_trio._cli.commands import main
 from casty_trio.errors import (
     ActorFailedError,
@@ -57,7 +57,7 @@ class Parcel:
     weight: int
 
 
-echo = untyped_job(name="echo")(lambda value, *rest, **named: [value, list(rest), named])
+echo: Job[..., Any] = untyped_job(name="echo")(lambda value, *rest, **named: [value, list(rest), named])
 with_default = untyped_job(name="invoice")(lambda order, copies=2: [order, copies])
 with_other_parameter = untyped_job(name="invoice")(lambda number=0: number)
 
@@ -161,7 +161,7 @@ def test_wrong_declaration_is_refused(function: object, options: dict[str, objec
 
 
 async def test_two_functions_with_one_name_are_refused(node: TestSystem) -> None:
-    def declare() -> Any:
+    def declare() -> Job[[int], None]:
         def invoice(order: int) -> None: ...
 
         return job(invoice)
