@@ -48,10 +48,10 @@ def serve(system: ClusteredActorSystem) -> None:
     system.serve(Account)
     system.serve(Loan, 0.05)
     system.serve(Loan, rate=0.05)
-    system.serve(Loan)  # type: ignore[call-arg] # pyright: ignore[reportCallIssue]
+    system.serve(Loan)  # type: ignore[arg-type] # pyright: ignore[reportCallIssue]
     system.serve(Loan, "high")  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
-    system.serve(Account, 0.05)  # type: ignore[call-arg] # pyright: ignore[reportCallIssue]
-    system.serve(Balance)  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
+    system.serve(Account, 0.05)  # type: ignore[arg-type] # pyright: ignore[reportCallIssue]
+    system.serve(Balance)  # type: ignore[arg-type] # pyright: ignore[reportArgumentType, reportCallIssue]
 
 
 async def call(system: ClusteredActorSystem, client: ClusterClient) -> None:

@@ -129,6 +129,11 @@ async def import_row(row: dict[str, Any]) -> int:
     return len(row)
 
 
+@job
+def fetch(url: str) -> Any:
+    return url
+
+
 async def start_functions(
     system: ClusteredActorSystem, client: ClusterClient, outbox: Outbox, session: AsyncSession
 ) -> None:
@@ -143,6 +148,8 @@ async def start_functions(
     await client.schedules.set("acme", send_invoice, Every(days=1), argument=send_invoice.arguments(17))
     await client.job(send_invoice).start("17")  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
     await client.job(import_row).start(17)  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
+    await client.job(fetch).start("a")
+    await client.job(fetch).start(17)  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
     await system.job(count_words).start()  # type: ignore[call-arg] # pyright: ignore[reportCallIssue]
     await outbox.job(send_invoice).start(session, 17, language=1)  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
     send_invoice.arguments("17")  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]

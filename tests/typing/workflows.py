@@ -98,7 +98,7 @@ class Cart(Entity[Order]):
 
 def serve(system: ClusteredActorSystem) -> None:
     system.serve(Checkout, 5)
-    system.serve(Checkout)  # type: ignore[call-arg] # pyright: ignore[reportCallIssue]
+    system.serve(Checkout)  # type: ignore[arg-type] # pyright: ignore[reportCallIssue]
     system.serve(Checkout, "high")  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from functools import update_wrapper
 from inspect import Parameter
 from types import new_class
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpack, cast, overload
 
 from msgspec.structs import replace
 
@@ -21,26 +21,27 @@ from casty_trio._workflows.workflow import JobBase, Workflow, WorkflowKeywords
 from casty_trio.errors import InvalidCallError, SettingsError, UsageError
 
 P = ParamSpec("P")
-R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
+T = TypeVar("T")
 
 
 class JobKeywords(WorkflowKeywords, StepKeywords, total=False):
     """The options of `job`, for type checkers."""
 
 
-class Job(JobBase, Generic[P, R]):
+class Job(JobBase, Generic[P, R_co]):
     """A function with `job`. Pass it wherever a workflow class is expected. A direct call just runs the function.
 
     Attributes:
         function: the undecorated function.
     """
 
-    def __init__(self, function: Callable[P, Any], options: Mapping[str, Any]) -> None:
+    def __init__(self, function: Callable[P, R_co], options: Mapping[str, Any]) -> None:
         _check_function(function)
         for name in options.keys() - JobKeywords.__annotations__:
             raise SettingsError(f"a job has no option {name}=: its options are {', '.join(JobKeywords.__annotations__)}")
         update_wrapper(self, function)
-        self.function: Callable[P, Any] = function
+        self.function: Final[Callable[P, R_co]] = function
         self._signature = signature_of(function)
         self._variadic = {each.kind: each.name for each in self._signature.parameters.values()}.get(Parameter.VAR_POSITIONAL)
         step_options = StepOptions.of({name: options[name] for name in options.keys() & StepKeywords.__annotations__})
@@ -57,7 +58,7 @@ class Job(JobBase, Generic[P, R]):
     def __reduce__(self) -> str:
         return self.__qualname__  # pickle and copy treat it like a function
 
-    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Any:
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R_co:
         if (calls := calls_of_run()) is not None:
             name = self.__name__
             with calls.checking():
@@ -68,7 +69,7 @@ class Job(JobBase, Generic[P, R]):
         return self.function(*args, **kwargs)
 
     @property
-    def workflow(self) -> type[Workflow[JobArguments, R]]:
+    def workflow(self) -> type[Workflow[JobArguments, Any]]:
         """The workflow class that runs the function. Its argument is the result of `arguments`."""
         function = self._step.function
         if not function.__annotations__:  # read only now, because they may name classes that follow the function
@@ -92,31 +93,19 @@ class Job(JobBase, Generic[P, R]):
             raise InvalidCallError(f"{self.__name__}({', '.join(self._signature.parameters)}): {error}") from None
         return {name: list(value) if name == self._variadic else value for name, value in values.items()}
 
-
-if TYPE_CHECKING:  # the two kinds differ only in the result of a direct call
-
-    class PlainJob(Job[P, R]):
-        def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R: ...
-
-    class AsyncJob(Job[P, R]):
-        def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[None, None, R]: ...
-
-
-class JobDecorator(Protocol):
-    """The type of the decorator that ``@job(...)`` returns when it is called with options."""
-
-    @overload
-    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncJob[P, R]: ...  # type: ignore[overload-overlap] # pyright: ignore[reportOverlappingOverload] # async functions match first
-    @overload
-    def __call__(self, function: Callable[P, R], /) -> PlainJob[P, R]: ...
+    if TYPE_CHECKING:
+        # Overloads of `job` itself would let mypy forget the parameters of a function whose result has no annotation.
+        @overload
+        def _awaited_result(self: Job[..., Coroutine[Any, Any, T]]) -> T: ...
+        @overload
+        def _awaited_result(self) -> R_co: ...
+        def _awaited_result(self) -> Any: ...
 
 
 @overload
-def job(function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncJob[P, R]: ...  # type: ignore[overload-overlap] # pyright: ignore[reportOverlappingOverload] # async functions match first
+def job(function: Callable[P, T], /) -> Job[P, T]: ...
 @overload
-def job(function: Callable[P, R], /) -> PlainJob[P, R]: ...
-@overload
-def job(**options: Unpack[JobKeywords]) -> JobDecorator: ...
+def job(**options: Unpack[JobKeywords]) -> Callable[[Callable[P, T]], Job[P, T]]: ...
 def job(function: Callable[..., Any] | None = None, /, **options: Unpack[JobKeywords]) -> Any:
     """Make a function a background job: a workflow of one step. A plain ``def`` runs in a thread.
 

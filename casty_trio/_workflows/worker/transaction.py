@@ -367,7 +367,6 @@ class WorkflowTransaction:
             if request is not None and request.work.options.on_failure == "fail" and is_over:
                 self.state.attempts += 1
                 error = interrupted_job(request.work.title)
-                self.state.attempts += 1
                 self.end_operation(number, self._parts.served.executions.gateway.errors.encode(error))
 
     def pause_interrupted_steps(self) -> None:
