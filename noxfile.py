@@ -167,6 +167,7 @@ FAULT_RUNS = {
         "pytest -rP -o faulthandler_timeout=1100 tests/examples/test_imports_processes.py -k postgresql",
         env={"CASTY_DOCUMENTS": "2000", "API_RATE": "20"},
     ),
+    "soak": FaultRun("tests.soak"),
     "hostile": FaultRun("pytest -rP tests/cluster/remote/test_attacks.py", env={"CASTY_MAX_ASK_SECONDS": "0.1"}),
 }
 
