@@ -27,7 +27,7 @@ from casty_trio._cli.cluster.schedules import add_schedule_commands
 from casty_trio._cli.cluster.sending import ask_entity, publish_message
 from casty_trio._cli.cluster.status import list_members, list_services, list_shards, ping_nodes
 from casty_trio._cli.cluster.top import add_top_arguments, top
-from casty_trio._cli.cluster.workflows import add_workflow_arguments, cancel, list_workflows, resume
+from casty_trio._cli.cluster.workflows import add_workflow_commands
 from casty_trio._cli.cluster_options import (
     DISCOVERY,
     ClientCommand,
@@ -128,11 +128,7 @@ def _parser() -> argparse.ArgumentParser:
     add_top_arguments(client_command("top", top, "show the problems, members, types and busiest entities of a cluster"))
     inspect = client_command("inspect", _inspect, "print the state and the current work of an entity or a workflow")
     inspect.add_argument("entity", metavar="TYPE/ID", help="the type and the id of the entity")
-    add_workflow_arguments(
-        client_command("workflows", list_workflows, "list the workflows of a type"),
-        client_command("resume", resume, "continue a paused workflow, or all of a type"),
-        client_command("cancel", cancel, "cancel a workflow"),
-    )
+    add_workflow_commands(client_command)
     add_check_command(commands)
     add_queue_commands(client_command)
     add_schedule_commands(client_command)

@@ -9,6 +9,7 @@ from typing import Final
 from casty_trio._cli.output import (
     duration,
     json_text,
+    printable,
     table_lines,
     wrapped_lines,
 )
@@ -36,6 +37,8 @@ def entity_lines(entity: EntityDetail, width: int | None = None) -> list[str]:
         (["EVENT", "TIME", "VALUE"], events),
     ):
         lines += ["", *table_lines(header, rows, width)] if rows else []
+    if workflow is not None and workflow.traceback:
+        lines += ["", *map(printable, workflow.traceback.splitlines())]
     return lines
 
 
@@ -72,8 +75,8 @@ def _workflow_facts(entity: EntityDetail, workflow: WorkflowDetail) -> Iterator[
     if summary.parent:
         yield "parent", "/".join(summary.parent)
     yield from (("child", "/".join(each.child)) for each in workflow.open if each.child)  # the table may cut their ids
-    if entity.node:
-        yield "node", entity.node
+    if node := entity.node or workflow.node:
+        yield "node", node
     yield "status", summary.status + ", cancelling" * summary.is_cancelling + ", a thread hangs" * summary.is_hung
     if summary.queue:
         yield "queue", summary.queue + f", key {summary.key}" * bool(summary.key) + f", priority {summary.priority}"
@@ -84,6 +87,8 @@ def _workflow_facts(entity: EntityDetail, workflow: WorkflowDetail) -> Iterator[
     yield from (("warning", text) for text in workflow.warnings)
     yield "started", time_text(summary.started)
     yield "changed", time_text(summary.changed)
+    if workflow.attempts:
+        yield "attempts", f"{workflow.attempts:,}"
     if workflow.usage:
         yield "usage", usage_text(workflow.usage)
     values = [("input", workflow.argument), ("result", workflow.result), *(("message", each) for each in workflow.inbox)]

@@ -244,8 +244,8 @@ class SqlRuns(RunStore):
                 return found
         return []
 
-    def _search(self, query: RunQuery) -> tuple[str, list[object]]:
-        """Return a statement for the numbers of the runs that match, and its arguments."""
+    def _conditions(self, query: RunQuery) -> dict[str, object]:
+        """Return the conditions of a search with their arguments, except for those of the type and the status."""
         filters: dict[str, object] = {
             "queue = ?": query.queue or None,
             f"{HAS_KEY} AND key >= ?": query.key or None,  # no equality, for the same reason as in `OF_GROUP`
@@ -260,7 +260,11 @@ class SqlRuns(RunStore):
             "id > ?": query.after,
             "number < ?": query.before if query.before and query.after is None else None,
         }
-        given = {condition: value for condition, value in filters.items() if value is not None}
+        return {condition: value for condition, value in filters.items() if value is not None}
+
+    def _search(self, query: RunQuery) -> tuple[str, list[object]]:
+        """Return a statement for the numbers of the runs that match, and its arguments."""
+        given = self._conditions(query)
         matches = f"SELECT number FROM casty_run WHERE {' AND '.join(given) or 'true'}"
         arguments = [*given.values()]
         statuses = _values(query.statuses or STATUSES)
@@ -288,6 +292,19 @@ class SqlRuns(RunStore):
         for kind, status, found in await self._execute(query, limit):
             if found:
                 counts.setdefault(kind, {})[status] = found
+        return counts
+
+    async def count_matches(self, query: RunQuery) -> dict[str, dict[WorkflowStatus, int]]:
+        given = self._conditions(query)
+        if query.kind:
+            given["kind = ?"] = query.kind
+        counts: dict[str, dict[WorkflowStatus, int]] = {}
+        for status in STATUSES:  # one statement each, so that commits can use the connection in between
+            if status in (query.statuses or STATUSES):
+                conditions = " AND ".join([*given, f"status <> '' AND status = '{status}'"])
+                count = f"SELECT kind, count(*) FROM (SELECT kind FROM casty_run WHERE {conditions} LIMIT ?) AS found"
+                for kind, found in await self._execute(f"{count} GROUP BY kind", *given.values(), query.limit):
+                    counts.setdefault(kind, {})[status] = found
         return counts
 
     async def queues(self, name: str | None = None) -> list[QueueRow]:

@@ -1,101 +1,155 @@
-"""The commands ``workflows``, ``resume`` and ``cancel``. ``inspect`` shows a single workflow."""
+"""The commands ``workflows``, ``retry``, ``resume`` and ``cancel``. ``inspect`` shows a single workflow."""
 
 from __future__ import annotations
 
 import argparse
-from typing import get_args
+import sys
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final, get_args
 
 import msgspec
+from msgspec.structs import replace
 
 from casty_trio._base.env import Env
 from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
 from casty_trio._base.validation import check_count
 from casty_trio._cli.cluster_options import create_client, split_entity
 from casty_trio._cli.entity_details import time_text
-from casty_trio._cli.output import printable, write_json, write_lines, write_rows
+from casty_trio._cli.output import printable, write_json, write_lines, write_table
 from casty_trio._node.monitoring.formatting import count
-from casty_trio._node.monitoring.inspector_results import WorkflowRow
-from casty_trio._node.monitoring.requests import StepProblem
+from casty_trio._node.monitoring.inspector_results import Workflows
+from casty_trio._node.monitoring.requests import MAX_ROWS
+from casty_trio._node.monitoring.stored_workflows import COUNTED_STATUSES, total_of
+from casty_trio._node.monitoring.workflow_filters import (
+    StepProblem,
+    WorkflowAction,
+    WorkflowFilters,
+    affected_statuses,
+    parse_filters,
+)
 from casty_trio.errors import SettingsError, StoreUnavailableError
 
+PAST_TENSE: Final = {"retry": "retried", "resume": "resumed", "cancel": "cancelled"}
 
-def add_workflow_arguments(
-    workflows: argparse.ArgumentParser, resume: argparse.ArgumentParser, cancel: argparse.ArgumentParser
-) -> None:
-    """Add the arguments of ``workflows``, ``resume`` and ``cancel``, apart from those for connecting to the cluster."""
-    workflows.add_argument("type", metavar="TYPE", help="the type of the workflows")
-    workflows.add_argument("--status", choices=get_args(WorkflowStatus), help="only those with this status")
-    problem = "only those with a step that has been failing for ten minutes, or whose thread has outlived its time limit"
-    workflows.add_argument("--problem", choices=get_args(StepProblem), help=problem)
-    workflows.add_argument("--limit", type=int, default=1000, metavar="COUNT", help="at most so many (default: %(default)s)")
-    resume.add_argument("entity", metavar="TYPE/ID", help="the type and the id of the workflow; with --all, only the type")
-    resume.add_argument("--all", action="store_true", help="resume all paused workflows of the type")
-    resume.add_argument("--reason", default="", metavar="TEXT", help="with --all: only those whose reason contains this")
+
+def add_workflow_commands(add_command: Callable[..., argparse.ArgumentParser]) -> None:
+    """Add the commands. ``add_command`` takes a name, a function and a help text, and adds the options for connecting."""
+    listing = add_command("workflows", list_workflows, "list workflows and jobs, the newest first")
+    listing.add_argument("type", nargs="?", default="", metavar="TYPE", help="only those of this type")
+    listing.add_argument("--limit", type=int, default=100, metavar="COUNT", help="at most so many (default: %(default)s)")
+    listing.add_argument("--before", type=int, default=0, metavar="NUMBER", help="continue a list that has printed this")
+    _add_filters(listing)
+    retry = add_command("retry", partial(act, "retry"), "start a failed or cancelled workflow anew, or all that match")
+    resume = add_command("resume", partial(act, "resume"), "continue a paused workflow, or all that match")
+    cancel = add_command("cancel", partial(act, "cancel"), "cancel a workflow, or all that match")
+    for parser in (retry, resume, cancel):
+        parser.add_argument("entity", nargs="?", default="", metavar="TYPE/ID", help="with --all, only a type or nothing")
+        parser.add_argument("--all", action="store_true", help="all workflows that match the filters")
+        parser.add_argument("--yes", action="store_true", help="with --all: do not ask for a confirmation")
+        parser.add_argument("--reason", default="", metavar="TEXT", help="with --all: only those whose reason contains this")
+        _add_filters(parser)
     resume.add_argument("--accept-stored", action="store_true", help="keep the stored results although arguments differ")
     resume.add_argument("--force", action="store_true", help="continue although the replay misses stored operations")
-    cancel.add_argument("entity", metavar="TYPE/ID", help="the type and the id of the workflow")
     cancel.add_argument("--force", action="store_true", help="end it immediately, without its compensations")
+
+
+def _add_filters(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("filters")
+    group.add_argument("--status", choices=get_args(WorkflowStatus))
+    problem = "a step has been failing for ten minutes, or its thread has outlived its time limit"
+    group.add_argument("--problem", choices=get_args(StepProblem), help=problem)
+    group.add_argument("--queue", type=_not_empty, metavar="NAME")
+    group.add_argument("--queue-key", type=_not_empty, metavar="KEY", help="the key= of the start, such as a customer")
+    group.add_argument("--prefix", type=_not_empty, metavar="ID", help="the id, or its start")
+    since = "started at this time or later, such as 2030-01-31 or 2030-01-31T14:30; UTC unless it has an offset"
+    group.add_argument("--since", type=_not_empty, metavar="TIME", help=since)
+    group.add_argument("--until", type=_not_empty, metavar="TIME", help="started before this time")
+
+
+def _not_empty(value: str) -> str:
+    if not value:  # such as an unset variable of a script
+        raise argparse.ArgumentTypeError("an empty filter would match all workflows")
+    return value
+
+
+def _filters(options: argparse.Namespace) -> WorkflowFilters:
+    return parse_filters({**vars(options), "key": options.queue_key})  # --key is the key of the certificate
 
 
 async def list_workflows(options: argparse.Namespace, env: Env) -> None:
     check_count("--limit", options.limit, 1)
-    found = list[WorkflowRow]()
-    after: str | None = ""
+    found = await _read(options, env, options.type, options.before, options.limit)
+    if options.json:
+        write_json(msgspec.to_builtins(found))
+        return
+    rows = [
+        [f"{row.type}/{row.id}", row.status, time_text(row.started), row.key, row.reason or ", ".join(row.waits_for)]
+        for row in found.workflows
+    ]
+    write_table(["WORKFLOW", "STATUS", "STARTED", "KEY", "REASON OR WAIT"], rows)
+    totals = [f"{total} {status}" for status in COUNTED_STATUSES if (total := total_of(found, [status]))]
+    if totals:
+        sys.stderr.write(f"In the store: {', '.join(totals)}\n")
+    if found.before is not None:
+        sys.stderr.write(f"There are more: continue with --before {found.before}, or raise --limit\n")
+
+
+async def _read(options: argparse.Namespace, env: Env, type_name: str, before: int, limit: int) -> Workflows:
+    filters = _filters(options)
+    found = Workflows(before=before)
     async with create_client(options, env) as client:
-        while after is not None and len(found) <= options.limit:
-            page = await client.inspector.workflows(
-                options.type, status=options.status, problem=options.problem, after=after
-            )
+        while found.before is not None and (missing := limit - len(found.workflows)):
+            page = await client.inspector.workflows(type_name, before=found.before, limit=min(missing, MAX_ROWS), **filters)
             if page.store_error:
                 raise StoreUnavailableError(page.store_error)
-            found += page.workflows
-            after = page.after
-    shown = found[: options.limit]
-    rows = [[each.id, each.status, time_text(each.started), each.reason or ", ".join(each.waits_for)] for each in shown]
-    write_rows(options, "workflows", msgspec.to_builtins(shown), ["ID", "STATUS", "STARTED", "REASON OR WAIT"], rows)
-    if len(found) > len(shown) and not options.json:
-        write_lines(["and more: raise --limit to see them"])
+            found = replace(page, workflows=found.workflows + page.workflows)
+    return found
 
 
-async def resume(options: argparse.Namespace, env: Env) -> int:
+async def act(action: WorkflowAction, options: argparse.Namespace, env: Env) -> None:
+    flags = {name: True for name in ("force", "accept_stored") if getattr(options, name, False)}
     if options.all:
-        return await _resume_all(options, env)
-    if options.reason or "/" not in options.entity:
-        raise SettingsError("write TYPE/ID for one workflow, or TYPE --all [--reason TEXT] for the paused ones of a type")
-    name = split_entity(options.entity)
+        await _act_on_all(action, flags, options, env)
+        return
+    if options.reason or _filters(options) or "/" not in options.entity:
+        raise SettingsError("write TYPE/ID for one workflow, or [TYPE] --all for all that match the filters")
     async with create_client(options, env) as client:
-        await client.inspector.resume(*name, force=options.force, accept_stored=options.accept_stored)
-    _write(options, "resume")
-    return 0
-
-
-async def _resume_all(options: argparse.Namespace, env: Env) -> int:
-    if "/" in options.entity:
-        raise SettingsError("--all resumes the paused workflows of a type: write only the type, without an id")
-    async with create_client(options, env) as client:
-        resumed = await client.inspector.resume_all(
-            options.entity, reason=options.reason, force=options.force, accept_stored=options.accept_stored
-        )
-    if options.json:
-        write_json(msgspec.to_builtins(resumed))
-    else:
-        lines = [f"{options.entity}/{each} has not confirmed: {error}" for each, error in resumed.unconfirmed.items()]
-        lines.append(f"resumed {count(resumed.count, 'workflow')}; 'workflows --status paused' shows if some pause again")
-        if resumed.after is not None:
-            lines.append(f"stopped after the id {resumed.after}, because too many have not confirmed")
-        write_lines(map(printable, lines))
-    return int(bool(resumed.unconfirmed))
-
-
-async def cancel(options: argparse.Namespace, env: Env) -> None:
-    name = split_entity(options.entity)
-    async with create_client(options, env) as client:
-        await client.inspector.cancel(*name, force=options.force)
-    _write(options, "cancel")
-
-
-def _write(options: argparse.Namespace, action: str) -> None:
+        methods: dict[str, Callable[..., Awaitable[None]]] = {
+            "retry": client.inspector.retry_workflow,
+            "resume": client.inspector.resume,
+            "cancel": client.inspector.cancel,
+        }
+        await methods[action](*split_entity(options.entity), **flags)
     if options.json:
         write_json({"workflow": options.entity, "action": action})
     else:
         write_lines([printable(f"{options.entity} has got the request to {action}; 'inspect' shows how it continues")])
+
+
+async def _act_on_all(action: WorkflowAction, flags: dict[str, Any], options: argparse.Namespace, env: Env) -> None:
+    if "/" in options.entity:
+        raise SettingsError("--all takes only a type, without an id: use --prefix to select ids")
+    page = await _read(options, env, options.entity, 0, 1)
+    if not options.yes:
+        _confirm(action, page, options)  # no client is open meanwhile, because this blocks the loop
+    async with create_client(options, env) as client:
+        method = getattr(client.inspector, f"{action}_all")
+        changed = await method(options.entity, as_of=page.as_of, reason=options.reason, **flags, **_filters(options))
+    if options.json:
+        write_json({"count": changed, "action": action})
+    else:
+        write_lines([f"{PAST_TENSE[action]} {count(changed, 'workflow')}; 'workflows' shows how they continue"])
+
+
+def _confirm(action: WorkflowAction, page: Workflows, options: argparse.Namespace) -> None:
+    statuses = affected_statuses(action, options.status)
+    if page.counts is None:
+        raise StoreUnavailableError("the store has not counted the workflows in time: add filters, or --yes")
+    if not (total := total_of(page, statuses)):
+        return
+    plan = f"{action} {'up to ' * bool(options.reason)}{total} {' or '.join(statuses)} workflow{'s' * (total != '1')}"
+    sys.stderr.write(f"This will {plan}. Continue? [y/N] ")
+    sys.stderr.flush()
+    if not sys.stdin.isatty() or sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise SettingsError("nothing was changed: confirm it on a terminal, or add --yes")

@@ -6,12 +6,12 @@ import heapq
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 import anyio
 from msgspec.structs import replace
 
-from casty_trio._base.failures import describe_error, escaped, shortened
+from casty_trio._base.failures import escaped
 from casty_trio._base.interfaces.member import Member, MemberStatus
 from casty_trio._base.refs.address import ActorAddress, format_address
 from casty_trio._node.monitoring import requests
@@ -26,7 +26,6 @@ from casty_trio._node.monitoring.inspector_results import (
     MemberDetail,
     NetworkDetail,
     QueueList,
-    Resumed,
     ScheduleList,
     StoreDetail,
     Top,
@@ -39,13 +38,13 @@ from casty_trio._node.monitoring.metrics.reports import NodeReport
 from casty_trio._node.monitoring.node_view import EntityPart, MemberPart, NodeView
 from casty_trio._node.monitoring.requests import Request
 from casty_trio._node.monitoring.store_view import StoreView
-from casty_trio._node.monitoring.stored_workflows import UNFINISHED
 from casty_trio._node.runtime.runtime import ClusterRuntime
-from casty_trio._stores.runs.records import Action, QueueChange, RunCommand, RunQuery
+from casty_trio._stores.runs.records import QueueChange, RunCommand, RunQuery
 from casty_trio._stores.state_store import is_storable
-from casty_trio._workflows.handles.requests import Apply, ChangeQueue, Describe, FindRuns
-from casty_trio._workflows.records import Order, encode_record
-from casty_trio.errors import AskError, AskTimeoutError, RequestRefusedError, StoreUnavailableError
+from casty_trio._workflows.commands import order_command, repeatable
+from casty_trio._workflows.handles.requests import Apply, ApplyAll, ChangeQueue, Describe, FindRuns
+from casty_trio._workflows.handles.search import UNFINISHED
+from casty_trio.errors import AskError, AskTimeoutError, RequestRefusedError
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -59,8 +58,16 @@ UNREACHABLE_TIMEOUT: Final = 0.1
 WORKFLOW_TIMEOUT: Final = 4.0
 """Seconds for which an action on a workflow waits for the store."""
 
-RESUMED_TOGETHER: Final = 20
-"""The number of workflows that one request resumes concurrently. Each of them replays its journal."""
+
+REFUSALS: Final = {
+    "unknown": "there is no workflow {}",
+    "ended": "the workflow {} has ended already. If it has failed or was cancelled, retry starts it anew",
+    "exists": "the workflow {} cannot be retried, because it is neither failed nor cancelled",
+    "child": "the workflow {} is a child, whose result belongs to its parent: retry the parent",
+}
+"""The error messages for an action on a workflow, by the verdict of the store."""
+
+Control: TypeAlias = requests.ControlWorkflow | requests.ControlPage
 
 
 class Parts(NamedTuple, Generic[T]):
@@ -142,13 +149,9 @@ class ClusterView:
                     raise RequestRefusedError(f"{self._runtime.node_id} has no store, so no stored message has failed")
                 await self._store.resolve(request.number, retry=request.retry)
                 return f"{'retries' if request.retry else 'discards'} the stored message {request.number}"
-            case requests.Resume():
-                await self._order(request, "resume", Order(request.force, request.accept_stored))
-                how = " by force" * request.force + " with its stored results" * request.accept_stored
-                return f"resumes {escaped(request.type)}/{escaped(request.id)}{how}"
-            case requests.Cancel():
-                await self._order(request, "cancel", Order(request.force))
-                return f"cancels {escaped(request.type)}/{escaped(request.id)}{' by force' * request.force}"
+            case requests.ControlWorkflow():
+                await self._control(request)
+                return _action_text(request, request.type, request.id)
             case requests.DeleteQueue():
                 await self._delete_queue(request.name)
                 return f"deletes the queue {escaped(request.name)}"
@@ -326,53 +329,41 @@ class ClusterView:
     async def _workflows(self, request: requests.GetWorkflows) -> Workflows:
         store = self._store
         if store is None:
-            raise RequestRefusedError(f"{self._runtime.node_id} has no store, so it has no workflows")
+            return Workflows(counts={})
         parts, page = await _both(lambda: self._gather(request, list[str]), lambda: store.workflows(request))
-        types = sorted({name for part in parts.of.values() for name in part})
-        if request.type in types or parts.silent or page != Workflows():
-            return page
-        if await store.workflows(requests.GetWorkflows(request.type, None, "", 1)) == Workflows():
-            known = ", ".join(types) or "none"
-            raise RequestRefusedError(f"no member has the type of workflows {escaped(request.type)}: these are {known}")
-        return page
+        types = sorted({*page.types, *(name for part in parts.of.values() for name in part)})
+        if request.query.kind in ("", *types) or parts.silent or page.store_error:
+            return replace(page, types=tuple(types))
+        known = ", ".join(types) or "none"
+        raise RequestRefusedError(f"no member has the type of workflows {escaped(request.query.kind)}: these are {known}")
 
-    async def resume_page(self, request: requests.ResumePage, asker: str) -> Resumed:
-        """Resume one page of the paused workflows that match the request.
-
-        ``asker`` says who has requested it, for the log.
-        """
-        page = await self._workflows(requests.GetWorkflows(request.type, "paused", request.after, RESUMED_TOGETHER))
-        if page.store_error:
-            raise StoreUnavailableError(page.store_error)
-        ids = [each.id for each in page.workflows if request.reason in each.reason]
-        unconfirmed: dict[str, str] = {}
-
-        async def resume(workflow_id: str) -> None:
-            try:
-                await self.act(requests.Resume(request.type, workflow_id, request.force, request.accept_stored), asker)
-            except AskError as error:
-                unconfirmed[workflow_id] = shortened(describe_error(error))
-
-        async with anyio.create_task_group() as tasks:
-            for workflow_id in ids:
-                tasks.start_soon(resume, workflow_id)
-        return Resumed(len(ids) - len(unconfirmed), unconfirmed, page.after)
-
-    async def _order(self, request: requests.Resume | requests.Cancel, action: Action, order: Order) -> None:
+    async def control_page(self, request: requests.ControlPage, asker: str) -> requests.PageControlled:
+        """Retry, resume or cancel one page of a list, in one transaction. ``asker`` names the sender in the log."""
         if self._store is None:
             raise RequestRefusedError(f"{self._runtime.node_id} has no store, so it has no workflows")
+        rows, following = await self._store.select_workflows(request)
+        if not rows:
+            if not request.before:  # this refuses a type with a typing error
+                await self._workflows(requests.GetWorkflows(request.query, 0, 1))
+            return requests.PageControlled(0, following)
+        commands = [self._command(request, row.kind, row.id, row.run_id) for row in reversed(rows)]
+        results = (await self._runs.request(ApplyAll(commands), WORKFLOW_TIMEOUT)).results
+        done = [command for command, result in zip(commands, results, strict=True) if result.verdict == "done"]
+        for command in done:
+            self._node.cluster_log.info("%s %s", asker, _action_text(request, command.kind, command.id))
+        return requests.PageControlled(len(done), following)
+
+    def _command(self, request: Control, kind: str, workflow_id: str, run_id: str = "") -> RunCommand:
+        command = order_command(request.action, kind, workflow_id, request.order, run_id)
+        return repeatable(command, self._runtime.env, WORKFLOW_TIMEOUT)
+
+    async def _control(self, request: requests.ControlWorkflow) -> None:
         verdict = "unknown"
-        if is_storable(request.type) and is_storable(request.id):
-            token = self._runtime.env.token(16).hex()
-            command = RunCommand(
-                action, request.type, request.id, encode_record(order), token=token, keep=int(WORKFLOW_TIMEOUT)
-            )
+        if self._store is not None and is_storable(request.type) and is_storable(request.id):
+            command = self._command(request, request.type, request.id)
             verdict = (await self._runs.request(Apply(command), WORKFLOW_TIMEOUT)).verdict
-        name = escaped(f"{request.type}/{request.id}")
-        if verdict == "unknown":
-            raise RequestRefusedError(f"there is no workflow {name}")
-        if verdict == "ended":
-            raise RequestRefusedError(f"the workflow {name} has ended already")
+        if verdict in REFUSALS:
+            raise RequestRefusedError(REFUSALS[verdict].format(escaped(f"{request.type}/{request.id}")))
         with suppress(AskError):  # this waits briefly for the worker, so that the operator's next page shows the effect
             await self._runs.request(Describe(request.type, request.id), WORKFLOW_TIMEOUT)
 
@@ -398,6 +389,12 @@ class ClusterView:
                 f"{', '.join(parts.silent)} did not reply, and no other node serves {escaped(request.type)}"
             )
         return replace(max(parts.of.values(), key=lambda part: (part.command is not None, part.refusal)), types=types)
+
+
+def _action_text(request: Control, kind: str, workflow_id: str) -> str:
+    verb = "retries" if request.action == "retry" else f"{request.action}s"
+    how = " by force" * request.order.force + " with its stored results" * request.order.accept_stored
+    return f"{verb} {escaped(kind)}/{escaped(workflow_id)}{how}"
 
 
 async def _both(first: Callable[[], Awaitable[T]], second: Callable[[], Awaitable[U]]) -> tuple[T, U]:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
-from typing import TypeVar, get_args
+from typing import TypeVar, Unpack
 
 from msgspec import UNSET, UnsetType
 
-from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
 from casty_trio._base.refs.entity import is_entity_id
 from casty_trio._base.validation import check_choice, check_count, check_flag, check_text, refuse
 from casty_trio._node.monitoring import requests
@@ -19,7 +19,6 @@ from casty_trio._node.monitoring.inspector_results import (
     History,
     NetworkDetail,
     QueueList,
-    Resumed,
     ScheduleList,
     StoreDetail,
     Top,
@@ -27,10 +26,18 @@ from casty_trio._node.monitoring.inspector_results import (
     Triggered,
     Workflows,
 )
-from casty_trio._node.monitoring.requests import MAX_ROWS, Request, StepProblem
+from casty_trio._node.monitoring.requests import MAX_ROWS, Request
+from casty_trio._node.monitoring.workflow_filters import (
+    ALLOWED_STATUSES,
+    WorkflowAction,
+    WorkflowFilters,
+    checked_string,
+    query_of,
+)
 from casty_trio._stores.state_store import MAX_KEY_BYTES, is_storable
 from casty_trio._workflows.queues.queue_options import check_limit
-from casty_trio.errors import SettingsError
+from casty_trio._workflows.records import Order
+from casty_trio.errors import AskError, SettingsError
 
 T = TypeVar("T")
 
@@ -145,82 +152,103 @@ class Inspector:
 
     async def workflows(
         self,
-        type: str,  # noqa: A002 - as in the records
+        type: str = "",  # noqa: A002 - as in the records
         *,
-        status: WorkflowStatus | None = None,
-        problem: StepProblem | None = None,
-        after: str = "",
+        before: int = 0,
         limit: int = 100,
+        **filters: Unpack[WorkflowFilters],
     ) -> Workflows:
-        """Return a page of the workflows of a type, in the order of their ids.
+        """Return a page of the workflows and jobs in the store, the newest one first, and their counts.
+
+        | Filter | Only the workflows |
+        | --- | --- |
+        | ``status``, ``queue``, ``key`` | with this value |
+        | ``prefix`` | whose id is this string, or starts with it |
+        | ``since``, ``until`` | that were started from this `datetime` on, or before it; it needs a time zone |
+        | ``problem`` | with a step that has been ``"failing"`` for ten minutes, or whose thread is ``"hung"`` |
 
         Parameters:
-            type: the name of the type.
-            status: only those with this status.
-            problem: only those with a step that has been ``"failing"`` for ten minutes, or whose thread is ``"hung"``.
-            after: `Workflows.after` of the page before.
+            type: the name of their type; empty for all types.
+            before: `Workflows.before` of the previous page.
             limit: the length of the page, at most 100.
+            filters: see above.
+
+        Examples:
+            >>> page = await system.inspector.workflows(status="failed", key="acme")
         """
-        check_text("type", type)
-        if status is not None:
-            check_choice("status", status, get_args(WorkflowStatus))
-        if problem is not None:
-            check_choice("problem", problem, get_args(StepProblem))
-        if after != "":
-            _check_id("after", after)
+        check_count("before", before, 0, LAST_NUMBER)
         check_count("limit", limit, 1, MAX_ROWS)
-        return await self._ask(requests.GetWorkflows(type, status, after, limit, problem), Workflows)
+        return await self._ask(requests.GetWorkflows(query_of(type, filters), before, limit), Workflows)
+
+    async def retry_workflow(self, type: str, id: str) -> None:  # noqa: A002 - as in the records
+        """Start a failed or cancelled workflow anew, as `WorkflowHandle.retry` does. Any other one is refused."""
+        _check_entity(type, id)
+        await self._send(requests.ControlWorkflow("retry", type, id, Order()))
 
     async def resume(self, type: str, id: str, *, force: bool = False, accept_stored: bool = False) -> None:  # noqa: A002 - as in the records
         """Continue a paused workflow, as `WorkflowHandle.resume` does. One that has ended is refused."""
         _check_entity(type, id)
-        check_flag("force", force)
-        check_flag("accept_stored", accept_stored)
-        await self._send(requests.Resume(type, id, force, accept_stored))
-
-    async def resume_all(
-        self,
-        type: str,  # noqa: A002 - as in the records
-        *,
-        reason: str = "",
-        force: bool = False,
-        accept_stored: bool = False,
-        after: str = "",
-    ) -> Resumed:
-        """Resume the paused workflows of a type, 20 at a time, in the order of their ids.
-
-        It stops early once 100 workflows have not confirmed their resume; `Resumed.unconfirmed` lists them. It is safe to
-        call it again after an error.
-
-        Parameters:
-            type: the name of the type.
-            reason: only those whose `WorkflowRow.reason` contains this string.
-            force: see `WorkflowHandle.resume`.
-            accept_stored: see `WorkflowHandle.resume`.
-            after: only those with a greater id, such as `Resumed.after`.
-
-        Examples:
-            >>> resumed = await system.inspector.resume_all("Checkout", reason="ConnectionError")
-            >>> resumed.count, resumed.unconfirmed
-            (212, {})
-        """
-        check_text("type", type)
-        check_flag("force", force)
-        check_flag("accept_stored", accept_stored)
-        for name, text in (("reason", reason), ("after", after)):
-            if text != "":
-                _check_id(name, text)
-        total = Resumed(after=after)
-        while total.after is not None and len(total.unconfirmed) < MAX_ROWS:
-            page = await self._ask(requests.ResumePage(type, reason, force, total.after, accept_stored), Resumed)
-            total = Resumed(total.count + page.count, total.unconfirmed | page.unconfirmed, page.after)
-        return total
+        await self._send(requests.ControlWorkflow("resume", type, id, _order(force, accept_stored)))
 
     async def cancel(self, type: str, id: str, *, force: bool = False) -> None:  # noqa: A002 - as in the records
         """Cancel a workflow, as `WorkflowHandle.cancel` does. One that has ended is refused."""
         _check_entity(type, id)
-        check_flag("force", force)
-        await self._send(requests.Cancel(type, id, force))
+        await self._send(requests.ControlWorkflow("cancel", type, id, _order(force)))
+
+    async def retry_all(
+        self,
+        type: str = "",  # noqa: A002 - as in the records
+        *,
+        as_of: float | None = None,
+        reason: str = "",
+        **filters: Unpack[WorkflowFilters],
+    ) -> int:
+        """Retry the failed workflows on all pages of a list, and return their number. Children are left out.
+
+        With ``status="cancelled"``, it retries the cancelled ones. After an error, some may have been retried. Then call
+        it again with the same ``as_of``, and none is retried twice.
+
+        Parameters:
+            type: see `workflows`.
+            as_of: `Workflows.as_of` of the list that you have seen; by default, now. A workflow that has started or
+                changed after this time is left out.
+            reason: only those whose `WorkflowRow.reason` contains this string.
+            filters: see `workflows`.
+
+        Examples:
+            >>> await system.inspector.retry_all(queue="mail", reason="ConnectionError")
+            212
+        """
+        return await _control_pages(self._send, _first_page("retry", type, filters, Order(), as_of, reason))
+
+    async def resume_all(
+        self,
+        type: str = "",  # noqa: A002 - as in the records
+        *,
+        as_of: float | None = None,
+        reason: str = "",
+        force: bool = False,
+        accept_stored: bool = False,
+        **filters: Unpack[WorkflowFilters],
+    ) -> int:
+        """Resume the paused workflows of a list, and return their number. See `retry_all` and `WorkflowHandle.resume`."""
+        order = _order(force, accept_stored)
+        return await _control_pages(self._send, _first_page("resume", type, filters, order, as_of, reason))
+
+    async def cancel_all(
+        self,
+        type: str = "",  # noqa: A002 - as in the records
+        *,
+        as_of: float | None = None,
+        reason: str = "",
+        force: bool = False,
+        **filters: Unpack[WorkflowFilters],
+    ) -> int:
+        """Cancel the unfinished workflows of a list, and return their number. See `retry_all` and `WorkflowHandle.cancel`.
+
+        Without ``status``, ``problem`` and ``reason``, this includes those that have made progress after ``as_of``.
+        """
+        return await _control_pages(self._send, _first_page("cancel", type, filters, _order(force), as_of, reason))
 
     async def queues(self) -> QueueList:
         """Return the queues of workflows, with their limits and their lengths."""
@@ -324,6 +352,37 @@ class Inspector:
 
     async def _ask(self, request: Request, result: type[T]) -> T:
         return requests.unpack(await self._send(request), result)
+
+
+def _order(force: bool, accept_stored: bool = False) -> Order:
+    check_flag("force", force)
+    check_flag("accept_stored", accept_stored)
+    return Order(force, accept_stored)
+
+
+def _first_page(
+    action: WorkflowAction, type_name: str, filters: WorkflowFilters, order: Order, as_of: object, reason: str
+) -> requests.ControlPage:
+    query = query_of(type_name, filters)
+    for status in query.statuses:
+        check_choice(f"the status of workflows to {action}", status, ALLOWED_STATUSES[action])
+    if as_of is not None and not (isinstance(as_of, float) and math.isfinite(as_of)):
+        refuse("as_of", as_of, "the value as_of of a list of workflows")
+    return requests.ControlPage(action, query, order, checked_string("reason", reason), as_of)
+
+
+async def _control_pages(send: Callable[[Request], Awaitable[bytes]], request: requests.ControlPage | None) -> int:
+    total = 0
+    while request is not None:
+        try:
+            reply = requests.unpack(await send(request), requests.PageControlled)
+        except AskError as error:
+            if total:
+                error.add_note(f"At least {total:,} of the workflows have got the request to {request.action}.")
+            raise
+        total += reply.count
+        request = reply.following
+    return total
 
 
 def _check_id(what: str, value: str) -> None:

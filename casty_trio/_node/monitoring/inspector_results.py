@@ -229,6 +229,7 @@ class WorkflowRow(msgspec.Struct, frozen=True):
     """The status of one workflow.
 
     Attributes:
+        type: its type.
         id: its id.
         status: see `WorkflowInfo`.
         started: the time of its start.
@@ -243,8 +244,10 @@ class WorkflowRow(msgspec.Struct, frozen=True):
         priority: its priority there.
         failing_since: the time of the first failure of a step that is being retried; None if there is none.
         is_hung: whether the thread of a step is still running after its time limit.
+        argument: the start of its argument as a JSON string, with secrets masked.
     """
 
+    type: str
     id: str
     status: WorkflowStatus
     started: float
@@ -259,34 +262,28 @@ class WorkflowRow(msgspec.Struct, frozen=True):
     priority: int = 0
     failing_since: float | None = None
     is_hung: bool = False
+    argument: str = ""
 
 
 class Workflows(msgspec.Struct, frozen=True):
-    """One page of the workflows of a type, in the order of their ids.
+    """One page of the list of workflows, the newest one first.
 
     Attributes:
         workflows: the page.
-        after: the argument for the next page; None if this is the last one.
+        before: the argument for the next page; None if this is the last one.
+        as_of: the time of the store at which the list was read, for actions such as `Inspector.retry_all`.
+        counts: the numbers of the workflows that match all filters but ``status``, by type and status. Completed ones are
+            not counted, and each number stops at 100 000. None if the store has not counted them in time.
+        types: the names of all types that are served, or have workflows in the store.
         store_error: the reason why the store could not be read.
     """
 
     workflows: tuple[WorkflowRow, ...] = ()
-    after: str | None = None
+    before: int | None = None
+    as_of: float = 0.0
+    counts: dict[str, dict[WorkflowStatus, int]] | None = None
+    types: tuple[str, ...] = ()
     store_error: str | None = None
-
-
-class Resumed(msgspec.Struct, frozen=True):
-    """The result of `Inspector.resume_all`.
-
-    Attributes:
-        count: the number of workflows that have got the request. Each one pauses again if the cause is still there.
-        unconfirmed: the errors of the requests that were not confirmed, by the id of the workflow.
-        after: the id after which no workflow was tried; None if all were tried.
-    """
-
-    count: int = 0
-    unconfirmed: dict[str, str] = {}
-    after: str | None = None
 
 
 class QueueList(msgspec.Struct, frozen=True):
@@ -410,6 +407,9 @@ class WorkflowDetail(msgspec.Struct, frozen=True):
         inbox: the first messages that it has not received yet.
         usage: the sums of the counts that its steps have recorded, also those that are not shown.
         warnings: its latest warnings, such as a handler that a cancellation has cut short.
+        attempts: the number of the ended attempts of all its steps.
+        node: the last node that has run it; empty if none has.
+        traceback: the traceback of its last failure, with secrets masked; empty if there is none.
     """
 
     summary: WorkflowRow
@@ -423,6 +423,9 @@ class WorkflowDetail(msgspec.Struct, frozen=True):
     inbox: tuple[Value, ...] = ()
     usage: dict[str, int] = {}
     warnings: tuple[str, ...] = ()
+    attempts: int = 0
+    node: str = ""
+    traceback: str = ""
 
 
 class EntityDetail(msgspec.Struct, frozen=True):

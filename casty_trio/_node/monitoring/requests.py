@@ -12,9 +12,11 @@ from typing import Annotated, Final, Literal, TypeAlias, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
+from casty_trio._node.monitoring.workflow_filters import WorkflowAction
+from casty_trio._stores.runs.records import RunQuery
 from casty_trio._wire.serialization.types.type_names import message
 from casty_trio._wire.transport.messages import ShardQuery
+from casty_trio._workflows.records import Order
 from casty_trio.errors import ReplyDecodeError
 
 T = TypeVar("T")
@@ -30,7 +32,6 @@ INSPECTION_TIMEOUT: Final = 3.0
 ACTION_TIMEOUT: Final = 10.0
 
 Limit: TypeAlias = Annotated[int, Meta(ge=1, le=MAX_ROWS)]
-StepProblem: TypeAlias = Literal["failing", "hung"]
 Position: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 
 
@@ -90,11 +91,9 @@ class GetStore(_Request, frozen=True):
 
 
 class GetWorkflows(_Request, frozen=True):
-    type: str
-    status: WorkflowStatus | None
-    after: str
+    query: RunQuery
+    before: Position
     limit: Limit
-    problem: StepProblem | None = None
 
 
 class EncodeStart(_Request, frozen=True):
@@ -141,30 +140,29 @@ class TriggerSchedule(_Request, frozen=True):
     name: str
 
 
-class Resume(_Request, frozen=True):
+class ControlWorkflow(_Request, frozen=True):
+    action: WorkflowAction
     type: str
     id: str
-    force: bool
-    accept_stored: bool = False
+    order: Order
 
 
-class ResumePage(_Request, frozen=True):
-    """Asks to resume one page of a type's paused workflows, with ids greater than ``after``. The reply is `Resumed`.
+class ControlPage(_Request, frozen=True):
+    """Asks for an action on one page of a list of workflows; see `Inspector.retry_all`. The reply is `PageControlled`."""
 
-    Only those are resumed whose reason for the pause contains the string ``reason``.
-    """
-
-    type: str
+    action: WorkflowAction
+    query: RunQuery
+    order: Order
     reason: str
-    force: bool
-    after: str
-    accept_stored: bool = False
+    as_of: float | None
+    before: Position = 0
 
 
-class Cancel(_Request, frozen=True):
-    type: str
-    id: str
-    force: bool
+class PageControlled(msgspec.Struct, frozen=True):
+    """The number of workflows that have got the request, and the request for the next page; None after the last one."""
+
+    count: int
+    following: ControlPage | None
 
 
 class Resolve(_Request, frozen=True):
@@ -196,9 +194,9 @@ Query: TypeAlias = (
     | GetQueues
     | GetSchedules
 )
-SingleAction: TypeAlias = Resume | Cancel | DeleteQueue | Resolve | Drain | Down
+SingleAction: TypeAlias = ControlWorkflow | DeleteQueue | Resolve | Drain | Down
 JobAction: TypeAlias = ControlQueue | ControlSchedule | TriggerSchedule
-Action: TypeAlias = SingleAction | ResumePage | JobAction
+Action: TypeAlias = SingleAction | ControlPage | JobAction
 Request: TypeAlias = Query | Action
 
 

@@ -80,8 +80,8 @@ class InspectionService:
         self._runtime.check_running()
         self._runtime.check_loop()
         await checkpoint()
-        if isinstance(request, requests.ResumePage):
-            return requests.pack(await self._view.resume_page(request, asker))
+        if isinstance(request, requests.ControlPage):
+            return requests.pack(await self._view.control_page(request, asker))
         if isinstance(request, requests.JobAction):
             return requests.pack(await self._jobs.act(request, asker))
         if isinstance(request, requests.Action):

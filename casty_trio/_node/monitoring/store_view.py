@@ -32,11 +32,12 @@ from casty_trio._node.monitoring.inspector_results import (
     StoredType,
     Workflows,
 )
-from casty_trio._node.monitoring.requests import GetFailedMessages, GetSchedules, GetWorkflows
+from casty_trio._node.monitoring.requests import ControlPage, GetFailedMessages, GetSchedules, GetWorkflows
 from casty_trio._node.monitoring.stored_jobs import JobCounts, StoredJobs
 from casty_trio._node.monitoring.stored_values import MAX_STATE_LENGTH, bounded_value, message_detail
 from casty_trio._node.monitoring.stored_workflows import StoredWorkflows
 from casty_trio._stores import system_records
+from casty_trio._stores.runs.records import RunRow
 from casty_trio._stores.state_store import StateStore, is_storable
 from casty_trio.errors import RequestRefusedError, StoreUnavailableError
 
@@ -119,11 +120,21 @@ class StoreView:
         return FailedMessages(tuple(map(message_detail, found[:limit])), has_more=len(found) > limit)
 
     async def workflows(self, request: GetWorkflows) -> Workflows:
-        """One page of the workflows of a type, in the order of their ids."""
+        """One page of the list of workflows. It lacks the counts if they take too long."""
+        deadline = current_time() + READ_TIMEOUT
         try:
-            return await self._within(READ_TIMEOUT, partial(self._workflows.page, request))
+            page = await self._within(READ_TIMEOUT, partial(self._workflows.page, request))
         except StoreUnavailableError as error:
             return Workflows(store_error=str(error))
+        try:
+            counts = await self._within(deadline - current_time(), partial(self._workflows.counts, request.query))
+        except StoreUnavailableError:
+            return page
+        return replace(page, counts=counts)
+
+    async def select_workflows(self, request: ControlPage) -> tuple[list[RunRow], ControlPage | None]:
+        """See `StoredWorkflows.select`. A failed read raises `StoreUnavailableError`."""
+        return await self._within(CHANGE_TIMEOUT, partial(self._workflows.select, request))
 
     async def job_counts(self, *, is_worker: bool) -> JobCounts:
         """Count the workflows that need attention. A failed read raises `StoreUnavailableError`."""

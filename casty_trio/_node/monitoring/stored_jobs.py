@@ -14,10 +14,10 @@ from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._node.monitoring.inspector_results import QueueList, ScheduleList, ScheduleRow
 from casty_trio._node.monitoring.metrics.reports import QueueReport
 from casty_trio._node.monitoring.requests import MAX_ROWS, GetSchedules
-from casty_trio._node.monitoring.stored_workflows import UNFINISHED
 from casty_trio._stores.runs.records import QueueRow, RunQuery
 from casty_trio._stores.state_index import StatePage, StateQuery
 from casty_trio._stores.state_store import StateStore, is_storable
+from casty_trio._workflows.handles.search import UNFINISHED
 from casty_trio._workflows.records import FAILING_AFTER
 from casty_trio._workflows.schedules.records import SCHEDULE_TYPE, ScheduleState
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+import json
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import Final, TypeAlias
@@ -15,15 +16,16 @@ from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
 from casty_trio._durable.entities.messages import Raised, Returned
 from casty_trio._node.monitoring.agent_steps import AgentSteps
 from casty_trio._node.monitoring.inspector_results import OperationDetail, Value, WorkflowDetail, WorkflowRow, Workflows
-from casty_trio._node.monitoring.requests import GetWorkflows
+from casty_trio._node.monitoring.requests import MAX_ROWS, ControlPage, GetWorkflows
 from casty_trio._node.monitoring.stored_values import MAX_MESSAGE_LENGTH, MAX_STATE_LENGTH, bounded_value
+from casty_trio._node.monitoring.workflow_filters import affected_statuses
 from casty_trio._stores.runs.contract import RunStore
 from casty_trio._stores.runs.records import RunLookup, RunQuery, RunRow
 from casty_trio._stores.state_store import is_storable
 from casty_trio._wire.serialization.stored.state_codec import encode
+from casty_trio._workflows.handles.search import UNFINISHED
 from casty_trio._workflows.records import (
     ENDED_STATUSES,
-    FAILING_AFTER,
     MAX_CHARACTERS,
     JournalEntry,
     OpenOperation,
@@ -46,7 +48,10 @@ MAX_OPEN: Final = 20
 
 PAGE_ENTRIES: Final = 1_000
 
-UNFINISHED: Final[tuple[WorkflowStatus, ...]] = ("queued", "running", "paused")
+COUNTED_STATUSES: Final[tuple[WorkflowStatus, ...]] = (*UNFINISHED, "failed", "cancelled")
+"""The list does not count completed workflows. They are most of the store, and no action applies to them."""
+
+MAX_COUNT: Final = 100_000
 
 EVENT_NAMES: Final = {
     "start": "start",
@@ -73,24 +78,29 @@ class StoredWorkflows:
         return found
 
     async def page(self, request: GetWorkflows) -> Workflows:
-        """One page of the workflows of a type, in the order of their ids."""
-        if not (request.type and is_storable(request.type) and is_storable(request.after)):
-            return Workflows()
-        query = RunQuery(
-            request.type,
-            () if request.status is None else (request.status,),
-            failing_for=FAILING_AFTER if request.problem == "failing" else None,
-            is_hung=request.problem == "hung",
-            after=request.after,
-            limit=request.limit,
-        )
+        """One page of the list, without its counts."""
+        now = await self._runs.current_time()  # first, so that an action with this time touches nothing that is not listed
+        query = replace(request.query, after=None, before=request.before, limit=request.limit)
         rows = await self._runs.find(query)
-        if not rows:
-            return Workflows()
         # A short page is not always the last one, because its rows may be large.
-        has_more = await self._runs.find(replace(query, after=rows[-1].id, limit=1))
-        now = await self._runs.current_time()
-        return Workflows(tuple(_summary(row, now) for row in rows), rows[-1].id if has_more else None)
+        has_more = rows and await self._runs.find(replace(query, before=rows[-1].number, limit=1))
+        before = rows[-1].number if has_more else None
+        return Workflows(tuple(_summary(row, now) for row in rows), before, now, types=tuple(await self._runs.count(1)))
+
+    async def counts(self, query: RunQuery) -> dict[str, dict[WorkflowStatus, int]]:
+        return await self._runs.count_matches(replace(query, statuses=COUNTED_STATUSES, limit=MAX_COUNT))
+
+    async def select(self, request: ControlPage) -> tuple[list[RunRow], ControlPage | None]:
+        """Return the runs of one page that an action applies to, and the request for the next page, if there is one."""
+        query = request.query
+        as_of = await self._runs.current_time() if request.as_of is None else request.as_of
+        statuses = affected_statuses(request.action, query.statuses[0] if query.statuses else None)
+        page = replace(query, statuses=statuses, after=None, before=request.before, limit=MAX_ROWS)
+        rows = await self._runs.find(page) if statuses else []
+        selected = [row for row in rows if _was_listed(row, request, as_of)]
+        if request.reason:
+            selected = [row for row in selected if request.reason in _summary(row, as_of).reason]
+        return selected, replace(request, as_of=as_of, before=rows[-1].number) if rows else None
 
     async def visit(
         self, kind: str, visitor: Callable[[list[RunRow]], Awaitable[None]], statuses: tuple[WorkflowStatus, ...] = ()
@@ -138,6 +148,7 @@ class StoredWorkflows:
         if isinstance(outcome, Raised) and not summary.reason:
             summary = replace(summary, reason=outcome.text)
         inbox = [each.encoded for each in state.inbox] + [each.body for each in row.events if each.action == "send"]
+        info = info_of(row, now)
         return WorkflowDetail(
             summary,
             argument=_value(argument, MAX_STATE_LENGTH) if argument else None,
@@ -150,7 +161,27 @@ class StoredWorkflows:
             inbox=tuple(bounded_value(each, MAX_MESSAGE_LENGTH) for each in inbox[:MAX_OPEN]),
             usage=state.usage,
             warnings=state.warnings,
+            attempts=info.attempts,
+            node=info.node,
+            traceback=info.traceback,
         )
+
+
+def total_of(page: Workflows, statuses: Sequence[WorkflowStatus], type_name: str = "") -> str:
+    """Add up the counts of a list for people: ``1,234``; ``100,000+`` if counting has stopped; or an empty string for 0."""
+    counts = page.counts or {}
+    total = sum(counts[name].get(status, 0) for name in counts if type_name in ("", name) for status in statuses)
+    has_stopped = any(sum(each.get(status, 0) for each in counts.values()) >= MAX_COUNT for status in statuses)
+    return f"{total:,}+" if has_stopped else f"{total:,}" if total else ""
+
+
+def _was_listed(row: RunRow, request: ControlPage, as_of: float) -> bool:
+    """Whether a run that matches now has also matched at the time ``as_of``. In doubt, it has not."""
+    query = request.query
+    if request.action == "cancel" and not (query.statuses or query.failing_for or query.is_hung or request.reason):
+        return row.started <= as_of  # it has been unfinished ever since
+    is_just_taken = row.status == "running" and row.state is None  # only a commit sets `changed`
+    return row.changed <= as_of and not is_just_taken
 
 
 def split_remedy(reason: str) -> tuple[str, str]:
@@ -184,15 +215,17 @@ def _without(remedy: str, reason: str) -> str:
 
 def _summary(row: RunRow, now: float) -> WorkflowRow:
     start, state = _records_of(row)
-    reason, remedy = _reason_and_remedy(row, state)
+    info = info_of(row, now)
+    reason, remedy = _reason_and_remedy(replace(row, reason=info.reason), state)  # its secrets are masked
     is_cancelled = bool(state.cancels) or any(each.action == "cancel" for each in row.events)
     return WorkflowRow(
+        row.kind,
         row.id,
         row.status,
         row.started,
         row.changed if row.status in ENDED_STATUSES else state.changed or row.changed,  # a release is no progress
         shortened(reason, MAX_CHARACTERS),
-        waits_for=tuple(shortened(name) for name in info_of(row, now).waits_for[:3]),
+        waits_for=tuple(shortened(name) for name in info.waits_for[:3]),
         is_cancelling=is_cancelled and row.status in UNFINISHED,
         remedy=remedy,
         parent=None if start.parent is None else (start.parent.type_name, start.parent.workflow_id),
@@ -201,6 +234,7 @@ def _summary(row: RunRow, now: float) -> WorkflowRow:
         priority=row.priority,
         failing_since=row.failing_since,
         is_hung=row.is_hung,
+        argument="" if info.argument is None else shortened(json.dumps(info.argument, ensure_ascii=False, default=repr)),
     )
 
 

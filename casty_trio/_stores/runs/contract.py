@@ -89,6 +89,10 @@ class RunStore(ABC):
         """Count the runs of each type by status. Each count stops at ``limit``."""
 
     @abstractmethod
+    async def count_matches(self, query: RunQuery) -> dict[str, dict[WorkflowStatus, int]]:
+        """Count the runs that match by type and status. The sum of each status stops at the limit of the query."""
+
+    @abstractmethod
     async def queues(self, name: str | None = None) -> list[QueueRow]:
         """Return the queue with a name, if there is one, or all queues in the order of their names."""
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from inspect import signature
-from typing import Any, Final, get_type_hints
+from typing import Any, Final, get_args, get_type_hints
 
 import msgspec
 from starlette.exceptions import HTTPException
@@ -35,7 +35,8 @@ QUERIES: Final = (
     "schedules",
 )
 ACTIONS: Final = (
-    *("retry", "discard", "resume", "resume_all", "cancel", "drain", "down"),
+    *("retry", "discard", "drain", "down"),
+    *("retry_workflow", "resume", "cancel", "retry_all", "resume_all", "cancel_all"),
     *("pause_queue", "resume_queue", "set_queue_limits", "reset_queue_limits", "delete_queue"),
     *("pause_schedule", "resume_schedule", "trigger_schedule", "delete_schedule"),
 )
@@ -57,7 +58,8 @@ def _endpoint(admin: Admin, name: str) -> Callable[[Request], Awaitable[Response
         except msgspec.ValidationError as error:
             names = ", ".join(arguments_class.__struct_fields__) or "none"
             raise HTTPException(400, f"{error}; the query parameters of this route are: {names}") from error
-        result = await getattr(admin.system(request).inspector, name)(**msgspec.structs.asdict(arguments))
+        given = {key: value for key, value in msgspec.structs.asdict(arguments).items() if value is not msgspec.UNSET}
+        result = await getattr(admin.system(request).inspector, name)(**given)
         return Response(status_code=204) if result is None else Response(to_json(result), media_type="application/json")
 
     return endpoint
@@ -66,9 +68,11 @@ def _endpoint(admin: Admin, name: str) -> Callable[[Request], Awaitable[Response
 def _arguments_class(method: Callable[..., object]) -> type[msgspec.Struct]:
     """A struct with a field for each parameter of a method."""
     hints = get_type_hints(method)
-    fields: list[Any] = [
-        (name, hints[name], msgspec.NODEFAULT if each.default is each.empty else each.default)
-        for name, each in signature(method).parameters.items()
-        if name != "self"
-    ]
+    fields: list[Any] = []
+    for name, each in signature(method).parameters.items():
+        if each.kind is each.VAR_KEYWORD:
+            [keywords] = get_args(hints[name])  # the `TypedDict` in `Unpack`
+            fields += [(keyword, hint, msgspec.UNSET) for keyword, hint in get_type_hints(keywords).items()]
+        elif name != "self":
+            fields.append((name, hints[name], msgspec.NODEFAULT if each.default is each.empty else each.default))
     return msgspec.defstruct("Arguments", fields, kw_only=True, forbid_unknown_fields=True)

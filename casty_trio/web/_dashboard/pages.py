@@ -2,32 +2,35 @@
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any, TypeAlias, cast
+from typing import Any, Final, TypeAlias
+from urllib.parse import urlencode
 
 import anyio
 from starlette.exceptions import HTTPException
 
-from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
-from casty_trio._node.monitoring.formatting import count
 from casty_trio._node.monitoring.inspector import Inspector
 from casty_trio._node.monitoring.inspector_results import Top
 from casty_trio._node.monitoring.metrics.reports import is_internal_type
 from casty_trio._node.monitoring.problem_detection import find_problems, problem_of_queue, queues_of
-from casty_trio._node.monitoring.requests import StepProblem
+from casty_trio._node.monitoring.workflow_filters import WorkflowFilters, parse_filters
 from casty_trio.errors import CastyError
-from casty_trio.web._dashboard.summaries import branches_of, methods_of, spans_of, steps_of, types_by_queue, types_of
+from casty_trio.web._dashboard.summaries import branches_of, methods_of, spans_of, steps_of, types_of
 from casty_trio.web._dashboard.template_filters import link
 
 Variables: TypeAlias = dict[str, Any]
 
+FILTERS: Final = ("type", *WorkflowFilters.__annotations__)
+
 
 @dataclass(frozen=True)
 class Visit:
-    """One request to the dashboard: the inspector to use, and the parameters from its URL and its form."""
+    """One request to the dashboard: the inspector to use, the parameters from its URL and its form, and its time."""
 
     inspector: Inspector
     query: Mapping[str, str]
+    now: float
 
     def text(self, name: str) -> str:
         if name not in self.query:
@@ -39,6 +42,11 @@ class Visit:
             return int(self.text(name))
         except ValueError:
             raise HTTPException(400, f"the parameter {name} must be a number") from None
+
+    @property
+    def filters(self) -> dict[str, str]:
+        """The filters of the list of workflows that are not empty."""
+        return {name: self.query[name] for name in FILTERS if self.query.get(name)}
 
 
 async def _together(**queries: Callable[[], Awaitable[object]]) -> Variables:
@@ -62,9 +70,18 @@ async def _together(**queries: Callable[[], Awaitable[object]]) -> Variables:
 
 async def overview(visit: Visit) -> Variables:
     inspector = visit.inspector
-    found = await _together(cluster=inspector.cluster, history=inspector.history, top=inspector.top)
+    found = await _together(
+        cluster=inspector.cluster,
+        history=inspector.history,
+        top=inspector.top,
+        workflows=partial(inspector.workflows, limit=1),
+    )
     problems = find_problems(found["cluster"], found["top"])
-    types = {name: reports for name, reports in types_of(found["cluster"]).items() if not is_internal_type(name)}
+    types = {
+        name: reports
+        for name, reports in types_of(found["cluster"]).items()
+        if not (is_internal_type(name) or any(each.workflows for each in reports.values()))
+    }
     return {**found, "problems": problems, "types": types, "queues": queues_of(found["cluster"])}
 
 
@@ -74,7 +91,7 @@ async def one_type(visit: Visit) -> Variables:
     found = await _together(cluster=inspector.cluster, history=inspector.history, top=partial(inspector.top, type=name))
     reports = types_of(found["cluster"]).get(name)
     if reports is not None and all(each.kind == "workflow" for each in reports.values()):
-        return {**await workflows(Visit(inspector, {"type": name})), "template": "workflows.html"}
+        return {**await workflows(Visit(inspector, {"type": name}, visit.now)), "template": "workflows.html"}
     if reports is None:
         raise HTTPException(404, f"no member that has replied has the type {name}")
     problems = [each for each in find_problems(found["cluster"], found["top"]) if each.activity]
@@ -93,30 +110,40 @@ async def entity(visit: Visit) -> Variables:
 
 
 async def workflows(visit: Visit) -> Variables:
-    cluster = await visit.inspector.cluster()
-    types = {
-        name: [each.workflows for each in by_node.values() if each.workflows] for name, by_node in types_of(cluster).items()
-    }
-    types = {name: reports for name, reports in types.items() if reports}
-    for report in filter(None, (member.report for member in cluster.members)):
-        types |= {name: [] for name in report.unserved_workflows if name not in types}
-    name = visit.query.get("type", next(iter(types), ""))
-    status = visit.query.get("status", "")
-    after = visit.query.get("after", "")
-    reports = types.get(name, [])
-    wanted = cast("WorkflowStatus | None", status or None)  # the inspector checks it
-    problem = cast("StepProblem | None", visit.query.get("problem") or None)
-    page = await visit.inspector.workflows(name, status=wanted, problem=problem, after=after, limit=50) if name else None
+    before = visit.number("before") if "before" in visit.query else 0
+    name = visit.query.get("type", "")
+    page = partial(visit.inspector.workflows, name, before=before, limit=50, **parse_filters(visit.query))
+    found = await _together(cluster=visit.inspector.cluster, page=page)
+    cluster = found["cluster"]
     kinds = "paused", "failing", "hung", "unserved"
-    problems = [each for each in find_problems(cluster, Top()) if each.kind in kinds and each.subject == name]
-    found = {"cluster": cluster, "types": types, "reports": reports, "steps": steps_of(reports), "problems": problems}
-    return {**found, "type": name, "status": status, "problem": problem or "", "after": after, "page": page}
+    return {
+        **found,
+        "filters": dict.fromkeys(FILTERS, "") | visit.filters,
+        "before": before,
+        "list_query": urlencode({**visit.filters, "before": before}),
+        "changed": visit.number("changed") if "changed" in visit.query else None,
+        "periods": _periods(visit.now),
+        "queues": queues_of(cluster),
+        "problems": [each for each in find_problems(cluster, Top()) if each.kind in kinds and name in ("", each.subject)],
+        "steps": steps_of(each.workflows for each in types_of(cluster).get(name, {}).values() if each.workflows),
+    }
+
+
+def _periods(now: float) -> dict[str, dict[str, str]]:
+    """The filters of the usual periods, by their labels."""
+    time = datetime.fromtimestamp(now, UTC)
+    today = f"{time:%Y-%m-%d}T00:00"
+    return {
+        "Last hour": {"since": f"{time - timedelta(hours=1):%Y-%m-%dT%H:%M}", "until": ""},
+        "Today": {"since": today, "until": ""},
+        "Yesterday": {"since": f"{time - timedelta(days=1):%Y-%m-%d}T00:00", "until": today},
+    }
 
 
 async def queues(visit: Visit) -> Variables:
-    found = await _together(cluster=visit.inspector.cluster, page=visit.inspector.queues)
-    problems = sorted(filter(None, map(problem_of_queue, found["page"].queues)), key=lambda each: not each.is_severe)
-    return {**found, "problems": problems, "types": types_by_queue(found["cluster"])}
+    page = await visit.inspector.queues()
+    problems = sorted(filter(None, map(problem_of_queue, page.queues)), key=lambda each: not each.is_severe)
+    return {"page": page, "problems": problems}
 
 
 async def schedules(visit: Visit) -> Variables:
@@ -162,23 +189,51 @@ async def discard(visit: Visit) -> str:
     return "messages"
 
 
+async def workflows_of_period(visit: Visit) -> str:
+    # The address gets fixed times, so that the list and its actions mean the same workflows after midnight.
+    return link("workflows", **visit.filters | _periods(visit.now).get(visit.text("period"), {}))
+
+
+async def retry_workflow(visit: Visit) -> str:
+    await visit.inspector.retry_workflow(visit.text("type"), visit.text("id"))
+    return _list_or_workflow(visit)
+
+
 async def resume(visit: Visit) -> str:
     await visit.inspector.resume(visit.text("type"), visit.text("id"), force=visit.query.get("force") == "true")
-    return link("entity", type=visit.text("type"), id=visit.text("id"))
-
-
-async def resume_all(visit: Visit) -> str:
-    resumed = await visit.inspector.resume_all(visit.text("type"), force=visit.query.get("force") == "true")
-    if resumed.unconfirmed:
-        workflow_id, error = next(iter(resumed.unconfirmed.items()))
-        others = f"{len(resumed.unconfirmed)} have not confirmed it, such as {workflow_id}"
-        raise HTTPException(503, f"{count(resumed.count, 'workflow')} got the request to resume, but {others}: {error}")
-    return link("workflows", type=visit.text("type"), status="paused")
+    return _list_or_workflow(visit)
 
 
 async def cancel(visit: Visit) -> str:
     await visit.inspector.cancel(visit.text("type"), visit.text("id"), force=visit.query.get("force") == "true")
+    return _list_or_workflow(visit)
+
+
+def _list_or_workflow(visit: Visit) -> str:
+    if "list" in visit.query:
+        return f"workflows?{visit.text('list')}&changed=1"
     return link("entity", type=visit.text("type"), id=visit.text("id"))
+
+
+async def retry_all(visit: Visit) -> str:
+    return await _act_on_all(visit, visit.inspector.retry_all)
+
+
+async def resume_all(visit: Visit) -> str:
+    return await _act_on_all(visit, partial(visit.inspector.resume_all, force=visit.query.get("force") == "true"))
+
+
+async def cancel_all(visit: Visit) -> str:
+    return await _act_on_all(visit, visit.inspector.cancel_all)
+
+
+async def _act_on_all(visit: Visit, action: Callable[..., Awaitable[int]]) -> str:
+    try:
+        as_of = float(visit.text("as_of")) if "as_of" in visit.query else None
+    except ValueError:
+        raise HTTPException(400, "the parameter as_of must be a number") from None
+    changed = await action(visit.query.get("type", ""), as_of=as_of, **parse_filters(visit.query))
+    return link("workflows", **visit.filters, changed=changed)
 
 
 async def pause_queue(visit: Visit) -> str:

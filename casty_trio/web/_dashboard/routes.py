@@ -12,7 +12,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import BaseRoute, Route
 
 from casty_trio._base.env import RealEnv
-from casty_trio._node.monitoring import formatting, problem_detection
+from casty_trio._node.monitoring import formatting, problem_detection, stored_workflows, workflow_filters
 from casty_trio._node.system import ClusteredActorSystem
 from casty_trio.errors import CastyError, RequestRefusedError, SettingsError
 from casty_trio.web._admin.context import Admin
@@ -34,7 +34,8 @@ _PAGES: Final = {
 _ACTIONS: Final = {
     f"/{each.__name__.replace('_', '-')}": each
     for each in (
-        *(pages.retry, pages.discard, pages.resume, pages.resume_all, pages.cancel, pages.drain, pages.down),
+        *(pages.retry, pages.discard, pages.drain, pages.down),
+        *(pages.retry_workflow, pages.resume, pages.cancel, pages.retry_all, pages.resume_all, pages.cancel_all),
         *(pages.pause_queue, pages.resume_queue, pages.set_queue_limits, pages.reset_queue_limits),
         *(pages.pause_schedule, pages.resume_schedule, pages.trigger_schedule, pages.delete_schedule),
     )
@@ -49,6 +50,7 @@ def dashboard_routes(admin: Admin) -> list[BaseRoute]:
         *(Route(path, partial(dashboard.show, template, page)) for path, (template, page) in _PAGES.items()),
         *(Route(path, partial(dashboard.redirect, action), methods=["POST"]) for path, action in _ACTIONS.items()),
         Route("/search", partial(dashboard.redirect, pages.search)),
+        Route("/workflows-of-period", partial(dashboard.redirect, pages.workflows_of_period)),
         *(_file_route(name, media_type) for name, media_type in _FILES.items()),
     ]
 
@@ -76,6 +78,7 @@ def _templates() -> jinja2.Environment:
     )
     filters = (
         template_filters.ago,
+        template_filters.date,
         template_filters.duration,
         template_filters.highlighted,
         template_filters.name,
@@ -93,6 +96,10 @@ def _templates() -> jinja2.Environment:
         template_filters.link,
         charts.chart,
         summaries.recent,
+        summaries.failures_of,
+        summaries.worst_types,
+        stored_workflows.total_of,
+        workflow_filters.affected_statuses,
         problem_detection.problems_of_actor,
         problem_detection.status_of_queue,
     )
@@ -128,7 +135,7 @@ class _Dashboard:
     async def _visit(self, request: Request) -> pages.Visit:
         """Collect the inspector and the parameters of a request: its query string, and the fields of a posted form."""
         form = await read_form(request) if request.method == "POST" else {}
-        return pages.Visit(self._admin.system(request).inspector, {**form, **request.query_params})
+        return pages.Visit(self._admin.system(request).inspector, {**form, **request.query_params}, self._env.wall_time())
 
     def _explain(self, request: Request, error: CastyError | HTTPException) -> Response:
         if isinstance(error, HTTPException):
@@ -136,7 +143,7 @@ class _Dashboard:
             text = error.detail
         else:
             status = 400 if isinstance(error, RequestRefusedError | SettingsError) else 503
-            text = str(error)
+            text = ". ".join([str(error), *getattr(error, "__notes__", ())])
         return self._render(request, "error.html", {"status": status, "text": text}, status)
 
     def _render(self, request: Request, template: str, variables: pages.Variables, status: int = 200) -> Response:

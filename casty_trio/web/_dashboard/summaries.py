@@ -8,7 +8,7 @@ from itertools import pairwise
 from statistics import fmean
 from typing import Final
 
-from casty_trio._node.monitoring.inspector_results import ClusterDetail, OperationDetail, Point, Tree, TreeRow
+from casty_trio._node.monitoring.inspector_results import ClusterDetail, OperationDetail, Point, Tree, TreeRow, Workflows
 from casty_trio._node.monitoring.metrics.reports import MethodReport, StepReport, TypeReport, WorkflowReport
 
 RECENT_SECONDS: Final = 15.0
@@ -23,13 +23,22 @@ def types_of(cluster: ClusterDetail) -> dict[str, dict[str, TypeReport]]:
     return types
 
 
-def types_by_queue(cluster: ClusterDetail) -> dict[str, list[str]]:
-    """The names of the types of workflows that use each queue."""
-    types: dict[str, list[str]] = {}
-    for name, by_node in types_of(cluster).items():
-        for queue in {each.workflows.queue for each in by_node.values() if each.workflows and each.workflows.queue}:
-            types.setdefault(queue, []).append(name)
-    return types
+def worst_types(page: Workflows) -> list[str]:
+    """The types, sorted by their numbers of paused and failed workflows, and then of queued and running ones."""
+
+    def weight(name: str) -> tuple[int, int]:
+        counts = Counter((page.counts or {}).get(name))
+        return counts["paused"] + counts["failed"], counts["queued"] + counts["running"]
+
+    return sorted(page.types, key=weight, reverse=True)
+
+
+def failures_of(reports: Iterable[TypeReport]) -> int:
+    """The number of failed handlers and failed attempts of steps, which the charts show as a rate."""
+    return sum(
+        sum(step.attempts["failed"] for step in each.workflows.steps) if each.workflows else each.failures
+        for each in reports
+    )
 
 
 def methods_of(reports: Iterable[TypeReport]) -> list[MethodReport]:

@@ -29,6 +29,7 @@ function patch(old, fresh) {
     if (old.data !== fresh.data && !isSelected(old)) old.data = fresh.data;
     return;
   }
+  if (old.matches(":popover-open")) return; // the user confirms what they have read
   for (const name of new Set([...old.getAttributeNames(), ...fresh.getAttributeNames()])) {
     const value = fresh.getAttribute(name);
     if (name === "open" || value === old.getAttribute(name)) continue;
@@ -99,7 +100,7 @@ addEventListener("DOMContentLoaded", async () => {
     showState();
   });
   addEventListener("keydown", (event) => {
-    if (event.key !== "/" || event.target.matches("input")) return;
+    if (event.key !== "/" || event.target.matches("input, select")) return;
     event.preventDefault();
     document.getElementById("search").focus();
   });
