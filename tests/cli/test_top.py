@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import anyio
 import pytest
@@ -125,7 +126,7 @@ async def test_commands_show_a_cluster_and_an_entity_but_may_not_act(run: Run, t
         code, text = await run("inspect", "Oven/a/b")
         assert (code, " 220\n" in text, "heat(degrees=0)" in text) == (0, True, True)
         assert json.loads((await run("inspect", "Oven/a/b", "--json"))[1])["state"]["json"] == 220
-        for action in (("down", "n1"), ("cancel", "Oven/a/b"), ("resume", "Oven", "--all")):
+        for action in (("down", "n1"), ("cancel", "Oven/a/b"), ("resume", "--all"), ("retry", "Oven/a/b")):
             code, text = await run(*action)
             assert (code, "--client-operate" in text) == (1, True)
 
@@ -138,7 +139,7 @@ async def test_commands_list_resume_and_cancel_a_workflow(run: Run, tmp_path: Pa
         with trio.fail_after(30):
             while await system.workflow(Baking, "a/b").status() == "queued":  # noqa: ASYNC110 - no event reports it
                 await trio.sleep(0.05)
-        assert (await run("workflows", "Baking"))[1].splitlines()[1].split()[:2] == ["a/b", "running"]
+        assert (await run("workflows", "Baking"))[1].splitlines()[1].split()[:2] == ["Baking/a/b", "running"]
         assert (await run("resume", "Baking/a/b"))[0] == 0
         assert (await run("cancel", "Baking/a/b", "--force"))[0] == 0
         with pytest.raises(AwaitedWorkflowCancelledError, match="by force"):
@@ -154,10 +155,28 @@ async def test_command_resumes_all_paused_workflows_with_a_reason(run: Run, tmp_
             with pytest.raises(WorkflowPausedError):
                 await system.workflow(Cooling, room).result()
         rooms.update(["cellar", "attic"])
-        code, text = await run("resume", "Cooling", "--all", "--reason=cellar", "--force", "--accept-stored")
+        code, text = await run("resume", "Cooling", "--all", "--yes", "--reason=cellar", "--force", "--accept-stored")
         await system.workflow(Cooling, "cellar").result()
         assert (code, text.startswith("resumed 1 workflow;")) == (0, True)
         assert await system.workflow(Cooling, "attic").status() == "paused"
+
+
+@pytest.mark.slow
+async def test_command_acts_on_all_matches_only_after_a_confirmation(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_node(tmp_path / "db", "n1", AccessSettings(client_operate=True)) as system:
+        system.serve(Baking)
+        for name in ("bread", "bun", "cake"):
+            await system.workflow(Baking, name).start(1, delay=3600)
+        command = "cancel", "--all", "--status=queued", "--prefix=b", "--since=2020-01-01"
+        code, text = await run(*command)
+        assert (code, "cancel 2 queued workflows" in text, "--yes" in text) == (1, True, True)
+        monkeypatch.setattr("sys.stdin", Mock(readline=lambda: "y\n"))
+        assert "cancelled 2 workflows" in (await run(*command))[1]
+        assert (await run("retry", "Baking/bun"))[0] == 0
+        listed = json.loads((await run("workflows", "--status=cancelled", "--json"))[1])["workflows"]
+        assert [each["id"] for each in listed] == ["bread"]
 
 
 @pytest.mark.parametrize("arguments", [["Baking"], ["Baking/a", "--all"], ["Baking/a", "--reason=bank"]])

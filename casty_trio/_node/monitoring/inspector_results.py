@@ -273,7 +273,7 @@ class Workflows(msgspec.Struct, frozen=True):
         before: the argument for the next page; None if this is the last one.
         as_of: the time of the store at which the list was read, for actions such as `Inspector.retry_all`.
         counts: the numbers of the workflows that match all filters but ``status``, by type and status. Completed ones are
-            not counted, and each number stops at 100 000. None if the store has not counted them in time.
+            not counted, and the sum of each status stops at 100 000. None if counting has taken too long.
         types: the names of all types that are served, or have workflows in the store.
         store_error: the reason why the store could not be read.
     """

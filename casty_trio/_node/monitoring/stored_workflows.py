@@ -80,10 +80,13 @@ class StoredWorkflows:
     async def page(self, request: GetWorkflows) -> Workflows:
         """One page of the list, without its counts."""
         now = await self._runs.current_time()  # first, so that an action with this time touches nothing that is not listed
-        query = replace(request.query, after=None, before=request.before, limit=request.limit)
-        rows = await self._runs.find(query)
+        query = replace(request.query, after=None, before=request.before, limit=request.limit + 1)
+        found = await self._runs.find(query)
+        rows = found[: request.limit]
         # A short page is not always the last one, because its rows may be large.
-        has_more = rows and await self._runs.find(replace(query, before=rows[-1].number, limit=1))
+        has_more = len(found) > len(rows) or (
+            rows and await self._runs.find(replace(query, before=rows[-1].number, limit=1))
+        )
         before = rows[-1].number if has_more else None
         return Workflows(tuple(_summary(row, now) for row in rows), before, now, types=tuple(await self._runs.count(1)))
 
@@ -203,7 +206,7 @@ def _records_of(row: RunRow) -> tuple[RunStart, WorkflowState]:
 
 def _reason_and_remedy(row: RunRow, state: WorkflowState) -> tuple[str, str]:
     if row.status != "paused":
-        return row.reason, ""
+        return row.reason.removeprefix("casty_trio.errors.StepFailedError: "), ""  # the cause follows, and matters more
     if row.tried_by and not state.set_aside:
         return split_remedy(row.reason)
     return _without(STEP_REMEDY, row.reason), f"{STEP_REMEDY}. Finished steps do not run again"

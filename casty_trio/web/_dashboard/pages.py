@@ -176,7 +176,12 @@ async def search(visit: Visit) -> str:
     name, slash, entity_id = visit.text("q").lstrip().partition("/")
     if not name:
         return "entities"
-    return link("entity", type=name, id=entity_id) if slash else link("type", name=name.rstrip())
+    if slash:
+        return link("entity", type=name, id=entity_id)
+    name = name.rstrip()
+    found = await _together(cluster=visit.inspector.cluster, page=partial(visit.inspector.workflows, prefix=name, limit=1))
+    is_id = found["page"].workflows and name not in types_of(found["cluster"])
+    return link("workflows", prefix=name) if is_id else link("type", name=name)
 
 
 async def retry(visit: Visit) -> str:

@@ -140,7 +140,7 @@ async def test_blocked_key_is_named_in_the_dashboard_but_not_in_the_metrics() ->
         await anyio.sleep(SAMPLED)
         for page in ("", "queues"):
             assert "has the blocked key '<acme>'. Workflows wait" in words(await http.get(page))
-        assert "workflows?type=Letter&status=paused" in addresses(await http.get("queues"))
+        assert "workflows?queue=Letter&status=paused" in addresses(await http.get("queues"))
         assert metric(system, "queue_blocked_keys", queue="Letter") == 1
         assert "acme" not in (await http.get("metrics")).text
 
@@ -235,7 +235,7 @@ async def test_action_on_a_cluster_without_workflows_is_refused() -> None:
 
 async def test_queued_workflow_is_listed_and_shown_with_its_input_and_its_place() -> None:
     async with office(*"abc") as system, browser(system, actions=True) as http:
-        assert "2 Queued a place in the queue scans" in words(await http.get("workflows?type=Scan&status=queued"))
+        assert "2 Queued waits for a place in the queue scans" in words(await http.get("workflows?type=Scan&status=queued"))
         page = words(await http.get("entity?type=Scan&id=2"))
         for expected in ("Cancel workflow", "Queuescans Keyacme Priority2", "waits for a place in the queue scans", '"c"'):
             assert expected in page
@@ -247,8 +247,8 @@ async def test_page_of_workflows_may_end_with_a_long_id() -> None:
     async with office() as system:
         for letter in "ab":
             await system.workflow(Scan, letter * 900).start("a", key="acme")
-        after = (await system.inspector.workflows("Scan", limit=1)).after
-        assert [each.id for each in (await system.inspector.workflows("Scan", after=after or "")).workflows] == ["b" * 900]
+        before = (await system.inspector.workflows("Scan", limit=1)).before
+        assert [each.id for each in (await system.inspector.workflows("Scan", before=before or 0)).workflows] == ["a" * 900]
 
 
 async def test_delayed_workflow_shows_the_end_of_its_delay() -> None:

@@ -18,9 +18,9 @@ from prometheus_client import CollectorRegistry
 from casty_trio import ApplicationError, Backoff, Entity, MemoryStore, Workflow, step, web
 from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
 from casty_trio._cli.entity_details import entity_lines
-from casty_trio._node.monitoring.inspector_results import Resumed, WorkflowDetail
+from casty_trio._node.monitoring.inspector_results import WorkflowDetail
 from casty_trio._node.monitoring.problem_detection import find_problems
-from casty_trio.errors import RequestRefusedError, WorkflowPausedError
+from casty_trio.errors import RequestRefusedError, StoreUnavailableError, WorkflowPausedError
 from casty_trio.testing import TestSystem
 from tests.node.monitoring.traces import Till, Traces
 
@@ -233,26 +233,27 @@ async def test_paused_step_has_a_reason_and_a_remedy() -> None:
 
 @pytest.mark.long
 async def test_resume_all_resumes_more_workflows_than_one_request_does() -> None:
-    async with paused_payments(21) as (system, _):
-        assert await system.inspector.resume_all("Payment") == Resumed(21)
-        assert len(await payments(system, "completed")) == 21
+    async with paused_payments(101) as (system, _):
+        assert await system.inspector.resume_all("Payment") == 101
+        assert await payments(system, "paused") == []
+        assert len([each async for each in system.find(Payment, status="completed")]) == 101
 
 
 async def test_resume_all_with_a_reason_leaves_other_workflows_paused() -> None:
     async with paused_payments(3) as (system, _), browser(system, actions=True) as http:
         response = await http.post("api/resume-all?type=Payment&reason=bank for 1")
-        assert response.json() == {"count": 1, "unconfirmed": {}, "after": None}
-        assert await payments(system, "paused") == ["0", "2"]
+        assert response.json() == 1
+        assert await payments(system, "paused") == ["2", "0"]
 
 
-async def test_resume_all_names_the_workflows_that_have_not_confirmed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_resume_all_raises_if_the_store_does_not_confirm(monkeypatch: pytest.MonkeyPatch) -> None:
     store = MemoryStore()
     async with shop(Bank(has_bug=True), store=store) as system:
         await buy(system)
         with monkeypatch.context() as patch:
             patch.setattr(store.runs, "apply", AsyncMock(side_effect=ConnectionError("no database")))
-            resumed = await system.inspector.resume_all("Purchase")
-    assert (resumed.count, list(resumed.unconfirmed)) == (0, ["ann"])
+            with pytest.raises(StoreUnavailableError, match="no database"):
+                await system.inspector.resume_all("Purchase")
 
 
 @pytest.mark.parametrize("action", ["resume?id=0&", "resume-all?", "api/resume?id=0&", "api/resume-all?"])
@@ -282,8 +283,8 @@ async def test_workflows_are_listed_by_status_in_pages() -> None:
         for name, amount in (("ann", 1), ("bob", -1), ("carla", 1)):
             await buy(system, name, amount)
         first = await system.inspector.workflows("Purchase", status="completed", limit=1)
-        second = await system.inspector.workflows("Purchase", status="completed", after=first.after or "")
-        assert [[each.id for each in page.workflows] for page in (first, second)] == [["ann"], ["carla"]]
+        second = await system.inspector.workflows("Purchase", status="completed", before=first.before or 0)
+        assert [[each.id for each in page.workflows] for page in (first, second)] == [["carla"], ["ann"]]
         with pytest.raises(RequestRefusedError, match="these are Purchase"):
             await system.inspector.workflows("Till")
 
@@ -405,7 +406,10 @@ async def test_overview_leads_to_a_paused_workflow_and_its_buttons() -> None:
         await anyio.sleep(11)
         assert 'href="workflows?type=Purchase&amp;status=paused"' in (await http.get("")).text
         assert "entity?type=Purchase&amp;id=ann" in (await http.get("workflows?type=Purchase&status=paused")).text
-        assert 'action="resume-all?type=Purchase"' in (await http.get("workflows?type=Purchase&status=paused")).text
+        assert (
+            'action="resume-all?type=Purchase&amp;status=paused"'
+            in (await http.get("workflows?type=Purchase&status=paused")).text
+        )
         assert re.search(
             r"(?s)Resume.*KeyError.*&lt;bug&gt;.*Remedy.*Time line.*charge.*receipt 7", (await http.get(page)).text
         )

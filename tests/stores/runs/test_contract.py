@@ -246,6 +246,13 @@ async def test_journal_is_read_in_pages_and_expires_with_its_run(store: SqlStore
     assert (await store.runs.journal(a.number, 0, 9), await store.runs.count(9)) == ([], {"job": {"completed": 1}})
 
 
+async def test_matches_are_counted_by_type_and_status_up_to_the_limit(store: SqlStore) -> None:
+    await store.runs.apply([start("a", key="x"), start("b"), start("c"), start("d", kind="other", key="x")])
+    await store.runs.apply([RunCommand("cancel", "job", "a")])
+    assert await store.runs.count_matches(RunQuery(key="x")) == {"job": {"cancelled": 1}, "other": {"queued": 1}}
+    assert await store.runs.count_matches(RunQuery("job", ("queued",), limit=1)) == {"job": {"queued": 1}}
+
+
 async def test_find_applies_each_filter(store: SqlStore, monkeypatch: pytest.MonkeyPatch) -> None:
     c, a, _ = await take(store, start("c"), start("a", key="x"), start("b"), start("d", kind="other", queue="q"))
     await store.runs.exchange(1, [commit(c, is_hung=True), commit(a, failing_since=1.0)], None)

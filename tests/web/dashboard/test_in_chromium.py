@@ -14,6 +14,7 @@ from casty_trio import Every
 from casty_trio.errors import ActorFailedError
 from tests.browser import page as page
 from tests.node.monitoring.jobs import Nightly, Scan
+from tests.web.dashboard.mail import run_job, send_invoice, send_reminder
 from tests.web.dashboard.nodes import TOKEN, Nodes, running_nodes
 from tests.web.dashboard.program import HOSTILE_IDS, Note
 
@@ -158,6 +159,47 @@ def test_typed_limit_outlasts_updates_and_the_pages_of_jobs_fit_a_phone(tmp_path
         expect(page.get_by_role("button", name="Delete")).to_be_visible()
         assert not page.evaluate(OVERFLOW)
         assert findings == []
+
+
+@pytest.fixture
+def outage(tmp_path: Path, page: Page, monkeypatch: pytest.MonkeyPatch) -> Iterator[Nodes]:
+    """A node on which the jobs of two customers have failed."""
+    monkeypatch.setenv("MAIL_OUTAGE", str(tmp_path / "outage"))
+    (tmp_path / "outage").touch()
+    with running_nodes(tmp_path, 1, "tests.web.dashboard.mail:serve") as node:
+        log_in(page, node)
+        node.portal.call(run_job, node.client, send_invoice, "acme", 17)
+        node.portal.call(run_job, node.client, send_reminder, "zenith", 18)
+        yield node
+
+
+def test_failed_job_of_a_customer_is_found_understood_and_retried(outage: Nodes, page: Page, tmp_path: Path) -> None:
+    findings = watch(page, outage.urls["n1"])
+    page.set_viewport_size({"width": PHONE, "height": 720})
+    page.goto(outage.urls["n1"])
+    page.get_by_role("link", name="2 failed workflows").click()
+    page.get_by_label("Key", exact=True).fill("acme")
+    page.get_by_role("button", name="Last hour").click()
+    page.wait_for_url(re.compile("key=acme"))
+    expect(page.locator("tbody tr")).to_have_count(1)
+    assert not page.evaluate(OVERFLOW)
+    page.get_by_role("link", name="order-17").click()
+    expect(page.get_by_role("region", name="Input")).to_contain_text('"order_id": 17')
+    expect(page.get_by_role("region", name="Traceback")).to_contain_text("in deliver")
+    (tmp_path / "outage").unlink()
+    page.get_by_role("button", name="Retry").click()
+    page.get_by_role("dialog").get_by_role("button", name="Retry").click()
+    expect(page.locator(".title")).to_contain_text("Completed")
+    assert findings == []
+
+
+def test_open_question_leaves_out_a_job_that_fails_meanwhile(outage: Nodes, page: Page) -> None:
+    page.goto(f"{outage.urls['n1']}workflows?status=failed")
+    page.get_by_role("button", name="Retry 2 failed").click()
+    outage.portal.call(run_job, outage.client, send_invoice, "acme", 19)
+    expect(page.get_by_role("link", name="Failed 3")).to_be_visible()
+    page.get_by_role("dialog").get_by_role("button", name="Retry 2 failed").click()
+    expect(page.locator("main")).to_contain_text("2 workflows have got the request")
 
 
 def test_the_theme_follows_the_system_until_it_is_switched(node: Nodes, page: Page) -> None:

@@ -104,8 +104,12 @@ addEventListener("DOMContentLoaded", async () => {
     event.preventDefault();
     document.getElementById("search").focus();
   });
+  let delay = INTERVAL;
   while ("updates" in document.body.dataset) {
-    await new Promise((resolve) => setTimeout(resolve, INTERVAL));
+    await new Promise((resolve) => setTimeout(resolve, delay));
+    const started = performance.now();
     if (!document.hidden && !isPaused()) await update();
+    // A slow search must not keep the store busy.
+    if (document.querySelector(".filters")) delay = Math.min(INTERVAL + 10 * (performance.now() - started), TIMEOUT);
   }
 });
