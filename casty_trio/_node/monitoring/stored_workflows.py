@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import Final, TypeAlias
 
@@ -22,6 +23,7 @@ from casty_trio._node.monitoring.workflow_filters import affected_statuses
 from casty_trio._stores.runs.contract import RunStore
 from casty_trio._stores.runs.records import RunLookup, RunQuery, RunRow
 from casty_trio._stores.state_store import is_storable
+from casty_trio._wire.serialization.stored.shown_values import without_secrets
 from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio._workflows.handles.search import UNFINISHED
 from casty_trio._workflows.records import (
@@ -139,7 +141,10 @@ class StoredWorkflows:
         omitted = max(0, row.entries - len(last))
         shown = _shown_operations(state, openings)
         agents = AgentSteps()
-        journal = tuple(_entry_details(last, omitted, openings, agents))
+        mask = partial(without_secrets, encoded=start.argument)
+        for failure in state.failures.values():
+            failure.reason = mask(failure.reason)
+        journal = tuple(_entry_details(last, omitted, openings, agents, mask))
         still_open = [agents.describe(_open_detail(each, state, openings)) for each in shown]
         if state.timer and row.status in UNFINISHED:
             still_open.append(OperationDetail("timer", "timer", "timer", "waiting", until=state.timer))
@@ -149,7 +154,7 @@ class StoredWorkflows:
         outcome = decode_outcome(row.kind, row.outcome) if row.status in ENDED_STATUSES else None
         summary = _summary(row, now)
         if isinstance(outcome, Raised) and not summary.reason:
-            summary = replace(summary, reason=outcome.text)
+            summary = replace(summary, reason=mask(outcome.text))
         inbox = [each.encoded for each in state.inbox] + [each.body for each in row.events if each.action == "send"]
         info = info_of(row, now)
         return WorkflowDetail(
@@ -160,7 +165,7 @@ class StoredWorkflows:
             omitted=omitted,
             open=tuple(still_open),
             omitted_open=max(0, state.open_count - len(shown)),
-            last_failure=shortened(state.last_failure, MAX_CHARACTERS) if state.last_failure not in row.reason else "",
+            last_failure=shortened(mask(state.last_failure), MAX_CHARACTERS) if state.last_failure not in row.reason else "",
             inbox=tuple(bounded_value(each, MAX_MESSAGE_LENGTH) for each in inbox[:MAX_OPEN]),
             usage=state.usage,
             warnings=state.warnings,
@@ -288,7 +293,7 @@ def _open_detail(operation: OpenOperation, state: WorkflowState, openings: Openi
 
 
 def _entry_details(
-    entries: list[JournalEntry], omitted: int, openings: Openings, agents: AgentSteps
+    entries: list[JournalEntry], omitted: int, openings: Openings, agents: AgentSteps, mask: Callable[[str], str]
 ) -> Iterator[OperationDetail]:
     for place, entry in enumerate(entries, omitted + 1):
         if entry.kind in EVENT_NAMES:
@@ -301,7 +306,7 @@ def _entry_details(
                 ended=entry.at,
                 attempt=entry.attempts or int(detail.kind == "step"),
                 value=decode(entry.value, MAX_MESSAGE_LENGTH) if entry.value else None,
-                error="" if entry.error is None else _error_text(entry.error),
+                error="" if entry.error is None else _error_text(replace(entry.error, text=mask(entry.error.text))),
                 usage=entry.usage,
             )
             yield agents.describe(detail, entry.value)

@@ -20,8 +20,10 @@ function isSelected(node) {
   return !selection.isCollapsed && selection.containsNode(node, true);
 }
 
+const hasOpenQuestion = (node) => node.contains(document.querySelector(":popover-open"));
+
 // A node loses its focus and its selection when it is moved.
-const isInUse = (node) => node.contains(document.activeElement) || isSelected(node) || node.querySelector?.(":popover-open");
+const isInUse = (node) => node.contains(document.activeElement) || isSelected(node) || hasOpenQuestion(node);
 
 // Makes `old` equal to `fresh`, and keeps the nodes that both have. The user owns the attribute `open`.
 function patch(old, fresh) {
@@ -48,7 +50,8 @@ function patchChildren(old, fresh) {
     if (match) patch(match, node);
     return match ?? node;
   });
-  for (const node of [...unused.values()].flat()) node.remove();
+  // In a busy list, a row may leave the page while the user reads its question.
+  for (const node of [...unused.values()].flat()) if (!hasOpenQuestion(node)) node.remove();
   let cursor = old.firstChild;
   for (const node of wanted) {
     if (node === cursor || (node.parentNode === old && isInUse(node))) cursor = node.nextSibling;
