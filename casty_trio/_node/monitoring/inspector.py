@@ -203,7 +203,7 @@ class Inspector:
         reason: str = "",
         **filters: Unpack[WorkflowFilters],
     ) -> int:
-        """Retry the failed workflows on all pages of a list, and return their number. Children are left out.
+        """Retry the failed workflows that match the filters, except children, and return their number.
 
         With ``status="cancelled"``, it retries the cancelled ones. After an error, some may have been retried. Then call
         it again with the same ``as_of``, and none is retried twice.
