@@ -135,8 +135,10 @@ def prepare(node: NodeConfiguration, function: bytes) -> None:
         logger.disabled = False
     for name, level in node.levels.items():
         logging.getLogger(name).setLevel(level)
-    if sentry := sys.modules.get("sentry_sdk.integrations.logging"):  # it needs no handler to see the records
-        sentry.ignore_logger("*")
+    # Sentry sees records without a handler, here and again in the node. The names depend on its version.
+    for name in ("ignore_logger", "ignore_logger_for_events", "ignore_logger_for_sentry_logs"):
+        if ignore := getattr(sys.modules.get("sentry_sdk.integrations.logging"), name, None):
+            ignore("*")
 
 
 def call(values: ContextValues, function: bytes) -> object:

@@ -62,7 +62,7 @@ def _reduce_decorated(function: FunctionType) -> Any:
     path = function.__qualname__
     with suppress(AttributeError, ImportError):  # `pickle` reports it
         while (found := _find_function(function.__module__, path)) is not function and path.count(".") < MAX_DEPTH:
-            path += ".__wrapped__" if hasattr(found, "__wrapped__") else ".func"  # the latter for the tasks of Django
+            path += ".__wrapped__"
         if found is function and path != function.__qualname__:
             return _find_function, (function.__module__, path)
     return NotImplemented

@@ -88,6 +88,7 @@ async def test_cancellation_kills_the_process_and_its_children(tmp_path: Path) -
 
 @pytest.mark.anyio
 async def test_cancelled_node_leaves_neither_busy_nor_idle_processes(tmp_path: Path) -> None:
+    processes: list[int] = []
     with anyio.CancelScope() as scope:
         async with open_node(tmp_path) as node:
             await node.job(risky.hold_gil).start(str(tmp_path))
@@ -236,13 +237,15 @@ def test_script_needs_the_usual_guard(tmp_path: Path, condition: str, text: str)
 
 DJANGO_PROJECT = {
     "settings.py": """
-import os, sentry_sdk
+import sentry_sdk
+from sentry_sdk.integrations.logging import LoggingIntegration
 
 def show(event, hint):
     errors = event.get("exception", {}).get("values")
     print("event:", errors[-1]["stacktrace"]["frames"][-1]["function"] if errors else event["logentry"]["message"])
 
-sentry_sdk.init("http://key@127.0.0.1:1/1", before_send=show, auto_enabling_integrations=False, send_client_reports=False)
+options = {"integrations": [LoggingIntegration(event_level=40)], "default_integrations": False, "send_client_reports": False}
+sentry_sdk.init("http://key@127.0.0.1:1/1", before_send=show, **options)
 INSTALLED_APPS = ["django.contrib.contenttypes"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "real.db"}}
 LOGGING = {
