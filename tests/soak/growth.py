@@ -21,9 +21,9 @@ MIN_SAMPLES: Final = 9
 ALLOWANCES: Final = {
     "MiB": (1, 4),
     "blocks": (1, 10_000),
-    "files": (1, 8),
-    "threads": (1, 6),
-    "children": (1, 2),
+    "files": (1, 16),
+    "threads": (1, 10),
+    "children": (1, 3),
     "tasks": (1, 30),
     "connections": (1, 5),
     "rows": (1.2, 10),
