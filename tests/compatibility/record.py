@@ -18,20 +18,33 @@ import subprocess
 import tempfile
 import time
 from contextlib import closing
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from importlib.metadata import version
 from pathlib import Path
 
 import anyio
 import pytest
 
-from casty_trio import ClusterClient, ClusteredActorSystem, Cron, MemoryStore
+from casty_trio import ClusterClient, ClusteredActorSystem, Cron, MemoryStore, add_middleware
 from casty_trio._base.env import RealEnv
 from casty_trio._stores.sqlite import store as sqlite_store
 from casty_trio._wire.transport.frames import HANDSHAKE_KINDS, RUNNING_KINDS, Frame, FrameReader, kind_name
 from casty_trio._wire.transport.session import Session
 from tests.compatibility.frames import LIMITS, SAMPLES, Line, as_text, two_nodes, whole_frame
-from tests.compatibility.shop import RECORDINGS, Account, Bonus, Checkout, Packing, add, call_account, ledger, total
+from tests.compatibility.shop import (
+    FAR,
+    RECORDINGS,
+    Account,
+    Bonus,
+    Checkout,
+    Packing,
+    add,
+    as_tenant,
+    call_account,
+    ledger,
+    send_invoice,
+    total,
+)
 from tests.stores.postgres import new_database, query, shared_server
 
 SHORTEN = "DELETE FROM casty_entity WHERE kind = '/shared data' AND state IS NULL AND id > '002'"
@@ -82,6 +95,16 @@ class PastEnv(RealEnv):
         return super().wall_time() - self.seconds_ago
 
 
+async def start_jobs(system: ClusteredActorSystem) -> None:
+    remove_middleware = add_middleware(as_tenant, carry=lambda: {"tenant": "acme"})
+    system.serve(send_invoice)
+    await system.job(send_invoice, id="delayed", delay=timedelta(days=1)).start(17, "thanks", language="de")
+    await system.job(send_invoice, id="unique", delay=FAR, unique="ann").start(18)
+    await system.job(send_invoice, id="failed").start(13)
+    await (await system.job(send_invoice, id="ended").start(19)).result()
+    remove_middleware()
+
+
 async def fill(store: str, env: PastEnv) -> None:
     async with ClusteredActorSystem("shop", node_id="one", store=store, env=env) as system:
         system.serve(Account)
@@ -104,6 +127,7 @@ async def fill(store: str, env: PastEnv) -> None:
         for parcel in ("running", "queued"):
             await system.workflow(Packing, parcel).start(parcel, key="ann")
         await system.schedules.set("yearly", Packing, Cron("0 9 1 1 *", zone="Europe/Berlin"), argument="gift")
+        await start_jobs(system)
         await anyio.sleep(10)  # workflows that only wait leave the memory
 
 
@@ -135,6 +159,12 @@ def record_postgres() -> str:
     return re.sub(r"(?m)^(--.*|\\.*|SET .*|)\n", "", dump)  # comments, and commands that depend on the version of the server
 
 
+def without_own_path(dump: str) -> str:
+    """Hide the folder of this clone in stored tracebacks. The length stays, because it is part of the encoded values."""
+    path = bytes(Path(__file__).parents[2])
+    return re.sub(path.hex(), (b"." * len(path)).hex(), dump, flags=re.IGNORECASE)
+
+
 def main() -> None:
     folder = RECORDINGS / version("casty-trio")
     if folder.exists():
@@ -143,8 +173,8 @@ def main() -> None:
         "handshake.txt": as_text(record_handshake()),
         "frames.txt": as_text((name, sample.encode()) for name, sample in SAMPLES.items()),
         "calls.txt": as_text(anyio.run(record_calls, backend="trio")),
-        "sqlite.sql": record_sqlite(),
-        "postgres.sql": record_postgres(),
+        "sqlite.sql": without_own_path(record_sqlite()),
+        "postgres.sql": without_own_path(record_postgres()),
     }
     folder.mkdir(parents=True)
     for name, text in files.items():

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import timedelta
 from pathlib import Path
@@ -18,7 +21,10 @@ from casty_trio import (
     ClusteredActorSystem,
     Entity,
     Queue,
+    StepAttempt,
     Workflow,
+    current_workflow,
+    job,
     message,
     step,
 )
@@ -117,6 +123,25 @@ class Checkout(Workflow[str, str], retention=FAR):
 class Packing(Workflow[str, str], queue=Queue(limit=1, limit_per_key=1), retention=FAR):
     async def run(self, parcel: str) -> str:
         return f"{parcel} for {(await self.ctx.receive(Approval)).by}"
+
+
+TENANT: ContextVar[str] = ContextVar("tenant", default="nobody")
+
+
+@contextmanager
+def as_tenant(attempt: StepAttempt) -> Generator[None]:
+    token = TENANT.set(attempt.carried.get("tenant", "nobody"))
+    try:
+        yield
+    finally:
+        TENANT.reset(token)
+
+
+@job(attempts=1, retention=FAR)
+def send_invoice(order_id: int, *notes: str, language="en") -> str:  # type: ignore[no-untyped-def] # it is stored as plain JSON
+    if order_id == 13 and current_workflow().now().year == 2020:
+        raise ConnectionError("the mail server is down")
+    return f"invoice {order_id} in {language} with {list(notes)} for {TENANT.get()}"
 
 
 @message("shop.Add")

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from casty_trio import ClusteredActorSystem, Cron
+from casty_trio import ClusteredActorSystem, Cron, add_middleware
 from tests.compatibility.shop import (
+    FAR,
     RECORDINGS,
     RELEASES,
     Account,
@@ -21,7 +22,9 @@ from tests.compatibility.shop import (
     Deposited,
     Packing,
     add,
+    as_tenant,
     ledger,
+    send_invoice,
     total,
 )
 from tests.stores.postgres import new_database, query
@@ -106,6 +109,25 @@ async def test_queue_continues_with_its_waiting_workflows(system: ClusteredActor
     for parcel in ("queued", "running"):
         await system.workflow(Packing, parcel).send(Approval(by="bob"))
     assert await system.workflow(Packing, "queued").result() == "queued for bob"
+
+
+@pytest.mark.extended
+async def test_jobs_keep_their_arguments_carried_values_and_outcomes(
+    system: ClusteredActorSystem, request: pytest.FixtureRequest
+) -> None:
+    request.addfinalizer(add_middleware(as_tenant))
+    system.serve(send_invoice)
+    assert await system.workflow(send_invoice, "ended").result() == "invoice 19 in en with [] for acme"
+    assert await system.workflow(send_invoice, "delayed").result() == "invoice 17 in de with ['thanks'] for acme"
+    failed = system.workflow(send_invoice, "failed")
+    assert "the mail server is down" in (await failed.info()).traceback
+    assert await failed.retry()
+    assert await failed.result() == "invoice 13 in en with [] for acme"
+
+
+@pytest.mark.extended
+async def test_waiting_job_keeps_its_unique_value(system: ClusteredActorSystem) -> None:
+    assert (await system.job(send_invoice, delay=FAR, unique="ann").start(20)).id == "unique"
 
 
 async def test_schedule_keeps_its_times_and_its_argument(system: ClusteredActorSystem) -> None:
