@@ -10,7 +10,7 @@ from __future__ import annotations
 import argparse
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -58,12 +58,17 @@ OPTIONS = {"insecure=True": "--insecure", "bind_host=": "--bind-host=", "secret=
 """Python arguments in error messages, and the options to print instead."""
 
 
-def main(arguments: Sequence[str] | None = None, env: Env | None = None) -> int:
+def main(
+    arguments: Sequence[str] | None = None,
+    env: Env | None = None,
+    adjust: Callable[[argparse.Namespace], None] | None = None,
+) -> int:
     """Run a command.
 
     Parameters:
         arguments: command line without the program's name; by default, that of this process.
         env: access to the clock, randomness and sockets; the real ones by default.
+        adjust: changes the parsed options, for a command of another program.
 
     Returns:
         The exit code: 0, or 1 after an error that was printed, or if the output could not be written. A wrong command line
@@ -79,7 +84,9 @@ def main(arguments: Sequence[str] | None = None, env: Env | None = None) -> int:
         escape_unencodable_output()
         options = _parser().parse_args(_join_command(sys.argv[1:] if arguments is None else arguments))
         replacements = check_passwords(options) | OPTIONS
-        options.arguments = sys.argv[1:] if arguments is None else arguments  # for --workers
+        options.worker_command = [sys.executable, "-m", "casty_trio", *(sys.argv[1:] if arguments is None else arguments)]
+        if adjust is not None:
+            adjust(options)
         code: int = options.run(options, env if env is not None else RealEnv()) or 0
         sys.stdout.flush()
         return code

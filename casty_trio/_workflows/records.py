@@ -36,6 +36,9 @@ MAX_CHARACTERS: Final = 2_000
 MAX_WARNINGS: Final = 10
 """The maximum number of warnings in the state of a workflow. Older ones are only in the log."""
 
+MAX_HISTORY: Final = 50
+"""The maximum number of records in `WorkflowState.history`. Older ones are dropped."""
+
 MAX_SHOWN_BYTES: Final = 16_000
 """The maximum size of `WorkflowInfo.argument`, so that a page of a hundred workflows fits into one message."""
 
@@ -178,6 +181,15 @@ class StepFailure(msgspec.Struct, omit_defaults=True):
     is_reported: bool = False
 
 
+class AttemptRecord(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One attempt of a job. Without an error, it runs, has succeeded or was interrupted."""
+
+    node: str
+    started: float
+    error_class: str = ""
+    traceback: str = ""
+
+
 class OpenOperation(msgspec.Struct, frozen=True, omit_defaults=True):
     """The summary of an open operation, for people who look at the state.
 
@@ -278,6 +290,7 @@ class WorkflowState(msgspec.Struct, omit_defaults=True):
         usage: the sums of ``ctx.record_usage`` in all attempts that have ended.
         attempts: see `WorkflowInfo`, as for ``node`` and ``traceback``.
         traced_error: a checksum of the error that ``run`` has got for the exception in ``traceback``; 0 for none.
+        history: the attempts of a job with `WorkflowType.keeps_history`.
     """
 
     phase: Phase = Phase.WORKING
@@ -301,6 +314,7 @@ class WorkflowState(msgspec.Struct, omit_defaults=True):
     node: str = ""
     traceback: str = ""
     traced_error: int = 0
+    history: tuple[AttemptRecord, ...] = ()
 
     def waits_for(self) -> list[str]:
         """Describe the open operations and timers, for `WorkflowInfo`."""

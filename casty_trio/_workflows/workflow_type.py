@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Mapping
 from datetime import datetime
-from typing import Any, Protocol, cast
+from typing import Any, Final, Protocol, cast
 
 from casty_trio._base.recurrence import local_time
 from casty_trio._durable.entities.entity_type import Method
@@ -23,6 +23,9 @@ from casty_trio._workflows.steps.rate import Rate
 from casty_trio._workflows.workflow import Workflow, options_of, workflow_class
 from casty_trio._workflows.workflow_options import WorkflowOptions
 from casty_trio.errors import EncodeError, InvalidCallError, NameInUseError, UsageError
+
+KEEPS_HISTORY: Final = "_casty_keeps_history"
+"""The attribute of a job's class that sets `WorkflowType.keeps_history`."""
 
 
 class ExecutionObserver(Protocol):
@@ -44,6 +47,7 @@ class WorkflowType:
         step_names: the names of the steps that are its methods.
         rates: the rates of these steps, by their names.
         needs_processes: whether one of them has ``process=True``.
+        keeps_history: whether the state has a record of each attempt; see `attempt_history.py`.
         run_step: performs an attempt of a step. ``check_workflow`` replaces it, to crash before and after the attempt.
         observer: None, except in ``check_workflow``.
 
@@ -60,6 +64,7 @@ class WorkflowType:
         self.steps: StepCodecs = StepCodecs(codec)
         self.run_step: RunStep = lambda _, perform: perform()
         self.observer: ExecutionObserver | None = None
+        self.keeps_history: bool = getattr(cls, KEEPS_HISTORY, False)
         self.rates: dict[str, Rate] = {}
         self.needs_processes: bool = False
         owners: dict[str, str] = {}

@@ -97,7 +97,15 @@ class Outbox:
         settings: Settings | SettingsSection | None = None,
     ) -> None:
         self._store = parse_store(store)
-        self._table = _table_of(self._store)
+        self._table = table_of(self._store)
+        self._set_up_encoding(messages, converter, settings)
+
+    def _set_up_encoding(
+        self,
+        messages: Iterable[object] | None,
+        converter: cattrs.Converter | None,
+        settings: Settings | SettingsSection | None,
+    ) -> None:
         self._env = RealEnv()
         self._settings = merge_settings(settings)
         codec = Codec(check_types("messages", messages), converter=converter, max_decoded=self._settings.link.max_decoded)
@@ -348,7 +356,7 @@ def take_rows(outbox: Outbox) -> list[StoredMessage]:
     return outbox._table.take()  # pyright: ignore[reportPrivateUsage] # only the test kit may do this
 
 
-def _table_of(store: StateStore) -> OutboxTable:
+def table_of(store: StateStore) -> OutboxTable:
     if isinstance(store, SqliteStore):
         return SqliteOutbox(store)
     if isinstance(store, PostgresStore):

@@ -95,13 +95,13 @@ class SqliteOutbox(OutboxTable):
         if not _is_same_file(path, self._store.path):
             raise _other_database(path or "a database in memory", self._store)
         try:
-            await _insert(driver, "main.casty_outbox", messages)
+            await insert_rows(driver, "main.casty_outbox", messages)
         except Exception as error:  # each library has its own class
             if "no such table: main.casty_outbox" not in str(error):
                 raise
             await driver.execute(OUTBOX_TABLE)  # a connection of our own would wait for the transaction of the caller
             _log.warning(CREATED, self._store)
-            await _insert(driver, "main.casty_outbox", messages)
+            await insert_rows(driver, "main.casty_outbox", messages)
 
     def take(self) -> list[StoredMessage]:
         if not Path(self._store.path).exists():
@@ -112,7 +112,7 @@ class SqliteOutbox(OutboxTable):
             if not (has_table and execute("SELECT 1 FROM casty_outbox LIMIT 1").fetchall()):
                 return []
             execute("PRAGMA query_only = OFF")  # a connection for writing would change the journal mode of the test's file
-            return _taken(database.transact(lambda connection: connection.execute(TAKE).fetchall()))
+            return taken_messages(database.transact(lambda connection: connection.execute(TAKE).fetchall()))
 
 
 class _Place(NamedTuple):
@@ -146,7 +146,7 @@ class PostgresOutbox(OutboxTable):
         if known is None or known.database != database or not has_table:
             await run_blocking(partial(self._wait_for_place, database, known))
         assert self._place is not None
-        await _insert(driver, self._place.table, messages)
+        await insert_rows(driver, self._place.table, messages)
 
     def _wait_for_place(self, database: Row, outdated: _Place | None) -> None:
         """Locate the outbox table in another thread. Raises a `StoreUnavailableError` after `MAX_WAIT` seconds.
@@ -208,13 +208,13 @@ class PostgresOutbox(OutboxTable):
 
     def take(self) -> list[StoredMessage]:
         with closing(self._store.connect(read_only=False)) as connection:
-            return _taken(connection.execute(TAKE)) if _has_table(connection) else []
+            return taken_messages(connection.execute(TAKE)) if _has_table(connection) else []
 
 
 TAKE: Final = "DELETE FROM casty_outbox RETURNING position, kind, id, message, channel"
 
 
-def _taken(rows: list[Row]) -> list[StoredMessage]:
+def taken_messages(rows: list[Row]) -> list[StoredMessage]:
     return [StoredMessage(kind, name, message, is_command=channel == 0) for _, kind, name, message, channel in sorted(rows)]
 
 
@@ -223,7 +223,7 @@ def _has_table(connection: PostgresConnection) -> bool:
     return bool(connection.execute(query, [connection.schema, "casty_outbox"]))
 
 
-async def _insert(driver: Driver, table: str, messages: Sequence[StoredMessage]) -> None:
+async def insert_rows(driver: Driver, table: str, messages: Sequence[StoredMessage]) -> None:
     rows: list[str] = []
     values: dict[str, object] = {}
     for index, message in enumerate(messages):

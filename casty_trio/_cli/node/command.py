@@ -157,7 +157,7 @@ def _node(options: argparse.Namespace, env: Env) -> int:
     node: NodeProcess = NodeProcess(system, programs, env, announce, ready_file=options.ready_file, must_join=must_join)
     if options.workers is not None or options.reload:
         if number is None:
-            return run_on("trio", lambda: Supervisor(options.arguments, options.workers, env).run())
+            return run_on("trio", lambda: Supervisor(options.worker_command, options.workers, env).run())
         follow_supervisor(node.stop)
     if options.ready_file is not None:
         options.ready_file.unlink(missing_ok=True)  # a killed process leaves it, and the start may wait for other nodes

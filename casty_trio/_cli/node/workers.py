@@ -12,7 +12,6 @@ from __future__ import annotations
 import argparse
 import os
 import signal
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from copy import copy
@@ -82,10 +81,10 @@ def follow_supervisor(stop: Callable[[], None]) -> None:
 
 
 class Supervisor:
-    """Runs ``count`` workers with the command line ``arguments``."""
+    """Runs ``count`` workers with the command line ``command``."""
 
-    def __init__(self, arguments: Sequence[str], count: int, env: Env) -> None:
-        self._command = [sys.executable, "-m", "casty_trio", *arguments]
+    def __init__(self, command: Sequence[str], count: int, env: Env) -> None:
+        self._command = command
         self._count = count
         self._env = env
         self._stopping = anyio.Event()

@@ -40,7 +40,7 @@ from casty_trio._durable.entities.running_method import RunningMethod, current_m
 from casty_trio._durable.entities.serving.django_connections import close_broken_async_connections
 from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCodec
 from casty_trio._workflows.loop.workflow_loop import LoopMistake
-from casty_trio._workflows.records import RunStart
+from casty_trio._workflows.records import AttemptRecord, RunStart
 from casty_trio._workflows.steps.decorator import StepOptions, encode_error, encode_result
 from casty_trio._workflows.steps.limits import Admission, NodeLimits
 from casty_trio._workflows.steps.middleware import Middleware, StepAttempt, django_connections, program_middleware, within
@@ -109,6 +109,7 @@ class Attempt:
         admission: holds its concurrency slots and its rate permit; None before its task runs.
         is_admitted: whether it has passed the limits.
         needs_record: whether it may run only after a commit has recorded that it has passed the limits.
+        history: the `WorkflowState.history` of that commit.
         is_cancelled: the value of ``ctx.is_cancelled``.
         is_interrupted: whether a stopping node has cancelled it. Then its failure uses up no attempt.
         result: None while it runs, and if it was cancelled.
@@ -134,6 +135,7 @@ class Attempt:
     admission: Admission | None = None
     is_admitted: bool = False
     needs_record: bool = False
+    history: tuple[AttemptRecord, ...] = ()
     is_cancelled: bool = False
     is_interrupted: bool = False
     result: Returned | Raised | Failed | None = None

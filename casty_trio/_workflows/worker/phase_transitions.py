@@ -136,6 +136,7 @@ def _end(transaction: WorkflowTransaction, end: End) -> None:
         attempts=state.attempts,
         node=state.node,
         traceback=state.traceback,
+        history=state.history,
     )
 
 

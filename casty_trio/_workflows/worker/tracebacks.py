@@ -41,13 +41,17 @@ def checksum_of(outcome: Returned | Raised) -> int:
 
 
 def keep_traceback(state: WorkflowState, error: BaseException) -> None:
+    state.traceback = traceback_of(error)
+    state.traced_error = 0
+
+
+def traceback_of(error: BaseException) -> str:
     parts = traceback.format_exception(*without_callers(error))
     encoded = "\n".join(short_text(masked_repr(part.removesuffix("\n"))) for part in parts).encode()
     if len(encoded) > MAX_TRACEBACK:
         half = MAX_TRACEBACK // 2
         encoded = encoded[:half] + b"\n[...]\n" + encoded[-half:]
-    state.traceback = encoded.decode(errors="ignore")
-    state.traced_error = 0
+    return encoded.decode(errors="ignore")
 
 
 def without_callers(error: BaseException) -> tuple[type[BaseException], BaseException, TracebackType | None]:

@@ -29,6 +29,7 @@ from casty_trio._workflows.records import (
 from casty_trio._workflows.replay.execution import ENDED, RUNNING, Execution, PauseReason, Request
 from casty_trio._workflows.steps.attempts import Attempt, StepAttempts, StepWork
 from casty_trio._workflows.steps.usage import Usage, UsageRecorder, add_usage
+from casty_trio._workflows.worker.attempt_history import record_end, record_start
 from casty_trio._workflows.worker.failure_reports import WorkflowFailureReporter
 from casty_trio._workflows.worker.outgoing_messages import WorkflowMessenger
 from casty_trio._workflows.worker.served_type import ServedType
@@ -332,6 +333,7 @@ class WorkflowTransaction:
             if attempt.number not in self.run.journal.open:
                 continue
             self.commit.has_progress |= attempt.is_admitted
+            record_end(self.state, attempt)
             if attempt.number in self.state.single_attempts and (result is not None or not attempt.is_admitted):
                 self.state.single_attempts.remove(attempt.number)
             if isinstance(result, Returned | Raised):
@@ -385,6 +387,8 @@ class WorkflowTransaction:
             attempt.needs_record = False
             if attempt.work.options.attempts == 1 and attempt.number not in self.state.single_attempts:
                 self.state.single_attempts.append(attempt.number)
+            if self._parts.served.type.keeps_history and not is_stored.is_set():
+                record_start(self.state, attempt, self.now)
             self.defer(is_stored.set)
 
     def _add_usage(self, number: int, usage: Usage) -> None:
@@ -459,6 +463,7 @@ class WorkflowTransaction:
             attempt = Attempt(number, request.name, work, call_id, count, failure.calls, repeats, start, since, recorder)
             # An attempt may wait long for its limits. A crash meanwhile must neither pause it nor make it a suspect again.
             attempt.needs_record = work.options.attempts == 1 or (self.row.crashes > 0 and work.options.has_limits)
+            attempt.needs_record |= self._parts.served.type.keeps_history
             attempt.run_started = journal.entries[0].at
             self.attempts.plan(attempt)
         self.run.startable.clear()

@@ -1,0 +1,32 @@
+"""The parts of Django that this package uses. They are typed as ``Any``, because Django has no annotations.
+
+Before Django 6, the tasks come from the backport ``django-tasks``.
+"""
+
+from importlib import import_module
+from typing import Any
+
+from casty_trio._base.validation import import_extra
+
+django: Any = import_extra("django", "django")[0]
+_TASKS = "django.tasks" if django.VERSION >= (6,) else "django_tasks"
+
+apps: Any = import_module("django.apps")
+asgiref: Any = import_module("asgiref.sync")
+checks: Any = import_module("django.core.checks")
+conf: Any = import_module("django.conf")
+db: Any = import_module("django.db")
+mail: Any = import_module("django.core.mail")
+management: Any = import_module("django.core.management")
+model_signals: Any = import_module("django.db.models.signals")
+module_loading: Any = import_module("django.utils.module_loading")
+
+tasks: Any = import_module(_TASKS)
+task_base: Any = import_module(f"{_TASKS}.base")
+task_errors: Any = import_module(f"{_TASKS}.exceptions")
+task_signals: Any = import_module(f"{_TASKS}.signals")
+import_module(f"{_TASKS}.checks")  # so that the backport need not be an installed app
+
+BaseTaskBackend: Any = import_module(f"{_TASKS}.backends.base").BaseTaskBackend
+InvalidTask: Any = task_errors.InvalidTask if django.VERSION >= (6,) else task_errors.InvalidTaskError
+normalize_json: Any = task_base.normalize_json

@@ -1,0 +1,163 @@
+"""`run_enqueued`: a `TestSystem` whose plain steps run in the thread of the test, and so in its transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager
+from datetime import timedelta
+from importlib import import_module
+from typing import Any, Final, TypeVar, cast
+
+from msgspec.structs import replace
+
+from casty_trio._base.env import Env, RealEnv
+from casty_trio._base.settings import WorkflowSettings
+from casty_trio._stores.records import StoredMessage
+from casty_trio._stores.runs.outbox import decode_command, stored_command
+from casty_trio._workflows.steps.middleware import StepAttempt, add_middleware
+from casty_trio.django._database import APP, fetch, is_test_database, table
+from casty_trio.django._framework import asgiref, db
+from casty_trio.django._results import PREFIX
+from casty_trio.django._serving import find_work, import_task_job, serve_missing, unserved_types
+from casty_trio.django._test_store import Snapshot, load_snapshot, running_nodes, save_snapshot
+from casty_trio.errors import UsageError
+from casty_trio.sql._outbox_table import TAKE, taken_messages
+from casty_trio.testing._failures import UnexpectedFailureError
+from casty_trio.testing._system import OfflineEnv, TestSystem
+
+T = TypeVar("T")
+
+FAILURES: Final = """
+SELECT kind, id, last_commit, reason FROM casty_run
+WHERE (status = 'failed' AND NOT is_child) OR status = 'paused' OR failing_since IS NOT NULL ORDER BY number
+"""
+
+
+def run_enqueued(
+    *, advance: float | timedelta = 0, raise_errors: bool = True, serve: Callable[[TestSystem], object] | None = None
+) -> None:
+    """Run the tasks, jobs and workflows that a test has enqueued, and those that they enqueue, until none is due.
+
+    They run one at a time, and see the uncommitted data of a ``TestCase``. Their results and the waiting work are rolled
+    back with the test. Schedules start nothing. In an async test, call it with ``sync_to_async``.
+
+    Parameters:
+        advance: seconds or a `timedelta` by which the time of the queues moves, for ``run_after``, retries and sleeps.
+        raise_errors: whether to raise the first exception of work that has failed, is paused, or waits for a retry.
+        serve: gets the system, and serves entities and the workflows whose constructors have arguments.
+
+    Raises:
+        UsageError: the database is no test database, or a job or workflow was started that a node would not find.
+
+    Examples:
+        >>> result = send_invoice.enqueue(order.pk)
+        >>> run_enqueued()
+        >>> result.refresh()
+    """
+    if not is_test_database():
+        raise UsageError(f"run_enqueued needs a test database: call it in a TestCase, with {APP!r} in INSTALLED_APPS")
+    if running_nodes:
+        raise UsageError("run_enqueued is running already, and also runs the work that a task enqueues")
+    work = find_work()
+    node = _TestNode(load_snapshot())
+
+    async def run() -> None:
+        async with node:
+            if serve is not None:
+                serve(node)
+            serve_missing(node, work)
+            await node.advance(advance)
+
+    with ExitStack() as stack:
+        stack.callback(add_middleware(node.keep_exception))
+        running_nodes.append(node.snapshot)
+        stack.callback(running_nodes.clear)
+        asgiref.async_to_sync(run)()
+    save_snapshot(asgiref.async_to_sync(node.snapshot)())
+    if raise_errors:
+        node.raise_new_failure()
+
+
+class _TestNode(TestSystem):
+    def __init__(self, previous: Snapshot | None) -> None:
+        super().__init__(settings=WorkflowSettings(max_steps=1))
+        self._clock.epoch = RealEnv().wall_time()
+        if previous is not None:
+            self._database.deserialize(previous.content)
+            self._clock.skip(previous.skipped)
+            self._skipped = previous.skipped
+        self._old_failures = set(self._database.execute(FAILURES))
+        self._exceptions: dict[tuple[str, str], Exception] = {}
+
+    def _new_env(self) -> Env:
+        return _TestThreadEnv(self._clock)
+
+    def _serve_schedule(self, cls: object) -> None:
+        """Ignore a schedule, which would make the test depend on the time of day."""
+
+    async def _read_outboxes(self) -> None:
+        rows = await asgiref.sync_to_async(lambda: fetch(TAKE.replace("casty_outbox", table("casty_outbox"))))()
+        await self.store.post([self._in_own_time(each) for each in taken_messages(rows)])
+        assert self._cluster.outbox is not None  # it has a store
+        await self._cluster.outbox.deliver()
+        for name in await unserved_types(self):
+            if not name.startswith(PREFIX):
+                raise UsageError(f"no node would find {name}: import it in jobs.py of an installed app, or pass serve=")
+            self.serve(import_task_job(name))
+
+    def _in_own_time(self, message: StoredMessage) -> StoredMessage:
+        """Convert a due time. The program has computed it with Django's clock, which `advance` does not move."""
+        command = decode_command(message.message) if message.is_command else None
+        if command is None or not command.not_before:
+            return message
+        ahead = self._clock.wall_time() - RealEnv().wall_time()
+        return stored_command(replace(command, not_before=command.not_before + ahead))
+
+    async def snapshot(self) -> Snapshot:
+        return Snapshot(self._database.serialize(), self._skipped)
+
+    @contextmanager
+    def keep_exception(self, attempt: StepAttempt) -> Generator[None]:
+        self._exceptions.pop((attempt.type, attempt.id), None)
+        try:
+            yield
+        except Exception as error:
+            self._exceptions[attempt.type, attempt.id] = error
+            raise
+
+    def raise_new_failure(self) -> None:
+        for failure in self._database.execute(FAILURES).fetchall():
+            kind, workflow_id, _, reason = failure
+            if failure not in self._old_failures:
+                error = self._exceptions.get((kind, workflow_id), UnexpectedFailureError(reason or "a step has failed"))
+                error.add_note(f"in {kind}/{workflow_id}; if the test expects that, call run_enqueued(raise_errors=False)")
+                raise error
+
+
+class _TestThreadEnv(OfflineEnv):
+    async def run_sync(self, function: Callable[[], T]) -> T:
+        def call() -> T:
+            with ExitStack() as stack:
+                for connection in db.connections.all(initialized_only=True):
+                    if connection.in_atomic_block:
+                        stack.enter_context(_like_autocommit(connection))
+                return function()
+
+        return cast("T", await asgiref.sync_to_async(call)())
+
+
+@contextmanager
+def _like_autocommit(connection: Any) -> Generator[None]:
+    """Run the block's ``on_commit`` callbacks, and let no failed query in it break the transaction of the test."""
+    savepoint = connection.savepoint()  # in `atomic()`, a block with ``durable=True`` would fail
+    earlier = len(connection.run_on_commit)
+    try:
+        with import_module("django.test").TestCase.captureOnCommitCallbacks(using=connection.alias, execute=True):
+            yield
+    finally:
+        del connection.run_on_commit[earlier:]  # a capture of the test would run them again
+        try:
+            connection.savepoint_commit(savepoint)
+        except db.Error:
+            connection.set_rollback(False)
+            connection.savepoint_rollback(savepoint)

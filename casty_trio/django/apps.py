@@ -1,0 +1,17 @@
+"""The configuration that Django loads for ``"casty_trio.django"`` in ``INSTALLED_APPS``."""
+
+from casty_trio.django._database import APP, real_names
+from casty_trio.django._framework import apps, db, model_signals
+from casty_trio.django._test_store import reset_test_tables
+
+__all__: list[str] = []
+
+
+class CastyConfig(apps.AppConfig):  # type: ignore[misc] # Django has no annotations
+    name: str = APP
+    label: str = "casty_trio"
+
+    def ready(self) -> None:
+        for alias, database in db.connections.settings.items():
+            real_names.setdefault(alias, database["NAME"])  # a test that changes INSTALLED_APPS calls this again
+        model_signals.post_migrate.connect(reset_test_tables, sender=self)

@@ -1,0 +1,60 @@
+"""``manage.py casty_node``: the command ``casty-trio node`` with the database and the work of the project."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from typing import Any, Final
+
+from casty_trio._cli.commands import main
+from casty_trio.django._framework import db, management, task_signals
+from casty_trio.django._serving import find_work, serve_project
+from casty_trio.errors import SettingsError
+
+__all__: list[str] = []
+
+STORE: Final = "casty_trio.django:store"
+
+
+class Command(management.BaseCommand):  # type: ignore[misc] # Django has no annotations
+    def create_parser(self, prog_name: str, subcommand: str, **options: object) -> Any:
+        """Return a parser for Django's own options, which passes all other arguments to `handle`."""
+        parser = management.BaseCommand.create_parser(self, prog_name, subcommand, add_help=False, allow_abbrev=False)
+
+        def parse_args(args: Sequence[str]) -> argparse.Namespace:
+            known, others = parser.parse_known_args(args)
+            return argparse.Namespace(**vars(known), args=others)
+
+        parser.parse_args = parse_args
+        return parser
+
+    def print_help(self, prog_name: str, subcommand: str) -> None:
+        main(["node", "--help"])
+
+    def handle(self, *arguments: str, **options: object) -> None:
+        find_work()  # before the event loop starts, because an import may query the database
+        db.connections.close_all()
+        _avoid_double_reports()
+        os.environ.setdefault("CASTY_SYSTEM", "django")
+        os.environ.setdefault("CASTY_LOOP", "asyncio")  # for the async methods of the ORM
+        if code := main(["node", f"--store={STORE}", *arguments], adjust=_add_project):
+            raise SystemExit(code)
+
+
+def _add_project(options: argparse.Namespace) -> None:
+    if options.store != STORE:
+        raise SettingsError("tasks are enqueued in the project's database: leave --store out, or set CASTY_DATABASE")
+    options.program = [*options.program, f"{serve_project.__module__}:{serve_project.__name__}"]
+    options.worker_command = [sys.executable, *sys.orig_argv[1:]]
+
+
+def _avoid_double_reports() -> None:
+    """The node logs the end of each task, and reports a failure to Sentry. Django's logger would repeat both."""
+    logger: logging.Logger = task_signals.logger
+    logger.setLevel(logger.level or logging.WARNING)  # its errors still reach ADMINS
+    if "sentry_sdk" in sys.modules:
+        import_module("sentry_sdk.integrations.logging").ignore_logger(logger.name)

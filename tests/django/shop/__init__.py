@@ -1,0 +1,1 @@
+"""An app that the tests install in a fresh project."""

@@ -1,0 +1,96 @@
+"""A project from ``django-admin startproject``. Each test needs a process, because Django's settings are global."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from psycopg.conninfo import conninfo_to_dict
+
+from tests.stores.postgres import new_database, query
+
+pytestmark = pytest.mark.slow
+
+SETTINGS = """
+from casty_trio import Backoff
+
+INSTALLED_APPS += ["casty_trio.django", "tests.django.shop"]
+BACKEND = "casty_trio.django.TaskBackend"
+TASKS = {
+    "default": {"BACKEND": BACKEND, "QUEUES": ["default", "mail"], "OPTIONS": {"LIMITS": {"mail": 1}}},
+    "patient": {"BACKEND": BACKEND, "OPTIONS": {"ATTEMPTS": 3, "BACKOFF": Backoff(3600, 3600)}},
+    "hasty": {"BACKEND": BACKEND, "OPTIONS": {"TIMEOUT": 0.1}},
+}
+"""
+
+SENTRY = """
+import sentry_sdk
+
+def write_event(event, hint):
+    with open("sentry.log", "a") as log:
+        print(event["exception"]["values"][-1]["type"], event.get("tags", {}).get("workflow.id"), file=log)
+
+sentry_sdk.init("http://key@127.0.0.1:1/1", before_send=write_event, send_client_reports=False)
+"""
+
+
+class Project:
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.postgres = ""
+        subprocess.run([sys.executable, "-m", "django", "startproject", "mysite", folder], check=True)
+        self.add_settings(SETTINGS)
+
+    def add_settings(self, lines: str) -> None:
+        with (self.folder / "mysite/settings.py").open("a") as file:
+            print(lines, file=file)
+
+    def manage(self, *arguments: str, code: int = 0) -> str:
+        variables = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])}
+        log = self.folder / "output.log"
+        with log.open("w") as file:
+            command = [sys.executable, "manage.py", *arguments]
+            done = subprocess.run(command, cwd=self.folder, env=variables, stdout=file, stderr=file, check=False)
+        assert done.returncode == code, log.read_text()
+        return log.read_text()
+
+    def play(self, scenario: str) -> None:
+        self.manage("shell", "-c", f"from tests.django.with_real_nodes import {scenario}; {scenario}()")
+
+
+@pytest.fixture(params=["sqlite", "postgres"])
+def project(request: pytest.FixtureRequest, tmp_path: Path) -> Project:
+    project = Project(tmp_path)
+    database: dict[str, object] = {"OPTIONS": {"transaction_mode": "IMMEDIATE"}}
+    if request.param == "postgres":
+        project.postgres = new_database()
+        parts = conninfo_to_dict(project.postgres)
+        database = {name.upper().removeprefix("DB"): value for name, value in parts.items()}
+        database["ENGINE"] = "django.db.backends.postgresql"
+        database["OPTIONS"] = {"options": "-c statement_timeout=77000 -c search_path=public", "assume_role": parts["user"]}
+    project.add_settings(f"DATABASES['default'].update({database!r})")
+    return project
+
+
+def test_tests_of_the_project_pass_and_leave_its_database_alone(project: Project) -> None:
+    assert "Ran 0 tests" not in project.manage("test", "--buffer", "tests.django.in_test_database")
+    assert list(project.folder.glob("db.sqlite3*")) == []
+    if project.postgres:
+        assert query(project.postgres, "SELECT to_regnamespace('casty_trio')") == [(None,)]
+
+
+def test_one_command_runs_the_committed_tasks_and_jobs_and_the_schedules(project: Project) -> None:
+    """J10."""
+    project.add_settings(SENTRY)
+    project.play("work_is_enqueued_before_the_first_node")
+
+
+def test_task_of_a_killed_node_fails_unless_it_has_further_attempts(project: Project) -> None:
+    project.play("node_is_killed")
+
+
+def test_command_warns_of_locks_and_refuses_another_store(tmp_path: Path) -> None:
+    output = Project(tmp_path).manage("casty_node", "--store", "other.db", code=1)
+    assert "casty_trio.W001" in output
+    assert "leave --store out" in output

@@ -1,0 +1,100 @@
+"""Scenarios that run in ``manage.py shell``, and start nodes with ``manage.py casty_node``."""
+
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.contrib.auth.models import Group
+from django.core.management import call_command
+from django.db import connection, transaction
+from django.utils import timezone
+
+from casty_trio.django import outbox
+from casty_trio.django.testing import run_enqueued
+from casty_trio.errors import UsageError
+from tests.django.elsewhere import hidden_task
+from tests.django.shop.jobs import add_group
+from tests.django.shop.tasks import TASKS, count, create, echo, fail, hang_once
+
+PATIENCE = 60.0
+DoesNotExist = import_module(f"{TASKS}.exceptions").TaskResultDoesNotExist
+
+
+@contextmanager
+def node(*options: str) -> Iterator[subprocess.Popen[bytes]]:
+    with subprocess.Popen([sys.executable, "manage.py", "casty_node", *options]) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + PATIENCE
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+
+
+def wait_for(status: str, result: Any) -> Any:
+    wait_until(lambda: result.refresh() or result.status == status or result.is_finished)
+    assert result.status == status, result
+    return result
+
+
+def work_is_enqueued_before_the_first_node() -> None:
+    call_command("migrate", "auth", verbosity=0)
+    with transaction.atomic():
+        with pytest.raises(DoesNotExist):
+            echo.get_result("1")
+        lost = wait_for("READY", create.enqueue("lost"))
+        outbox.job(add_group).start_sync(connection, "lost job")
+        transaction.set_rollback(True)
+    with pytest.raises(DoesNotExist):
+        lost.refresh()
+    with transaction.atomic():
+        results = [create.enqueue("kept"), count.enqueue(), hidden_task.enqueue()]
+        outbox.job(add_group).start_sync(connection, "job")
+    failing = fail.enqueue()
+    later = echo.using(run_after=timezone.now() + timedelta(hours=1)).enqueue()
+    with pytest.raises(UsageError):
+        run_enqueued()
+    call_command("migrate", "auth", verbosity=0)  # it empties the outbox only in a test database
+
+    with node("--workers", "1", "--node-id", "shop", "--settings", "mysite.settings") as process:
+        assert [wait_for("SUCCESSFUL", each).worker_ids for each in results] == [["shop-0"]] * 3
+        wait_for("FAILED", failing)
+        wait_until(lambda: {each.name for each in Group.objects.all()} == {"kept", "job", "tick"})
+        process.terminate()
+        assert process.wait(PATIENCE) == 0
+
+    assert fail.get_result(failing.id).errors[0].exception_class is ValueError
+    assert Path("sentry.log").read_text().splitlines() == [f"ValueError {failing.id}"]
+    assert echo.get_result(later.id).status == "READY"
+    with connection.cursor() as cursor:
+        schema = "main" if connection.vendor == "sqlite" else "casty_trio"
+        cursor.execute(f"SELECT due FROM {schema}.casty_run WHERE id = %s", [later.id])
+        assert cursor.fetchone()[0] == pytest.approx(later.task.run_after.timestamp(), abs=0.001)
+
+
+def node_is_killed() -> None:
+    call_command("migrate", "auth", verbosity=0)
+    single = hang_once.enqueue()
+    repeated = hang_once.using(backend="patient").enqueue()
+    hanging = fail.using(backend="hasty").enqueue("hang")
+    with node("--node-id", "killed", "--loop", "trio"):
+        wait_for("SUCCESSFUL", count.enqueue())
+        wait_for("RUNNING", single)
+        wait_for("RUNNING", repeated)
+        assert wait_for("FAILED", hanging).errors[0].exception_class is TimeoutError
+    with node("--node-id", "next"):
+        assert wait_for("FAILED", single).worker_ids == ["killed"]
+        assert wait_for("SUCCESSFUL", repeated).worker_ids == ["killed", "next"]
+    assert [error.exception_class for error in single.errors + repeated.errors] == [InterruptedError] * 2
