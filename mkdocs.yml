@@ -79,6 +79,7 @@ nav:
       - Programming:
           - Entities: reference/entities.md
           - Workflows: reference/workflows.md
+          - Django: reference/django.md
           - "Actors: special cases": reference/actors.md
           - Durable behaviours: reference/durable-behaviours.md
           - Sharding and singletons: reference/sharding.md

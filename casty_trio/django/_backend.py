@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping, Sequence
-from datetime import UTC
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from typing import Any
 
@@ -49,6 +50,10 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc] # Django has no annota
     def task_options(self) -> TaskOptions:
         return read_options(self.queues, self.options)
 
+    def validate_task(self, task: Any) -> None:
+        """Raise Django's ``InvalidTask`` unless the task can run here. ``run_after`` may also be a `timedelta`."""
+        BaseTaskBackend.validate_task(self, replace(task, run_after=None) if isinstance(task.run_after, timedelta) else task)
+
     def enqueue(self, task: Any, args: Sequence[object], kwargs: Mapping[str, object]) -> Any:
         """Store a task, and return its ``TaskResult``.
 
@@ -58,9 +63,10 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc] # Django has no annota
         """
         self.validate_task(task)
         _check_arguments(task, args, kwargs)
-        due = task.run_after and task.run_after.astimezone(UTC)
+        now = _env.wall_time()
+        due = _due_time(task.run_after, now)
         queue = str(task.queue_name)
-        call = TaskCall(as_json(args), as_json(kwargs), queue, int(task.priority), _env.wall_time(), due and due.timestamp())
+        call = TaskCall(as_json(args), as_json(kwargs), queue, int(task.priority), now, due.timestamp() if due else None)
         result = new_result(self, task.module_path, new_job_id(_env), call)
         job = job_of(task.module_path, self.alias, self.task_options)
         declared = next((each for each in self.task_options.queues if each.name == queue), None)
@@ -92,6 +98,13 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc] # Django has no annota
             hint = 'Give the database "OPTIONS": {"transaction_mode": "IMMEDIATE"}.'
             return [checks.Warning(problem, hint, id="casty_trio.W001")]
         return []
+
+
+def _due_time(run_after: datetime | timedelta | None, now: float) -> datetime | None:
+    # The outbox would count a delay from its delivery, which waits for a node.
+    if isinstance(run_after, timedelta):
+        return datetime.fromtimestamp(now, UTC) + run_after
+    return None if run_after is None else run_after.astimezone(UTC)
 
 
 def _check_arguments(task: Any, args: Sequence[object], kwargs: Mapping[str, object]) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from importlib import import_module
@@ -14,7 +14,11 @@ from casty_trio._base.env import Env, RealEnv
 from casty_trio._base.settings import WorkflowSettings
 from casty_trio._stores.records import StoredMessage
 from casty_trio._stores.runs.outbox import decode_command, stored_command
-from casty_trio._workflows.steps.middleware import StepAttempt, add_middleware
+from casty_trio._workflows.records import WorkflowState, decode_record
+from casty_trio._workflows.steps.attempts import Attempt, Failed
+from casty_trio._workflows.worker.tracebacks import traceback_of
+from casty_trio._workflows.workflow import is_workflow
+from casty_trio._workflows.workflow_type import workflow_type_of
 from casty_trio.django._database import APP, fetch, is_test_database, table
 from casty_trio.django._framework import asgiref, db
 from casty_trio.django._results import PREFIX
@@ -28,7 +32,7 @@ from casty_trio.testing._system import OfflineEnv, TestSystem
 T = TypeVar("T")
 
 FAILURES: Final = """
-SELECT kind, id, last_commit, reason FROM casty_run
+SELECT kind, id, reason, state FROM casty_run
 WHERE (status = 'failed' AND NOT is_child) OR status = 'paused' OR failing_since IS NOT NULL ORDER BY number
 """
 
@@ -68,11 +72,11 @@ def run_enqueued(
             serve_missing(node, work)
             await node.advance(advance)
 
-    with ExitStack() as stack:
-        stack.callback(add_middleware(node.keep_exception))
-        running_nodes.append(node.snapshot)
-        stack.callback(running_nodes.clear)
+    running_nodes.append(node.snapshot)
+    try:
         asgiref.async_to_sync(run)()
+    finally:
+        running_nodes.clear()
     save_snapshot(asgiref.async_to_sync(node.snapshot)())
     if raise_errors:
         node.raise_new_failure()
@@ -87,10 +91,15 @@ class _TestNode(TestSystem):
             self._clock.skip(previous.skipped)
             self._skipped = previous.skipped
         self._old_failures = set(self._database.execute(FAILURES))
-        self._exceptions: dict[tuple[str, str], Exception] = {}
+        self._exceptions: dict[str, BaseException] = {}  # by their stored tracebacks
 
     def _new_env(self) -> Env:
         return _TestThreadEnv(self._clock)
+
+    def serve(self, cls: Any, /, *args: Any, **kwargs: Any) -> None:
+        if is_workflow(cls):
+            workflow_type_of(self._entities, cls).run_step = self._keep_exception
+        super().serve(cls, *args, **kwargs)
 
     def _serve_schedule(self, cls: object) -> None:
         """Ignore a schedule, which would make the test depend on the time of day."""
@@ -116,20 +125,17 @@ class _TestNode(TestSystem):
     async def snapshot(self) -> Snapshot:
         return Snapshot(self._database.serialize(), self._skipped)
 
-    @contextmanager
-    def keep_exception(self, attempt: StepAttempt) -> Generator[None]:
-        self._exceptions.pop((attempt.type, attempt.id), None)
-        try:
-            yield
-        except Exception as error:
-            self._exceptions[attempt.type, attempt.id] = error
-            raise
+    async def _keep_exception(self, attempt: Attempt, perform: Callable[[], Awaitable[None]]) -> None:
+        await perform()
+        if (error := attempt.result.error if isinstance(attempt.result, Failed) else attempt.error) is not None:
+            self._exceptions[traceback_of(error)] = error
 
     def raise_new_failure(self) -> None:
         for failure in self._database.execute(FAILURES).fetchall():
-            kind, workflow_id, _, reason = failure
+            kind, workflow_id, reason, state = failure
             if failure not in self._old_failures:
-                error = self._exceptions.get((kind, workflow_id), UnexpectedFailureError(reason or "a step has failed"))
+                traceback = decode_record(WorkflowState, state).traceback if state else ""
+                error = self._exceptions.get(traceback, UnexpectedFailureError(f"{reason}\n{traceback}".strip()))
                 error.add_note(f"in {kind}/{workflow_id}; if the test expects that, call run_enqueued(raise_errors=False)")
                 raise error
 

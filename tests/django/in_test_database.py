@@ -168,11 +168,11 @@ class Running(TestCase):
             run_enqueued()
         self.assertEqual((sorted(names()), callbacks), (["directly", "on commit"], []))
 
-    def test_many_tasks_run_in_one_call(self) -> None:
+    def test_many_tasks_run_in_one_call_by_priority(self) -> None:
         for number in range(60):
-            create.enqueue(str(number))
+            create.using(priority=number).enqueue(str(number))
         run_enqueued()
-        self.assertEqual(len(names()), 60)
+        self.assertEqual(names(), [str(number) for number in reversed(range(60))])
 
     def test_async_job_sees_the_data_of_the_test(self) -> None:
         create.call("old")

@@ -31,7 +31,9 @@ def write_event(event, hint):
     with open("sentry.log", "a") as log:
         print(event["exception"]["values"][-1]["type"], event.get("tags", {}).get("workflow.id"), file=log)
 
-sentry_sdk.init("http://key@127.0.0.1:1/1", before_send=write_event, send_client_reports=False)
+sentry_sdk.init(
+    "http://key@127.0.0.1:1/1", before_send=write_event, auto_enabling_integrations=False, send_client_reports=False
+)
 """
 
 
@@ -62,7 +64,7 @@ class Project:
 @pytest.fixture(params=["sqlite", "postgres"])
 def project(request: pytest.FixtureRequest, tmp_path: Path) -> Project:
     project = Project(tmp_path)
-    database: dict[str, object] = {"OPTIONS": {"transaction_mode": "IMMEDIATE"}}
+    database: dict[str, object] = {"OPTIONS": {"transaction_mode": "IMMEDIATE", "timeout": 60}}
     if request.param == "postgres":
         project.postgres = new_database()
         parts = conninfo_to_dict(project.postgres)

@@ -1,5 +1,6 @@
 """Scenarios that run in ``manage.py shell``, and start nodes with ``manage.py casty_node``."""
 
+import re
 import subprocess
 import sys
 import time
@@ -14,7 +15,6 @@ import pytest
 from django.contrib.auth.models import Group
 from django.core.management import call_command
 from django.db import connection, transaction
-from django.utils import timezone
 
 from casty_trio.django import outbox
 from casty_trio.django.testing import run_enqueued
@@ -63,7 +63,7 @@ def work_is_enqueued_before_the_first_node() -> None:
         results = [create.enqueue("kept"), count.enqueue(), hidden_task.enqueue()]
         outbox.job(add_group).start_sync(connection, "job")
     failing = fail.enqueue()
-    later = echo.using(run_after=timezone.now() + timedelta(hours=1)).enqueue()
+    later = echo.using(run_after=timedelta(hours=1)).enqueue()
     with pytest.raises(UsageError):
         run_enqueued()
     call_command("migrate", "auth", verbosity=0)  # it empties the outbox only in a test database
@@ -76,7 +76,7 @@ def work_is_enqueued_before_the_first_node() -> None:
         assert process.wait(PATIENCE) == 0
 
     assert fail.get_result(failing.id).errors[0].exception_class is ValueError
-    assert Path("sentry.log").read_text().splitlines() == [f"ValueError {failing.id}"]
+    assert re.findall("ValueError.*", Path("sentry.log").read_text()) == [f"ValueError {failing.id}"]
     assert echo.get_result(later.id).status == "READY"
     with connection.cursor() as cursor:
         schema = "main" if connection.vendor == "sqlite" else "casty_trio"

@@ -177,7 +177,7 @@ def _node(options: argparse.Namespace, env: Env) -> int:
 def _reload(options: argparse.Namespace, env: Env) -> int:
     set_up_logging(options.log_format)
     kill_after = _settings(options).workflows.stop_timeout + RELOAD_KILL_AFTER
-    return run_on("trio", lambda: Reloader(options.arguments, options.workers or 1, env, kill_after).run())
+    return run_on("trio", lambda: Reloader(options.worker_command, options.workers or 1, env, kill_after).run())
 
 
 def _exit_despite_steps(failure: type[BaseException] | None, *_: object) -> None:

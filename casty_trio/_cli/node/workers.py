@@ -153,8 +153,8 @@ class Supervisor:
 class Reloader(Supervisor):
     """Restarts the workers after each change of the code. One that takes ``kill_after`` seconds to stop is killed."""
 
-    def __init__(self, arguments: Sequence[str], count: int, env: Env, kill_after: float) -> None:
-        super().__init__(arguments, count, env)
+    def __init__(self, command: Sequence[str], count: int, env: Env, kill_after: float) -> None:
+        super().__init__(command, count, env)
         self._kill_after = kill_after
         self._changes = SourceChanges()
         self._outdated = anyio.Event()  # set when the current workers have to end

@@ -3,7 +3,7 @@ from django.contrib.auth.models import Group
 from casty_trio import Every, Workflow, job
 
 
-@job
+@job(process=True)
 def add_group(name: str) -> None:
     Group.objects.create(name=name)
 
