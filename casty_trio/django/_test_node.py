@@ -23,7 +23,7 @@ from casty_trio.django._database import APP, fetch, is_test_database, table
 from casty_trio.django._framework import asgiref, db
 from casty_trio.django._results import PREFIX
 from casty_trio.django._serving import find_work, import_task_job, serve_missing, unserved_types
-from casty_trio.django._test_store import Snapshot, load_snapshot, running_nodes, save_snapshot
+from casty_trio.django._test_store import SavedStore, load_snapshot, running_nodes, save_snapshot
 from casty_trio.errors import UsageError
 from casty_trio.sql._outbox_table import TAKE, taken_messages
 from casty_trio.testing._failures import UnexpectedFailureError
@@ -83,7 +83,7 @@ def run_enqueued(
 
 
 class _TestNode(TestSystem):
-    def __init__(self, previous: Snapshot | None) -> None:
+    def __init__(self, previous: SavedStore | None) -> None:
         super().__init__(settings=WorkflowSettings(max_steps=1))
         self._clock.epoch = RealEnv().wall_time()
         if previous is not None:
@@ -122,8 +122,8 @@ class _TestNode(TestSystem):
         ahead = self._clock.wall_time() - RealEnv().wall_time()
         return stored_command(replace(command, not_before=command.not_before + ahead))
 
-    async def snapshot(self) -> Snapshot:
-        return Snapshot(self._database.serialize(), self._skipped)
+    async def snapshot(self) -> SavedStore:
+        return SavedStore(self._database.serialize(), self._skipped)
 
     async def _keep_exception(self, attempt: Attempt, perform: Callable[[], Awaitable[None]]) -> None:
         await perform()

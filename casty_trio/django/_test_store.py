@@ -19,14 +19,14 @@ from casty_trio.sql._drivers import Row
 SNAPSHOTS: Final = "casty_test_snapshot"
 
 
-class Snapshot(NamedTuple):
+class SavedStore(NamedTuple):
     """A serialized `MemoryStore`, and the seconds by which its clock is ahead."""
 
     content: bytes
     skipped: float
 
 
-running_nodes: Final[list[Callable[[], Awaitable[Snapshot]]]] = []
+running_nodes: Final[list[Callable[[], Awaitable[SavedStore]]]] = []
 """While `run_enqueued` runs, the function that takes a snapshot of its store."""
 
 
@@ -43,18 +43,18 @@ def reset_test_tables(using: str, **_: object) -> None:
         execute(f"DELETE FROM {table(name)}")
 
 
-def load_snapshot() -> Snapshot | None:
+def load_snapshot() -> SavedStore | None:
     rows = fetch(f"SELECT content, skipped FROM {table(SNAPSHOTS)}")
-    return next((Snapshot(bytes(content), skipped) for content, skipped in rows), None)
+    return next((SavedStore(bytes(content), skipped) for content, skipped in rows), None)
 
 
-def save_snapshot(snapshot: Snapshot) -> None:
+def save_snapshot(snapshot: SavedStore) -> None:
     execute(f"DELETE FROM {table(SNAPSHOTS)}")
     execute(f"INSERT INTO {table(SNAPSHOTS)} VALUES (:content, :skipped)", **snapshot._asdict())
 
 
 def fetch_from_test_store(statement: str, /, **parameters: object) -> list[Row]:
-    snapshot: Snapshot | None = asgiref.async_to_sync(running_nodes[0])() if running_nodes else load_snapshot()
+    snapshot: SavedStore | None = asgiref.async_to_sync(running_nodes[0])() if running_nodes else load_snapshot()
     if snapshot is None:
         return []
     with closing(sqlite3.connect(":memory:")) as copy:
