@@ -20,11 +20,13 @@ from casty_trio._base.validation import check_callable, check_seconds
 from casty_trio._durable.entities.entity_type import EntityType
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.options import EntityBase, options_of as entity_options_of
+from casty_trio._stores.runs.records import RunCommand
 from casty_trio._wire.transport.messages import ShardQuery
 from casty_trio._workflows.handles.access import WorkflowAccess
 from casty_trio._workflows.handles.requests import (
     REQUEST_TIMEOUT,
     Apply,
+    ApplyAll,
     AwaitEnd,
     ChangeQueue,
     Describe,
@@ -265,6 +267,9 @@ class _Gateway(EntityGateway):
         await self._process.settle()  # otherwise, the next call would race with the workflow
         return reply
 
+    def _with_fixed_run_id(self, command: RunCommand) -> RunCommand:
+        return replace(command, run_id=self._run_ids.randbytes(16).hex()) if command.action == "start" else command
+
     async def query(
         self, type_name: str, entity_id: str, query: ShardQuery, *, is_known: bool = False, needs_owner: bool = False
     ) -> Any:
@@ -279,12 +284,17 @@ class _RunGateway:
         self._run_ids = random.Random("run ids")  # they decide call ids and random values, so no crash may change them
 
     async def request(self, request: RunRequest, timeout: float = REQUEST_TIMEOUT) -> RunReply:
-        if isinstance(request, Apply) and request.command.action == "start":
-            request = Apply(replace(request.command, run_id=self._run_ids.randbytes(16).hex()))
+        if isinstance(request, Apply):
+            request = Apply(self._with_fixed_run_id(request.command))
+        elif isinstance(request, ApplyAll):
+            request = ApplyAll([self._with_fixed_run_id(each) for each in request.commands])
         elif isinstance(request, AwaitEnd):
             advice = ": let the scenario send the message or cancel the workflow before it awaits result()"
             await self._process.move_to_end(request.kind, request.id, advice)
         reply = await self._process.call(lambda node: node.runs.request(request, timeout))
-        if isinstance(request, Apply | ChangeQueue):
+        if isinstance(request, Apply | ApplyAll | ChangeQueue):
             await self._process.settle()  # otherwise, the next call would race with the workflow
         return reply
+
+    def _with_fixed_run_id(self, command: RunCommand) -> RunCommand:
+        return replace(command, run_id=self._run_ids.randbytes(16).hex()) if command.action == "start" else command

@@ -19,14 +19,17 @@ CHANGE_TYPES: Final = {
     "casty_command": """action text, kind text, id text, body text, run_id text, call_id text, waits boolean,
         held_queues text[], queue text, key text, priority bigint, delay float8, not_before float8, retention float8,
         reuse_id boolean, unique_value text, is_forced boolean, token text, fingerprint text, keep bigint, message bigint,
-        position bigint, sender bigint""",
+        position bigint, sender bigint, has_rival boolean""",
     "casty_commit": """number bigint, last_commit bigint, token bigint, status text, reason text, state text,
         entries text, entry_count integer, events_seen integer, checks_events boolean, unread integer, unread_bytes integer,
         messages json, outcome text, retention float8, releases boolean, due float8, needs text, needs_until float8,
         keeps_place boolean, moves_to text[], is_busy boolean, has_progress boolean, failing_since float8,
         is_hung boolean, tried_by text""",
 }
-"""A `RunCommand` and a `RunCommit`. Their bytes are in Base64."""
+"""A `RunCommand` and a `RunCommit`. Their bytes are in Base64.
+
+``has_rival`` says that an earlier command of the batch has the same id, token or unique value.
+"""
 
 RUN: Final = (
     "number, run_id, stage, queue, key, place, owner, retention, unread, unread_bytes, state IS NOT NULL AS has_state"
@@ -132,16 +135,24 @@ BEGIN
     FROM unnest(_commands) WHERE token <> '' ORDER BY token;
 END $$;
 
--- Whether all commands are starts that get the verdict 'done', so that one statement can add their runs.
-CREATE OR REPLACE FUNCTION casty_are_new(_commands casty_command[]) RETURNS boolean LANGUAGE plpgsql AS $$
+-- For each command, whether it is a start that gets the verdict 'done', whatever the earlier commands do.
+CREATE OR REPLACE FUNCTION casty_are_new(_commands casty_command[]) RETURNS boolean[] LANGUAGE plpgsql AS $$
 BEGIN
-    RETURN count(DISTINCT kind || '/' || id) = count(*) AND count(DISTINCT nullif(token, '')) = count(nullif(token, ''))
-        AND count(DISTINCT nullif(unique_value, '')) = count(nullif(unique_value, '')) AND bool_and(
-            action = 'start' AND (SELECT 1 FROM casty_run WHERE (kind, id) = (w.kind, w.id)) IS NULL
+    RETURN ARRAY(
+        SELECT action = 'start' AND has_rival IS NULL
+            AND (SELECT 1 FROM casty_run WHERE (kind, id) = (w.kind, w.id)) IS NULL
             AND (unique_value = '' OR (SELECT 1 FROM casty_run WHERE unique_value = w.unique_value LIMIT 1) IS NULL)
             AND (token = '' OR (SELECT 1 FROM casty_reply WHERE ask = token) IS NULL)
             AND (position = 0 OR (SELECT 1 FROM casty_outbox WHERE position = w.position) IS NOT NULL)
-        ) FROM unnest(_commands) AS w;
+        FROM unnest(_commands) AS w
+    );
+END $$;
+
+-- Applies such starts together.
+CREATE OR REPLACE FUNCTION casty_deliver_new(_starts casty_command[]) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM casty_add_runs(_starts), casty_add_tokens(_starts, 'done');
+    DELETE FROM casty_outbox WHERE position = ANY(ARRAY(SELECT position FROM unnest(_starts) WHERE position <> 0));
 END $$;
 """
 
