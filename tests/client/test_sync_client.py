@@ -120,6 +120,14 @@ def test_workflow_continues_after_the_wait_for_its_result_has_timed_out(client: 
     assert (greeting.result(), greeting.status()) == ("hello Ann", "completed")
 
 
+def test_many_workflows_are_started_listed_and_changed(client: SyncClient) -> None:
+    assert client.start_many(Greeting, ((f"many {n}", "hi") for n in range(3)), delay=3600) == [True] * 3
+    found = client.find(prefix="many")
+    assert next(found)[0] == "many 2"
+    assert list(dict(client.find(prefix="many", after=found.cursor))) == ["many 1", "many 0"]
+    assert (found.resume(), found.cancel(), client.workflow(Greeting, "many 0").retry(), found.retry()) == (0, 3, True, 2)
+
+
 def test_workflow_can_be_cancelled(client: SyncClient) -> None:
     greeting = client.workflow(Greeting, "cancelled")
     greeting.start("hello")

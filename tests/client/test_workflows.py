@@ -16,7 +16,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from casty_trio import ClusterClient, ClusteredActorSystem, PostgresStore
 from casty_trio._stores.runs.records import CommandResult, QueueChange, RunCommand, RunQuery
-from casty_trio._workflows.handles.requests import Apply, ChangeQueue, Describe, FindRuns, RunRequest
+from casty_trio._workflows.handles.requests import Apply, ApplyAll, ChangeQueue, Describe, FindRuns, RunRequest
 from casty_trio._workflows.hints import Hint
 from casty_trio._workflows.records import Parent, RunStart, encode_record
 from casty_trio.errors import NotConnectedError, RequestRefusedError, SystemClosedError
@@ -67,6 +67,27 @@ async def test_start_whose_confirmation_is_lost_returns_true_and_runs_once(
     async with shop.client(settings=settings) as client:
         assert await client.workflow(cls, "1").start("a", reuse_id=reuse_id)
     assert runs == ["a"]
+
+
+@both_ways
+@pytest.mark.parametrize("cls", [Import, Brief])
+@simulated
+async def test_batch_whose_confirmation_is_lost_runs_once(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, settings: ClientSettings, cls: Any
+) -> None:
+    """J13."""
+    await shop.start_node()
+    sizes = watch_batches(shop, monkeypatch, loses_first_reply=True)
+    async with shop.client(settings=settings) as client:
+        assert await client.start_many(cls, [("1", "a"), ("2", "b")]) == [True, True]
+    assert (sorted(runs), sizes) == (["a", "b"], [2, 2])
+
+
+@simulated
+async def test_largest_batch_fits_into_a_request_to_a_node(shop: Shop) -> None:
+    await shop.start_node()
+    async with shop.client(settings=THROUGH_NODE) as client:
+        assert all(await client.start_many(Brief, [(str(n), "x" * 180) for n in range(10_000)], delay=3600))
 
 
 @simulated
@@ -214,6 +235,10 @@ async def test_node_refuses_requests_that_no_handle_makes(shop: Shop) -> None:
         Apply(start(delay=math.nan)),
         Apply(start(priority=2**40)),
         Apply(start(body=encode_record(RunStart(parent=Parent("Import", "2"))))),
+        Apply(start(unique_value="\0")),
+        ApplyAll([RunCommand("delete", "Import", "1")]),
+        FindRuns(RunQuery(key="\0")),
+        FindRuns(RunQuery(before=2**63)),
         Describe("Import", "\0"),
         FindRuns(RunQuery("Import", after="", limit=10**9)),
         ChangeQueue(QueueChange("Queued", overrides={"limit": 0})),
@@ -239,6 +264,8 @@ async def test_client_whose_role_may_not_change_runs_asks_a_node() -> None:
         async with ClusterClient(system_name="shop", store=PostgresStore(make_conninfo(database, user=role))) as client:
             assert await client.workflow(Import, "1").start("a")
             assert await client.workflow(Import, "1").result() == "a"
+            assert await client.start_many(Import, [("1", "a"), ("2", "b")], delay=3600) == [False, True]
+            assert (await client.find().cancel(), await client.find().retry()) == (1, 1)
 
 
 @pytest.mark.anyio

@@ -208,6 +208,7 @@ RUN_REQUESTS = (
     requests.FindRuns(RunQuery("Checkout", ("paused",), prefix="1", after="16")),
     requests.ListQueues("mail"),
     requests.ChangeQueue(QueueChange("mail", is_paused=True)),
+    requests.ApplyAll([RunCommand("retry", "Checkout", "17", token="ab")]),
 )
 add("RUN_REQUEST", *(wire.RunFrame(1, 2.5, wire.pack(each)) for each in RUN_REQUESTS))
 add("RUN_HINT", hints.Hint(True, owners=[11], changed=[("Checkout", "17")], awaited=["Checkout"], missed=["Report"]))

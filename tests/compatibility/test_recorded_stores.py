@@ -89,7 +89,7 @@ async def test_workflows_continue_without_repeating_their_steps(system: Clustere
     ended, paused, sleeping, waiting = (
         system.workflow(Checkout, each) for each in ("ended", "paused", "sleeping", "waiting")
     )
-    await paused.resume()
+    await system.find(Checkout, id="paused").resume()  # unless the new process has continued it already
     await waiting.send(Approval(by="bob"))
     assert await ended.result() == f"{BEFORE}, shipped by the recorder"
     assert await paused.result() == await sleeping.result() == f"{BEFORE}, shipped by the test"

@@ -118,6 +118,22 @@ async def test_only_committed_starts_run_and_each_once(kind: str, system: TestSy
     assert sorted(await lines(system)) == ["committed", "told"]
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", KINDS)
+async def test_batch_arrives_in_order_and_one_with_a_wrong_item_not_at_all(
+    kind: str, system: TestSystem, tmp_path: Path
+) -> None:
+    """J13, J14."""
+    outbox = attached(system, database := new_database(kind, tmp_path))
+    async with transaction(kind, database) as opened:
+        with pytest.raises(InvalidCallError, match="index 1"):
+            await opened.call(outbox.start_many_sync, outbox.start_many, Note, [("1", "fine"), ("2", 2)])
+        for names in ("", "cbca"):
+            items = [(str(n), name, {"unique": name}) for n, name in enumerate(names)]
+            await opened.call(outbox.start_many_sync, outbox.start_many, QueuedNote, items, key="ann")
+    assert await lines(system) == ["c", "b", "a"]
+
+
 @pytest.mark.parametrize("kind", KINDS)
 async def test_session_without_a_transaction_is_refused(kind: str, tmp_path: Path) -> None:
     outbox = Outbox(database := new_database(kind, tmp_path))

@@ -241,7 +241,7 @@ async def test_workflow_with_a_full_journal_is_kept_until_the_limit_is_raised() 
             await node.workflow(Short, "fits").status()
     async with TestSystem(store=node.store) as node:
         node.serve(Longer)
-        await node.workflow(Longer, "full").resume()
+        await node.find(Longer).resume()  # unless the new process has continued it already
         assert await result_of(node.workflow(Longer, "full")) == 6
 
 
@@ -305,7 +305,7 @@ async def test_wrong_calls_are_refused_before_anything_is_stored(office: Office)
         await office.job.send(object())
     with pytest.raises(EncodeError, match="store it elsewhere"):
         await office.job.send(Approval("x" * 3_000_000))
-    with pytest.raises(UsageError, match="by status= and prefix="):
+    with pytest.raises(UsageError, match=r"by status=, .* and not by reason="):
         office.node.find(Job, reason="")
     with pytest.raises(UsageError, match="a subclass of Workflow"):
         office.node.workflow(Ledger, "a")  # type: ignore[arg-type] # the mistake

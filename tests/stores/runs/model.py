@@ -23,6 +23,8 @@ class Run:
     key: str
     priority: int
     due: float
+    unique_value: str = ""
+    is_child: bool = False
     status: str = "queued"
     owner: int = 0
     needs: str = ""
@@ -33,11 +35,12 @@ class Run:
     events_seen: int = 0
     events: list[tuple[Action, Verdict | None]] = field(default_factory=list[tuple[Action, Verdict | None]])
     waiters: list[Run] = field(default_factory=list["Run"])
+    parent: Run | None = None
     overtaken_by: set[str] = field(default_factory=set[str])
 
     @property
     def has_ended(self) -> bool:
-        return self.status in ("completed", "cancelled")
+        return self.status in ("completed", "failed", "cancelled")
 
     @property
     def tier(self) -> int:
@@ -52,6 +55,7 @@ class Run:
         self.status = status
         self.owner = 0
         self.has_place = False
+        self.unique_value = ""
 
     def notify(self, verdict: Verdict) -> None:
         while self.waiters:
@@ -65,27 +69,59 @@ class Model:
         self.limits: dict[str, QueueLimits] = {}
         self.paused: set[str] = set()
         self.admitted = Counter[str]()
+        self.served: dict[int, tuple[str, ...]] = {}
 
     def apply(self, command: RunCommand) -> Verdict:
         run = self.runs.get(command.id)
         if command.action == "start":
-            if run is not None and not (run.has_ended and command.reuse_id):
-                return "exists"
-            self.runs.pop(command.id, None)
-            due = self.now + command.delay
-            self.runs[command.id] = Run(command.kind, command.id, command.queue, command.key, command.priority, due)
-        elif run is None:
+            return self._start(command, run)
+        if run is None:
             return "unknown"
-        elif command.action == "delete":
+        if command.action == "retry":
+            return self._retry(run)
+        if command.action == "delete":
             self.runs.pop(run.id).notify("unknown")
         elif run.has_ended:
             return "ended"
-        elif command.action == "cancel" and not (run.has_state or run.owner):
-            run.end("cancelled")
-            run.notify("ended")
+        elif command.action == "cancel":
+            descendants = self._descendants(run)
+            self._cancel(command, run)
+            for each in self.runs.values() if run.has_ended else ():
+                if each in descendants:
+                    self._cancel(command, each)
         elif command.action == "send" or (command.action != "watch" and not run.is_new):
             run.add_event(command.action)
         return "done"
+
+    def _start(self, command: RunCommand, previous: Run | None) -> Verdict:
+        if previous is not None and not (previous.has_ended and command.reuse_id):
+            return "exists"
+        value = command.unique_value
+        if value and any((run.kind, run.unique_value) == (command.kind, value) for run in self.runs.values()):
+            return "absorbed"
+        self.runs.pop(command.id, None)
+        due = self.now + command.delay
+        self.runs[command.id] = Run(
+            command.kind, command.id, command.queue, command.key, command.priority, due, value, command.waits
+        )
+        return "done"
+
+    def _retry(self, run: Run) -> Verdict:
+        if run.is_child or run.status not in ("failed", "cancelled"):
+            return "child" if run.is_child else "exists"
+        return self._start(RunCommand("start", run.kind, run.id, queue=run.queue, key=run.key, priority=run.priority), None)
+
+    def _cancel(self, command: RunCommand, run: Run) -> None:
+        has_worker = any(uid == run.owner or run.kind in kinds for uid, kinds in self.served.items())
+        if not (run.has_state or run.owner) or (command.is_forced and not has_worker):
+            run.end("cancelled")
+            run.notify("ended")
+        else:
+            run.add_event("cancel")
+
+    def _descendants(self, run: Run) -> list[Run]:
+        children = [each for each in self.runs.values() if each.parent is run and not each.has_ended]
+        return [each for child in children for each in (child, *self._descendants(child))]
 
     def commit(self, batch: list[tuple[Run, RunCommit, float]]) -> list[CommitVerdict]:
         """Apply commits, each with its due time by the clock of the model."""
@@ -99,6 +135,8 @@ class Model:
                 verdict = self.apply(command)
                 if verdict == "done" and (command.waits or command.action == "watch"):
                     self.runs[command.id].waiters.append(run)
+                    if command.waits:
+                        self.runs[command.id].parent = run
                 else:
                     run.add_event("reply", verdict)
         return verdicts
@@ -126,6 +164,7 @@ class Model:
         return "accepted"
 
     def lose(self, uid: int) -> None:
+        self.served.pop(uid, None)
         for run in self.runs.values():
             if run.owner == uid:
                 run.owner = 0
@@ -149,6 +188,7 @@ class Model:
             if run.has_place:
                 run.status = "running"
             run.owner = uid
+            run.unique_value = ""
             run.is_new = run.is_woken = False
         assert self._allowed(take, used) == []
 

@@ -263,6 +263,7 @@ async def test_find_applies_each_filter(store: SqlStore, monkeypatch: pytest.Mon
         RunQuery(statuses=("queued", "failed")): "d",
         RunQuery(queue="jobs", key="x"): "a",
         RunQuery(prefix="b", since=a.started): "b",
+        RunQuery(id="c"): "c",
         RunQuery(until=a.started): "",
         RunQuery(failing_for=600): "a",
         RunQuery("job", is_hung=True): "c",
@@ -307,3 +308,24 @@ def test_sleeping_until_the_next_due_time_makes_a_run_due_in_virtual_time() -> N
                 assert len(result.taken) == 1
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
+async def test_run_whose_cancellation_is_in_the_outbox_absorbs_no_start(store: SqlStore) -> None:
+    """J14."""
+    await store.runs.apply([start("a", unique_value="u")])
+    await store.post([stored_command(RunCommand("cancel", "job", "a"))])
+    results = await store.runs.apply([start(name, unique_value="u") for name in ("b b", "c")])
+    assert [(each.verdict, each.absorbed_by) for each in results] == [("done", ""), ("absorbed", "b b")]
+
+
+async def test_forced_cancellation_without_a_worker_reaches_descendants_but_no_watched_run(store: SqlStore) -> None:
+    """F10."""
+    await store.runs.apply([start("w", kind="other")])
+    rows = await take(store, start("a"))
+    for name in "bc":
+        commands = [start(name, waits=True, run_id=name, call_id=name), RunCommand("watch", "other", "w", call_id="w")]
+        rows = (await store.runs.exchange(1, [commit(rows[0], releases=True, commands=commands)], TAKE)).taken
+    await store.runs.register(WorkerRow(1, ("job",), is_stopping=True), {})
+    await store.runs.apply([RunCommand("cancel", "job", "a", is_forced=True)])
+    assert ids(await store.runs.find(RunQuery(statuses=("cancelled",)))) == "ba"
+    assert [each.action for each in (await store.runs.exchange(1, [], None)).events[rows[0].number]] == ["cancel"]

@@ -38,6 +38,10 @@ async def run_jobs(store: SqlStore, name: str) -> None:
     await runs.read([("job", name)])
     for search in RunQuery("job", limit=1), RunQuery(statuses=("failed",)), RunQuery(prefix=name), RunQuery(is_hung=True):
         await runs.find(search)
+    for search in RunQuery(id=name), RunQuery("job", key="rare"), RunQuery(key="blocked", limit=1):
+        await runs.find(search)
+    await runs.apply([RunCommand(action, "job", f"{name}3") for action in ("retry", "cancel")])
+    await runs.apply([start(f"{name}{n}", unique_value=name, delay=1e6) for n in (4, 5)])
     await runs.count(1)
     await runs.remove_expired(9)
 

@@ -14,6 +14,7 @@ from trio.testing import MockClock
 from casty_trio import MemoryStore
 from casty_trio._stores.runs.records import Action, QueueChange, QueueLimits, RunCommand, RunCommit, RunRow, Take, WorkerRow
 from casty_trio._stores.sql_store import SqlStore
+from casty_trio._workflows.records import ENDED_STATUSES
 from tests.stores.runs.model import Model, Run
 from tests.stores.runs.rows import TOKENS, add_member, commit, empty_store, end, start
 
@@ -46,11 +47,12 @@ class History:
         rng = self.rng
         kind = rng.choice(self.kinds)
         name = f"{kind}{rng.randrange(30 // len(self.kinds))}"
-        if rng.random() < 0.3:
-            actions: list[Action] = ["send", "cancel", "resume", "delete", *others]
-            return RunCommand(rng.choice(actions), kind, name)
+        if rng.random() < 0.4:
+            actions: list[Action] = ["send", "cancel", "cancel", "resume", "retry", "retry", "delete", *others]
+            return RunCommand(rng.choice(actions), kind, name, is_forced=rng.random() < 0.5)
         queue, key = rng.choice(self.lanes)
         plain = start(name, kind=kind, queue=queue, key=key, reuse_id=rng.random() < 0.9, waits=bool(others))
+        plain = replace(plain, unique_value=rng.choice(["", "", "", "", "u", "v"]))
         return replace(plain, priority=rng.choice([0, 0, 0, 1]), delay=rng.choice([0, 0, 0, 0, DAY / 2]))
 
     def commit(self, run: Run, now: float) -> tuple[Run, RunCommit, float]:
@@ -60,12 +62,13 @@ class History:
             return run, commit(row, state=None, moves_to=rng.choice(self.lanes)), 0
         wait = rng.choice([0, 0, DAY / 2, DAY / 2, math.inf])
         release = commit(row, releases=True, due=now + wait, needs=rng.choice(["", "", "slot"]))
-        change = rng.choice([commit(row), end(row), release, release])
+        change = rng.choice([commit(row), replace(end(row), status=rng.choice(ENDED_STATUSES)), release, release])
         change.keeps_place = rng.random() < 0.4
         change.events_seen = rng.choice([run.events_seen, len(run.events), len(run.events)])
         change.checks_events = rng.random() < 0.5
         if rng.random() < 0.2:
-            change.commands = [replace(self.command("watch", "watch"), call_id=str(next(TOKENS)))]
+            command = self.command("watch", "watch")
+            change.commands = [replace(command, call_id=command.run_id or str(next(TOKENS)))]
         return run, change, self.model.now - 0.5 + wait
 
     async def apply(self) -> None:
@@ -89,7 +92,8 @@ class History:
     async def declare(self) -> None:
         for name in "pq":
             self.model.limits[name] = QueueLimits(self.rng.choice([None, 1, 3, 5]), self.rng.choice([None, 1, 1, 2]))
-        await self.store.runs.register(WorkerRow(self.workers[0], ("a", "b")), self.model.limits)
+        kinds = self.model.served[self.workers[0]] = tuple(self.rng.choice(["ab", "a", "b"]))
+        await self.store.runs.register(WorkerRow(self.workers[0], kinds), self.model.limits)
 
     async def pause(self) -> None:
         self.model.paused = set(self.rng.choice(["", "", "p"]))
@@ -139,5 +143,5 @@ async def follow(database: str, seed: int) -> None:
 @pytest.mark.extended
 @given(seed=st.integers(0, 2**32))
 def test_store_behaves_as_its_model(database: str, seed: int) -> None:
-    """J1, J2, J3, J4"""
+    """J1, J2, J3, J4, J14, J15"""
     trio.run(follow, database, seed, clock=None if database else MockClock(autojump_threshold=0))

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from random import Random
 
 import anyio
@@ -17,6 +18,7 @@ from casty_trio._stores.postgres import store as postgres_store
 from casty_trio._stores.runs.contract import RunStore
 from casty_trio._stores.runs.outbox import stored_command
 from casty_trio._stores.runs.records import QueueLimits, RunCommand, RunCommit, RunRow, WorkerRow
+from casty_trio._stores.sql_store import SqlStore
 from tests.stores.runs.rows import TAKE, add_member, commit, connected, empty_store, end, shared_database, start
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
@@ -65,6 +67,58 @@ async def test_start_is_not_left_behind_a_run_that_is_taken_concurrently(is_star
                 await slow.exchange(1, [], TAKE)
                 await store.runs.apply([start("b", key="x")])
         assert [row.id for row in (await store.runs.exchange(1, [], TAKE, [])).taken] == ["a", "b"]
+
+
+async def race(store: SqlStore, first: list[RunCommand], second: list[RunCommand]) -> list[str]:
+    """Commit the first commands while the second ones wait for their locks, and return the verdicts of the second."""
+    verdicts: list[str] = []
+
+    async def apply() -> None:
+        while not verdicts:
+            with suppress(psycopg.errors.LockNotAvailable):  # on a slow machine; a handle repeats its call, too
+                verdicts.extend(each.verdict for each in await store.runs.apply(second))
+
+    async with connected(shared_database()) as observer, anyio.create_task_group() as group, uncommitted() as slow:
+        assert {each.verdict for each in await slow.apply(first)} == {"done"}
+        group.start_soon(apply)
+        waiting = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+        with anyio.fail_after(60):
+            while not await observer._execute(waiting):
+                pass
+    return verdicts
+
+
+async def test_overlapping_batches_start_each_id_once() -> None:
+    """J13."""
+    async with empty_store(shared_database()) as store:
+        assert await race(store, [*map(start, "ab")], [*map(start, "cba")]) == ["done", "exists", "exists"]
+
+
+async def test_one_of_two_concurrent_unique_starts_absorbs_the_other() -> None:
+    """J14."""
+    async with empty_store(shared_database()) as store:
+        assert await race(store, [start("a", unique_value="u")], [start("b", unique_value="u")]) == ["absorbed"]
+
+
+@pytest.mark.parametrize("change", ["take", "cancel"])
+async def test_run_absorbs_starts_exactly_until_its_take_or_cancellation_commits(change: str) -> None:
+    """J14."""
+    async with empty_store(shared_database()) as store:
+        await store.runs.apply([start("a", unique_value="u")])
+        async with uncommitted() as slow:
+            await (slow.exchange(1, [], TAKE) if change == "take" else slow.apply([RunCommand("cancel", "job", "a")]))
+            [before] = await store.runs.apply([start("b", unique_value="u")])
+        [after] = await store.runs.apply([start("c", unique_value="u")])
+    assert (before.absorbed_by, after.verdict) == ("a", "done")
+
+
+async def test_two_concurrent_retries_start_one_run() -> None:
+    """J15."""
+    retry = RunCommand("retry", "job", "a")
+    async with empty_store(shared_database()) as store:
+        await store.runs.apply([start("a", body=bytes(500), retention=math.inf), RunCommand("cancel", "job", "a")])
+        assert await race(store, [retry], [retry]) == ["exists"]
+        assert [row.start for row in (await store.runs.exchange(1, [], TAKE)).taken] == [bytes(500)]
 
 
 class Crowd:
