@@ -236,7 +236,7 @@ class WorkflowHandle(ABC, Generic[A, R]):
     async def retry(self) -> bool:
         """Start a failed or cancelled workflow anew, with its stored argument, queue, key and priority.
 
-        Its journal and its error are deleted. Every step runs again, with a new ``call_id``.
+        Its journal, its error and its ended children are deleted. Every step runs again, with a new ``call_id``.
 
         Returns:
             False if it has another status, for example after a concurrent retry. Then nothing changes.

@@ -35,6 +35,8 @@ RUN: Final = (
     "number, run_id, stage, queue, key, place, owner, retention, unread, unread_bytes, state IS NOT NULL AS has_state"
 )
 
+CHILDREN: Final = "LATERAL (SELECT number, stage FROM casty_run WHERE parent = member OFFSET 0) AS children"
+
 EVENTS: Final = f"""
 CREATE OR REPLACE FUNCTION casty_add_event(_number bigint, _action text, _body bytea, _call_id text, _verdict text)
 RETURNS bigint[] LANGUAGE plpgsql AS $$
@@ -108,7 +110,8 @@ CREATE OR REPLACE FUNCTION casty_add_runs(_starts casty_command[]) RETURNS void 
 BEGIN
     PERFORM casty_add_queues(ARRAY(SELECT queue FROM unnest(_starts)));
     WITH new AS MATERIALIZED (
-        SELECT kind, id, run_id, queue, key, priority, body, retention, unique_value, waits, {NEXT_NUMBER} AS number,
+        SELECT kind, id, run_id, queue, key, priority, body, retention, unique_value, {NEXT_NUMBER} AS number,
+            CASE WHEN waits THEN sender END AS parent,
             nullif(greatest({NOW}, {NOW} + delay, not_before), {NOW}) AS due, coalesce((
                 SELECT arrival FROM casty_run WHERE {IS_QUEUED} AND queue = w.queue AND arrival > {NOW}
                 ORDER BY arrival DESC LIMIT 1 -- a clock that has jumped back must not reorder a queue
@@ -116,10 +119,10 @@ BEGIN
         FROM unnest(_starts) AS w
     )
     INSERT INTO casty_run (
-        kind, id, number, run_id, queue, key, unique_value, is_child, priority, rank, start, retention, started, changed,
+        kind, id, number, run_id, queue, key, unique_value, parent, priority, rank, start, retention, started, changed,
         due, arrival, turn, stage
     )
-    SELECT kind, id, number, run_id, queue, key, nullif(unique_value, ''), waits, priority, -priority,
+    SELECT kind, id, number, run_id, queue, key, nullif(unique_value, ''), parent, priority, -priority,
         decode(body, 'base64'), retention, {NOW}, {NOW}, due,
         coalesce(due, arrival), CASE WHEN queue = '' OR key = '' THEN arrival ELSE number END,
         CASE WHEN due IS NOT NULL THEN 'delayed' WHEN queue = '' OR key = '' THEN 'new'
@@ -181,17 +184,22 @@ BEGIN
     RETURN NULL;
 END $$;
 
+CREATE OR REPLACE FUNCTION casty_descendants(_number bigint, _has_ended boolean) RETURNS bigint[] LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN ARRAY({DESCENDANTS.format(number="_number", children=CHILDREN, has_ended="_has_ended")});
+END $$;
+
 CREATE OR REPLACE FUNCTION casty_retry(_start casty_command, _number bigint) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE _run record;
 BEGIN
     SELECT * INTO _run FROM casty_run WHERE number = _number;
-    IF _run.is_child THEN RETURN 'child'; END IF;
+    IF _run.parent IS NOT NULL THEN RETURN 'child'; END IF;
     IF _run.status NOT IN ('failed', 'cancelled') THEN RETURN 'exists'; END IF;
     _start.run_id := left(encode(sha256(convert_to(_run.run_id, 'UTF8')), 'hex'), 32);
     _start.body := encode(_run.start, 'base64');
     _start.queue := _run.queue; _start.key := _run.key; _start.priority := _run.priority;
     _start.retention := _run.retention; _start.unique_value := '';
-    PERFORM casty_remove_runs(ARRAY[_number]);
+    PERFORM casty_remove_runs(_number || casty_descendants(_number, true));
     PERFORM casty_add_runs(ARRAY[_start]);
     RETURN 'done';
 END $$;
@@ -261,7 +269,7 @@ BEGIN
     ELSIF _action = 'cancel' THEN
         SELECT * INTO _has_ended, _notified FROM casty_cancel(_command, _run.number);
         IF _has_ended AND _run.has_state THEN
-            FOR _descendant IN {DESCENDANTS.format(number="_run.number")} LOOP
+            FOREACH _descendant IN ARRAY casty_descendants(_run.number, false) LOOP
                 _notified := _notified || (casty_cancel(_command, _descendant))._notified;
             END LOOP;
         END IF;

@@ -33,7 +33,7 @@ Action: TypeAlias = Literal["start", "send", "cancel", "resume", "retry", "reply
 | ``send`` | adds an event, within `MAX_UNREAD` and `MAX_UNREAD_BYTES` |
 | ``cancel`` | adds an event; a run without a state and an owner ends as cancelled instead, without an outcome |
 | ``resume``, ``reply`` | adds an event, unless the run has never been taken |
-| ``retry`` | replaces a failed or cancelled run by a new one with the same start, queue, key and priority |
+| ``retry`` | replaces a failed or cancelled run by a new one like it; deletes its ended descendants, to free their ids |
 | ``watch`` | lets the sender wait for the outcome; only in a commit |
 | ``delete`` | removes the run with its journal and its events, and frees its place; its waiters get ``unknown`` |
 """

@@ -74,12 +74,12 @@ FROM casty_run r WHERE unique_value = {value} AND kind || '' = {kind}
 """The run that has a unique value. If it has commands in the outbox, it absorbs nothing, because one may cancel it."""
 
 DESCENDANTS: Final = """
-WITH RECURSIVE family(member) AS (
-    SELECT {number} UNION ALL SELECT run FROM casty_waiter, family
-    WHERE waiter = member AND call_id = (SELECT run_id FROM casty_run WHERE number = run)
-) SELECT member FROM family WHERE member <> {number} ORDER BY 1
+WITH RECURSIVE family(member, has_ended) AS (
+    SELECT number, stage = 'ended' FROM casty_run WHERE parent = {number}
+    UNION ALL SELECT number, stage = 'ended' FROM family CROSS JOIN {children}
+) SELECT member FROM family WHERE has_ended = {has_ended} ORDER BY 1
 """
-"""The unfinished children of a run, and theirs. The run id of a child is the call id with which its parent waits."""
+"""The ended or the unfinished descendants of a run. ``children`` joins the runs whose ``parent`` is ``member``."""
 
 MAY_OVERTAKE: Final = f"""
 SELECT count(*) = {MAX_MOVES} OR count(*) FILTER (WHERE stage = 'delayed' AND queue = {{queue}}) > 0 FROM (
@@ -124,6 +124,7 @@ INDEXES: Final = {
     "place": "(queue, place) WHERE queue <> '' AND place IS NOT NULL",
     "key": "(queue, key, place) WHERE key <> '' AND place IS NOT NULL",
     "search": f"(key, number) WHERE {HAS_KEY}",
+    "parent": "(parent) WHERE parent IS NOT NULL",
     "owner": "(owner) WHERE stage = 'held'",
     "unseen": f"(owner) WHERE {HAS_EVENTS}",
     "tried": f"(number) WHERE {WAS_TRIED}",
@@ -146,10 +147,10 @@ def run_tables(serial_key: str, blob: str) -> list[str]:
     entries {count}, event_count {count}, events_seen {count},
     unread {count}, unread_bytes {count},
     crashes {count}, crowd {count}, lone_crashes {count},
-    is_busy {flag}, is_hung {flag}, is_child {flag},
+    is_busy {flag}, is_hung {flag},
     stage text NOT NULL, kind text NOT NULL, id text NOT NULL, run_id text NOT NULL, status text NOT NULL DEFAULT 'queued',
     queue {string}, key {string}, needs {string},
-    place bigint, due float8, expires float8, failing_since float8, needs_until float8, unique_value text,
+    place bigint, due float8, expires float8, failing_since float8, needs_until float8, unique_value text, parent bigint,
     tried_by {string}, reason {string}, start {blob} NOT NULL, state {blob}, outcome {blob},
     UNIQUE (kind, id)
 )""",

@@ -30,9 +30,9 @@ from casty_trio._stores.sqlite.run_queues import QueueKey, next_turn
 
 ADD_RUN: Final = """
 INSERT INTO casty_run (
-    kind, id, run_id, queue, key, unique_value, is_child, priority, rank, start, retention, started, changed,
+    kind, id, run_id, queue, key, unique_value, priority, rank, start, retention, started, changed,
     stage, due, arrival, turn
-) VALUES (?, ?, ?, ?, ?, nullif(?, ''), ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
+) VALUES (?, ?, ?, ?, ?, nullif(?, ''), ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
 """
 
 HAS_WORKER: Final = """
@@ -186,7 +186,7 @@ class RunChanges:
         self._add_queue(command.queue)
         stage, due, arrival = self._arrive(command)
         names = command.kind, command.id, command.run_id, command.queue, command.key, command.unique_value
-        values = command.waits, command.priority, -command.priority, command.body, command.retention, self._now, self._now
+        values = command.priority, -command.priority, command.body, command.retention, self._now, self._now
         turn = 0 if stage == "behind" else arrival
         number = self._execute(ADD_RUN, *names, *values, stage, due, arrival, turn).lastrowid
         if stage == "first":
@@ -221,7 +221,7 @@ class RunChanges:
             return "full"
         elif action == "cancel":
             if self._cancel(command, run) and run.has_state:
-                for (number,) in self._database.execute(DESCENDANTS.format(number=":run"), {"run": run.number}).fetchall():
+                for number in self._descendants(run, has_ended=False):
                     self._cancel(command, self._by_number(number))
         elif action == "send" or (action != "watch" and run.place is not None):
             self._add_event(run.number, action, command.body, command.call_id if action == "reply" else "")
@@ -229,10 +229,12 @@ class RunChanges:
 
     def _retry(self, command: RunCommand, run: _Run) -> Verdict:
         [(is_child, status, body)] = self._execute(
-            "SELECT is_child, status, start FROM casty_run WHERE number = ?", run.number
+            "SELECT parent IS NOT NULL, status, start FROM casty_run WHERE number = ?", run.number
         )
         if is_child or status not in ("failed", "cancelled"):
             return "child" if is_child else "exists"
+        for number in self._descendants(run, has_ended=True):
+            self.remove(number)
         run_id = sha256(run.run_id.encode()).hexdigest()[:32]
         start = RunCommand("start", command.kind, command.id, body, run_id, reuse_id=True)
         return self._start(replace(start, queue=run.queue, key=run.key, priority=run.priority, retention=run.retention), run)
@@ -335,6 +337,10 @@ class RunChanges:
         self._database.executemany(insert, message_rows(commit))
         for command in commit.commands:
             result = self.apply(command)
+            if command.waits and result.verdict == "done":
+                self._execute(
+                    "UPDATE casty_run SET parent = ? WHERE kind = ? AND id = ?", sender.number, command.kind, command.id
+                )
             if (command.waits or command.action == "watch") and result.verdict in ("done", "ended"):
                 self._watch(sender.number, command)
             elif command.call_id and command.action != "reply":
@@ -364,6 +370,10 @@ class RunChanges:
     def _review_key(self, run: _Run) -> None:
         if run.queue and run.key:
             QueueKey(self._database, run.queue, run.key).review()
+
+    def _descendants(self, run: _Run, *, has_ended: bool) -> list[int]:
+        query = DESCENDANTS.format(number="?", children="casty_run ON parent = member", has_ended="?")
+        return [number for (number,) in self._execute(query, run.number, has_ended)]
 
     def _by_id(self, command: RunCommand) -> _Run | None:
         row = self._execute(f"{SELECT_RUN} WHERE kind = ? AND id = ?", command.kind, command.id).fetchone()

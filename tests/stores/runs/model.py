@@ -24,7 +24,6 @@ class Run:
     priority: int
     due: float
     unique_value: str = ""
-    is_child: bool = False
     status: str = "queued"
     owner: int = 0
     needs: str = ""
@@ -87,7 +86,7 @@ class Model:
             descendants = self._descendants(run)
             self._cancel(command, run)
             for each in self.runs.values() if run.has_ended else ():
-                if each in descendants:
+                if each in descendants and not each.has_ended:
                     self._cancel(command, each)
         elif command.action == "send" or (command.action != "watch" and not run.is_new):
             run.add_event(command.action)
@@ -101,14 +100,15 @@ class Model:
             return "absorbed"
         self.runs.pop(command.id, None)
         due = self.now + command.delay
-        self.runs[command.id] = Run(
-            command.kind, command.id, command.queue, command.key, command.priority, due, value, command.waits
-        )
+        self.runs[command.id] = Run(command.kind, command.id, command.queue, command.key, command.priority, due, value)
         return "done"
 
     def _retry(self, run: Run) -> Verdict:
-        if run.is_child or run.status not in ("failed", "cancelled"):
-            return "child" if run.is_child else "exists"
+        if run.parent or run.status not in ("failed", "cancelled"):
+            return "child" if run.parent else "exists"
+        for each in self._descendants(run):
+            if each.has_ended:
+                del self.runs[each.id]
         return self._start(RunCommand("start", run.kind, run.id, queue=run.queue, key=run.key, priority=run.priority), None)
 
     def _cancel(self, command: RunCommand, run: Run) -> None:
@@ -120,7 +120,7 @@ class Model:
             run.add_event("cancel")
 
     def _descendants(self, run: Run) -> list[Run]:
-        children = [each for each in self.runs.values() if each.parent is run and not each.has_ended]
+        children = [each for each in self.runs.values() if each.parent is run]
         return [each for child in children for each in (child, *self._descendants(child))]
 
     def commit(self, batch: list[tuple[Run, RunCommit, float]]) -> list[CommitVerdict]:

@@ -329,3 +329,4 @@ async def test_forced_cancellation_without_a_worker_reaches_descendants_but_no_w
     await store.runs.apply([RunCommand("cancel", "job", "a", is_forced=True)])
     assert ids(await store.runs.find(RunQuery(statuses=("cancelled",)))) == "ba"
     assert [each.action for each in (await store.runs.exchange(1, [], None)).events[rows[0].number]] == ["cancel"]
+    assert await verdicts(store, *(RunCommand("retry", "job", name) for name in "bab")) == ["child", "done", "unknown"]
