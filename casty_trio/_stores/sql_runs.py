@@ -274,7 +274,8 @@ class SqlRuns(RunStore):
         has_id = query.id or query.prefix
         if query.key or query.is_hung or query.failing_for is not None or not (query.kind or query.statuses or has_id):
             order = "key DESC, number DESC" if query.key else "number DESC"
-            newest = f"{matches} AND ? IN ('', kind) AND {has_status} ORDER BY {order} LIMIT ?"
+            # Without CASE, PostgreSQL would expect so few matches that it reads and sorts all runs of a key.
+            newest = f"{matches} AND CASE WHEN ? IN ('', kind) THEN {has_status} END ORDER BY {order} LIMIT ?"
             return newest, [*arguments, query.kind, query.limit]
         groups = f"({'SELECT CAST(? AS text) AS name' if query.kind else KINDS}) AS k"
         if has_id:

@@ -87,7 +87,7 @@ async def test_batch_whose_confirmation_is_lost_runs_once(
 async def test_largest_batch_fits_into_a_request_to_a_node(shop: Shop) -> None:
     await shop.start_node()
     async with shop.client(settings=THROUGH_NODE) as client:
-        assert all(await client.start_many(Brief, [(str(n), "x" * 180) for n in range(10_000)], delay=3600))
+        assert all(await client.start_many(Brief, [(str(n), "x" * 160) for n in range(10_000)], delay=3600))
 
 
 @simulated

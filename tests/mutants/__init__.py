@@ -418,6 +418,36 @@ MUTANTS = [
         ("repeatable", "env.token(16).hex()", "''"),
     ),
     _mutant(
+        "J13",
+        "a batch whose reply was lost runs again",
+        "client/test_workflows.py::test_batch_whose_confirmation_is_lost_runs_once",
+        ("start_all", "repeatable(...)", "command"),
+    ),
+    _mutant(
+        "J14",
+        "a run absorbs a start although its cancellation is in the outbox",
+        "stores/runs/test_contract.py::test_run_whose_cancellation_is_in_the_outbox_absorbs_no_start",
+        ("RunChanges._absorb", "not has_commands", "True"),
+    ),
+    _mutant(
+        "J15",
+        "a retry repeats a workflow that has completed",
+        "workflows/handles/test_many.py::test_retry_runs_each_step_again_with_a_new_call_id",
+        ("RunChanges._retry", "status not in ('failed', 'cancelled')", "False"),
+    ),
+    _mutant(
+        "J16",
+        "an action changes only the first page of a search",
+        "workflows/handles/test_many.py::test_search_continues_at_its_cursor_and_an_action_reaches_all_pages",
+        ("FoundWorkflows._change", "_after(...)", "replace(query, before=1)"),
+    ),
+    _mutant(
+        "J3-unserved",
+        "a workflow that no node serves keeps its place after a forced cancellation",
+        "workflows/handles/test_many.py::test_forced_cancellation_ends_workflows_that_no_node_serves",
+        ("RunChanges._cancel", "command.is_forced", "False"),
+    ),
+    _mutant(
         "J12-store",
         "a client without nodes accepts a store that its cluster has never used",
         "client/test_without_nodes.py::test_wrong_name_or_store_is_refused_without_nodes",
