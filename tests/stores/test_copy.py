@@ -146,7 +146,8 @@ async def add_runs(store: SqlStore) -> None:
     await store._execute("UPDATE casty_queue SET is_hidden = is_paused")
     await store._execute(
         "UPDATE casty_run SET unread = 1, unread_bytes = 1, crashes = 1, crowd = 1, lone_crashes = 1, is_hung = true, "
-        "needs = 'x', needs_until = 1, due = 1, failing_since = 1, tried_by = ' 1 ', reason = 'x' WHERE id = 'ended'"
+        "needs = 'x', needs_until = 1, due = 1, failing_since = 1, tried_by = ' 1 ', reason = 'x', "
+        "parent = 9, unique_value = 'x' WHERE id = 'ended'"
     )
 
 

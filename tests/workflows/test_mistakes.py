@@ -17,7 +17,6 @@ from casty_trio import ApplicationError, ClusteredActorSystem, UsageError, Workf
 from casty_trio.errors import (
     EncodeError,
     InvalidCallError,
-    UnknownActorError,
     UnknownWorkflowError,
     WorkflowInboxFullError,
     WorkflowPausedError,
@@ -25,6 +24,7 @@ from casty_trio.errors import (
 from casty_trio.testing import TestSystem
 from tests.event_loops import long_on_asyncio, only_on_trio
 from tests.workflows.jobs import DAY, Approval, Job, Ledger, Office, Plan, Script, result_of, take_a_while, wait_for_approval
+from tests.workflows.worker.chores import Tally
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
@@ -316,9 +316,9 @@ async def test_wrong_calls_are_refused_before_anything_is_stored(office: Office)
 
 @only_on_trio
 @pytest.mark.long
-async def test_workflow_that_no_node_serves_names_serve(office: Office) -> None:
-    with pytest.raises(UnknownActorError, match=r"system\.serve\(Short\)"):
-        await office.node.workflow(Short, "a", timeout=1).start(1)
+async def test_workflow_that_no_node_serves_says_what_it_waits_for(office: Office) -> None:
+    await office.node.workflow(Short, "a").start(1)
+    assert (await office.node.workflow(Short, "a").info()).waits_for == ("a node that serves it",)
 
 
 @only_on_trio
@@ -343,10 +343,10 @@ async def test_context_has_no_other_names(office: Office) -> None:
 
 @pytest.mark.long
 async def test_call_that_no_node_serves_is_logged_after_a_minute(office: Office, caplog: pytest.LogCaptureFixture) -> None:
-    await office.start(lambda job: job.ctx.workflow(Short, "a").start(1))
+    await office.start(lambda job: job.ctx.entity(Tally, "a").add())
     await anyio.sleep(55)
     assert "has waited" not in caplog.text
     await anyio.sleep(65)
-    assert "for its call of Short/a.start: check that a node serves this type" in caplog.text
-    office.node.serve(Short)
-    assert await office.result() is True
+    assert "for its call of Tally/a.add: check that a node serves this type" in caplog.text
+    office.node.serve(Tally)
+    assert await office.result() == 1
