@@ -22,7 +22,7 @@ from casty_trio._durable.engine.service import PersistenceService
 from casty_trio._durable.engine.store_calls import MAX_REFUSALS
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._stores.runs.outbox import UNDELIVERABLE, decode_command
-from casty_trio._stores.runs.records import CommandResult, RunCommand
+from casty_trio._stores.runs.records import CommandResult, RunCommand, RunRow
 from casty_trio._stores.state_store import StateStore
 from casty_trio._workflows.worker.failure_reports import WorkflowFailureReporter
 from casty_trio.errors import StoreUnavailableError
@@ -77,7 +77,8 @@ def _report(gateway: EntityGateway, command: RunCommand, result: CommandResult) 
     if result.verdict in UNDELIVERABLE and command.action != "reply":
         _log_set_aside(gateway, _title(command), UNDELIVERABLE[result.verdict])
     elif result.verdict == "ended" and command.action == "send":
-        reporter = WorkflowFailureReporter(gateway.runtime, command.kind, command.id, WorkflowMeter(""), gateway.codec)
+        row = RunRow(number=0, kind=command.kind, id=command.id, run_id=command.run_id)
+        reporter = WorkflowFailureReporter(gateway.runtime, row, WorkflowMeter(""), gateway.codec)
         reporter.report_dead_letter(command.body)
 
 
