@@ -33,7 +33,7 @@ T = TypeVar("T")
 
 FAILURES: Final = """
 SELECT kind, id, reason, state FROM casty_run
-WHERE (status = 'failed' AND NOT is_child) OR status = 'paused' OR failing_since IS NOT NULL ORDER BY number
+WHERE (status = 'failed' AND parent IS NULL) OR status = 'paused' OR failing_since IS NOT NULL ORDER BY number
 """
 
 
