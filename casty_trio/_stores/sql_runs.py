@@ -272,13 +272,16 @@ class SqlRuns(RunStore):
         if query.after is not None:
             return f"{matches} AND kind = ? AND {has_status} ORDER BY id LIMIT ?", [*arguments, query.kind, query.limit]
         has_id = query.id or query.prefix
-        if query.key or query.is_hung or query.failing_for is not None or not (query.kind or query.statuses or has_id):
+        # Most runs are completed. If another filter passes over many of them, reading them type by type is much slower.
+        has_unindexed_filter = query.queue or query.since or query.until
+        by_status = query.statuses and not ("completed" in query.statuses and has_unindexed_filter)
+        if query.key or query.is_hung or query.failing_for is not None or not (query.kind or by_status or has_id):
             order = "key DESC, number DESC" if query.key else "number DESC"
             # Without CASE, PostgreSQL would expect so few matches that it reads and sorts all runs of a key.
             newest = f"{matches} AND CASE WHEN ? IN ('', kind) THEN {has_status} END ORDER BY {order} LIMIT ?"
             return newest, [*arguments, query.kind, query.limit]
         groups = f"({'SELECT CAST(? AS text) AS name' if query.kind else KINDS}) AS k"
-        if has_id:
+        if query.id or (query.prefix and query.statuses != ("failed",)):  # few runs fail, but a prefix may match all
             each = f"{matches} AND kind = k.name AND {has_status} ORDER BY number + 0 DESC LIMIT ?"
         else:
             groups += f" CROSS JOIN ({statuses}) AS s"

@@ -216,7 +216,7 @@ class Inspector:
             filters: see `workflows`.
 
         Examples:
-            >>> await system.inspector.retry_all(queue="mail", reason="ConnectionError")
+            >>> await system.inspector.retry_all(queue="invoices", reason="ConnectionError")
             212
         """
         return await _control_pages(self._send, _first_page("retry", type, filters, Order(), as_of, reason))
