@@ -88,7 +88,7 @@ def test_one_command_runs_the_committed_tasks_and_jobs_and_the_schedules(project
     project.play("work_is_enqueued_before_the_first_node")
 
 
-def test_task_of_a_killed_node_fails_unless_it_has_further_attempts(project: Project) -> None:
+def test_results_show_a_timeout_a_killed_node_a_cancellation_and_a_retry(project: Project) -> None:
     project.play("node_is_killed")
 
 

@@ -16,7 +16,8 @@ from django.contrib.auth.models import Group
 from django.core.management import call_command
 from django.db import connection, transaction
 
-from casty_trio.django import outbox
+from casty_trio import SyncClient
+from casty_trio.django import outbox, store
 from casty_trio.django.testing import run_enqueued
 from casty_trio.errors import UsageError
 from tests.django.elsewhere import hidden_task
@@ -97,4 +98,11 @@ def node_is_killed() -> None:
     with node("--node-id", "next"):
         assert wait_for("FAILED", single).worker_ids == ["killed"]
         assert wait_for("SUCCESSFUL", repeated).worker_ids == ["killed", "next"]
+        cancelled = echo.using(run_after=timedelta(hours=1)).enqueue()
+        wait_for("SUCCESSFUL", echo.enqueue())  # so the earlier task has left the outbox
+        with SyncClient(system_name="django", store=store()) as client:
+            client.run(lambda cluster: cluster.find(id=cancelled.id).cancel())
+            assert "cancelled" in wait_for("FAILED", cancelled).errors[0].traceback
+            client.run(lambda cluster: cluster.find(id=cancelled.id).retry())
+            assert wait_for("SUCCESSFUL", cancelled).errors == []
     assert [error.exception_class for error in single.errors + repeated.errors] == [InterruptedError] * 2
