@@ -154,7 +154,7 @@ class Enqueueing(TestCase):
             self.assertEqual(after_run(result).status, "SUCCESSFUL")
 
     def test_checks_find_wrong_settings(self) -> None:
-        for options in ({"ATEMPTS": 2}, {"ATTEMPTS": 0}, {"TIMEOUT": "1"}, {"LIMITS": {"typo": 1}}):
+        for options in ({"RETRIES": 2}, {"ATTEMPTS": 0}, {"TIMEOUT": "1"}, {"LIMITS": {"typo": 1}}):
             with self.settings(TASKS=with_default(OPTIONS=options)):
                 self.assertEqual([each.id for each in run_checks()], ["casty_trio.E002"])
         with self.modify_settings(INSTALLED_APPS={"remove": "casty_trio.django"}):

@@ -35,7 +35,7 @@ def create(name: str) -> None:
 
 @task()
 async def count() -> int:
-    return int(await Group.objects.acount())
+    return len([group async for group in Group.objects.all()])
 
 
 @task()
