@@ -12,7 +12,7 @@ from contextvars import ContextVar, copy_context
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, ParamSpec, TypeAlias, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, ParamSpec, TypeAlias, TypeVar, Unpack, cast, overload
 from uuid import UUID  # noqa: TID251 - the type, not a source of ids
 
 import anyio
@@ -338,7 +338,9 @@ class WorkflowContext:
         Examples:
             >>> await self.ctx.job(send_invoice).start(order.id)
         """
-        return self.system.job(job, id=id, **options) if self.in_step else self._node.starter(job, id, options)
+        if self.in_step:
+            return self.system.job(job, id=id, **options)
+        return cast("JobStarter[P, R]", self._node.starter(job, id, options))
 
     def workflow(self, cls: WorkflowOrJob[A, R], id: str, /) -> WorkflowHandle[A, R]:  # noqa: A002 - the usual name
         """Return the handle of an independent workflow, which may outlive this one. Its calls are stored as in `entity`.

@@ -38,7 +38,8 @@ class ExecutionFactory(NamedTuple):
         self, workflow_id: str, journal: Journal, log: logging.LoggerAdapter[logging.Logger], system: Callable[[], System]
     ) -> Execution:
         options = self.type.options
-        starter = partial(RunStarter, self.gateway, self.handle, None)
+        new_starter: Callable[..., Any] = RunStarter
+        starter = partial(new_starter, self.gateway, self.handle, None)
         node = ContextDependencies(
             options.name, workflow_id, self.gateway, self.type.steps, log, system, self.handle, starter
         )

@@ -267,9 +267,6 @@ class _Gateway(EntityGateway):
         await self._process.settle()  # otherwise, the next call would race with the workflow
         return reply
 
-    def _with_fixed_run_id(self, command: RunCommand) -> RunCommand:
-        return replace(command, run_id=self._run_ids.randbytes(16).hex()) if command.action == "start" else command
-
     async def query(
         self, type_name: str, entity_id: str, query: ShardQuery, *, is_known: bool = False, needs_owner: bool = False
     ) -> Any:

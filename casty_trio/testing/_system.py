@@ -208,7 +208,7 @@ class TestSystem(ClusteredActorSystem):
 
     def serve(self, cls: Servable[P], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """See `ClusteredActorSystem.serve`. A fixture that is a plain function may call it, too."""
-        serve = super().serve
+        serve: Callable[..., None] = super().serve
         loop = self._native_loop
 
         async def serve_in_loop() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, cast
 
 from anyio.lowlevel import checkpoint
@@ -68,12 +68,12 @@ def _encode_items(
 
 
 def _encode_item(gateway: EntityGateway, cls: Any, item: object, options: Mapping[str, object]) -> RunCommand:
-    values = cast("tuple[Any, ...]", item) if isinstance(item, tuple) else ()
+    values = cast("Sequence[Any]", item) if isinstance(item, tuple) else ()
     if len(values) == 3 and isinstance(values[2], dict):
-        options = {**options, **values[2]}
+        options = {**options, **cast("dict[str, object]", values[2])}
     elif len(values) != 2:
         raise InvalidCallError("an item is a tuple (id, argument) or (id, argument, dict of options)")
-    return offline_handle(gateway, cls, values[0]).as_tell("start", values[1:2], options)
+    return offline_handle(gateway, cls, values[0]).as_tell("start", (values[1],), options)
 
 
 def _check_room(earlier_ids: set[str], workflow_id: str, size: int) -> None:

@@ -77,7 +77,7 @@ def set_up(reports: Connection, lifeline: Connection) -> None:
     faulthandler.enable()
     # systemd signals every process of a service. With SIG_IGN, the programs that a step starts would ignore signals, too.
     for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda *_: None)  # noqa: TID251 - no system runs here
+        signal.signal(number, lambda _number, _frame: None)  # noqa: TID251 - no system runs here
     _until_exit.enter_context(default_signals_in_forks())
     if sys.platform != "win32":
         os.setsid()

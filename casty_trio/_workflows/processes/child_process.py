@@ -56,7 +56,7 @@ class ChildProcess:
         with self._in_use:
             if self._pool is None and not self.is_killed:
                 self._start()
-            if self._is_alive():
+            if self._pool is not None and self._is_alive():
                 with suppress(EOFError, OSError, RuntimeError):  # from the pipe or from Pebble, if the process has ended
                     future = self._pool.schedule(child.capture, [function])
                     self._read_reports(record_usage)

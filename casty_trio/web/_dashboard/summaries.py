@@ -27,7 +27,7 @@ def worst_types(page: Workflows) -> list[str]:
     """The types, sorted by their numbers of paused and failed workflows, and then of queued and running ones."""
 
     def weight(name: str) -> tuple[int, int]:
-        counts = Counter((page.counts or {}).get(name))
+        counts = Counter[str]((page.counts or {}).get(name, {}))
         return counts["paused"] + counts["failed"], counts["queued"] + counts["running"]
 
     return sorted(page.types, key=weight, reverse=True)

@@ -85,8 +85,8 @@ class Model:
         elif command.action == "cancel":
             descendants = self._descendants(run)
             self._cancel(command, run)
-            for each in self.runs.values() if run.has_ended else ():
-                if each in descendants and not each.has_ended:
+            for each in self.runs.values():
+                if run.has_ended and each in descendants and not each.has_ended:
                     self._cancel(command, each)
         elif command.action == "send" or (command.action != "watch" and not run.is_new):
             run.add_event(command.action)

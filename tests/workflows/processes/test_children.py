@@ -33,7 +33,8 @@ async def open_node(folder: Path, **settings: Any) -> AsyncGenerator[ClusteredAc
 
 
 async def run(node: ClusteredActorSystem, job: Any, *arguments: object) -> Any:
-    return await (await node.job(job).start(*arguments)).result()
+    starter: Any = node.job(job)
+    return await (await starter.start(*arguments)).result()
 
 
 async def noted_processes(folder: Path) -> list[int]:

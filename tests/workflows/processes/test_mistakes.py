@@ -8,7 +8,7 @@ import pytest
 
 from casty_trio import job, step
 from casty_trio.errors import SettingsError, WorkflowPausedError
-from casty_trio.testing import ActorFailures, TestSystem, check_workflow
+from casty_trio.testing import ActorFailures, CrashingSystem, TestSystem, check_workflow
 from tests.workflows.processes import risky
 
 
@@ -62,7 +62,7 @@ async def test_mistake_pauses_the_workflow(
 
 @pytest.mark.extended
 def test_workflow_can_be_checked() -> None:
-    async def scenario(system: TestSystem) -> None:
+    async def scenario(system: CrashingSystem) -> None:
         system.serve(risky.Report)
         await system.workflow(risky.Report, "a").start("")
         assert await system.workflow(risky.Report, "a").result() == "REPORT A"

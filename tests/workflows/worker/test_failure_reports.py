@@ -72,7 +72,7 @@ async def test_failure_is_reported_once_with_its_original_exception(
     assert (exception["type"], exception["stacktrace"]["frames"][-1]["function"]) == (error.__name__, function)
     assert (event["tags"]["workflow.type"], event["tags"]["workflow.id"]) == ("Job", "job")
     [record] = errors_in(caplog)
-    assert record.exc_info is not None
+    assert record.exc_info
     assert record.exc_info[0] is error
     assert f"in {function}\n" in (await office.job.info()).traceback
 

@@ -7,6 +7,7 @@ import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
+from functools import partial
 from pathlib import Path
 from secrets import token_urlsafe
 from typing import Any, TypeAlias
@@ -50,8 +51,13 @@ async def read_tenant(_: Job) -> str:
 
 async def test_middleware_surrounds_each_attempt_in_the_order_of_adding(office: Office, add: Add) -> None:
     seen: list[tuple[str, StepAttempt]] = []
+
+    def note(name: str, attempt: StepAttempt) -> nullcontext[None]:
+        seen.append((name, attempt))
+        return nullcontext()
+
     for name in ("outer", "inner"):
-        add(lambda attempt, name=name: nullcontext(seen.append((name, attempt))))
+        add(partial(note, name))
     with pytest.raises(StepFailedError):
         await office.run(lambda job: job.risk("a"), a=fail)
     attempts = [StepAttempt("Job", "job", "risk", number, office.plan.call_ids[0], {}) for number in (1, 2, 3)]
