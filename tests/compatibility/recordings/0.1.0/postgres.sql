@@ -16,12 +16,15 @@ CREATE TYPE casty_trio.casty_command AS (
 	not_before double precision,
 	retention double precision,
 	reuse_id boolean,
+	unique_value text,
+	is_forced boolean,
 	token text,
 	fingerprint text,
 	keep bigint,
 	message bigint,
 	"position" bigint,
-	sender bigint
+	sender bigint,
+	has_rival boolean
 );
 CREATE TYPE casty_trio.casty_commit AS (
 	number bigint,
@@ -71,6 +74,20 @@ CREATE TYPE casty_trio.casty_waiting AS (
 	arrival double precision,
 	source text
 );
+CREATE FUNCTION casty_trio.casty_absorb(_start casty_trio.casty_command) RETURNS text
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _run record;
+BEGIN
+    
+SELECT number, id,
+    (SELECT 1 FROM "casty_trio".casty_outbox o WHERE o.kind = r.kind AND o.id = r.id AND channel + 0 = 0 LIMIT 1) AS has_commands
+FROM "casty_trio".casty_run r WHERE unique_value = _start.unique_value AND kind || '' = _start.kind
+ INTO _run;
+    IF _run.has_commands IS NULL THEN RETURN _run.id; END IF;
+    UPDATE "casty_trio".casty_run SET unique_value = NULL WHERE number = _run.number;
+    RETURN NULL;
+END $$;
 CREATE FUNCTION casty_trio.casty_add_event(_number bigint, _action text, _body bytea, _call_id text, _verdict text) RETURNS bigint[]
     LANGUAGE plpgsql
     AS $$
@@ -100,16 +117,20 @@ CREATE FUNCTION casty_trio.casty_add_runs(_starts casty_trio.casty_command[]) RE
 BEGIN
     PERFORM "casty_trio".casty_add_queues(ARRAY(SELECT queue FROM unnest(_starts)));
     WITH new AS MATERIALIZED (
-        SELECT kind, id, run_id, queue, key, priority, body, retention, nextval('"casty_trio".casty_run_number_seq') AS number,
+        SELECT kind, id, run_id, queue, key, priority, body, retention, unique_value, nextval('"casty_trio".casty_run_number_seq') AS number,
+            CASE WHEN waits THEN sender END AS parent,
             nullif(greatest(date_part('epoch', now()), date_part('epoch', now()) + delay, not_before), date_part('epoch', now())) AS due, coalesce((
                 SELECT arrival FROM "casty_trio".casty_run WHERE queue <> '' AND stage IN ('new', 'first', 'behind', 'returning', 'blocked') AND queue = w.queue AND arrival > date_part('epoch', now())
                 ORDER BY arrival DESC LIMIT 1 -- a clock that has jumped back must not reorder a queue
             ), date_part('epoch', now())) AS arrival
         FROM unnest(_starts) AS w
     )
-    INSERT INTO "casty_trio".casty_run
-        (kind, id, number, run_id, queue, key, priority, rank, start, retention, started, changed, due, arrival, turn, stage)
-    SELECT kind, id, number, run_id, queue, key, priority, -priority, decode(body, 'base64'), retention, date_part('epoch', now()), date_part('epoch', now()), due,
+    INSERT INTO "casty_trio".casty_run (
+        kind, id, number, run_id, queue, key, unique_value, parent, priority, rank, start, retention, started, changed,
+        due, arrival, turn, stage
+    )
+    SELECT kind, id, number, run_id, queue, key, nullif(unique_value, ''), parent, priority, -priority,
+        decode(body, 'base64'), retention, date_part('epoch', now()), date_part('epoch', now()), due,
         coalesce(due, arrival), CASE WHEN queue = '' OR key = '' THEN arrival ELSE number END,
         CASE WHEN due IS NOT NULL THEN 'delayed' WHEN queue = '' OR key = '' THEN 'new'
             WHEN row_number() OVER (PARTITION BY queue, key, kind, due ORDER BY number) > 1 THEN 'behind'
@@ -130,47 +151,80 @@ CREATE FUNCTION casty_trio.casty_apply(_json json) RETURNS text[]
     SET enable_sort TO 'off'
     SET enable_incremental_sort TO 'off'
     AS $$
-DECLARE _commands "casty_trio".casty_command[]; _positions bigint[]; _are_new boolean;
+DECLARE _commands "casty_trio".casty_command[]; _positions bigint[]; _are_new boolean[];
 BEGIN
     SELECT array_agg(w), array_agg(position) FILTER (WHERE position <> 0) INTO _commands, _positions
-    FROM json_populate_recordset(NULL::"casty_trio".casty_command, _json) AS w;
+    FROM json_populate_recordset(json_populate_record(NULL::"casty_trio".casty_command, '{"action":"start","kind":"","id":"","body":"","run_id":"","call_id":"","waits":false,"held_queues":[],"queue":"","key":"","priority":0,"delay":0.0,"not_before":0.0,"retention":0.0,"reuse_id":false,"unique_value":"","is_forced":false,"token":"","fingerprint":"","keep":0,"message":0,"position":0}'), _json) AS w;
     IF _positions IS NOT NULL THEN
         PERFORM FROM "casty_trio".casty_outbox WHERE position = ANY(_positions) ORDER BY position FOR UPDATE;
     END IF;
     LOOP BEGIN
-        _are_new := coalesce("casty_trio".casty_are_new(_commands), false);
-        IF NOT _are_new THEN PERFORM "casty_trio".casty_lock(NULL, _commands, NULL); END IF;
-        RETURN "casty_trio".casty_apply_locked(_commands, _are_new, _positions);
+        _are_new := "casty_trio".casty_are_new(_commands);
+        IF false = ANY(_are_new) THEN PERFORM "casty_trio".casty_lock(NULL, _commands, NULL); END IF;
+        RETURN "casty_trio".casty_apply_locked(_commands, _are_new);
     EXCEPTION WHEN lock_not_available OR unique_violation THEN
         IF clock_timestamp() > now() + interval '2 seconds' THEN RAISE; END IF;
         PERFORM pg_sleep(random() / 100);
     END; END LOOP;
 END $$;
-CREATE FUNCTION casty_trio.casty_apply_locked(_commands casty_trio.casty_command[], _are_new boolean, _positions bigint[]) RETURNS text[]
+CREATE FUNCTION casty_trio.casty_apply_locked(_commands casty_trio.casty_command[], _are_new boolean[], OUT _results text[]) RETURNS text[]
     LANGUAGE plpgsql
     SET lock_timeout TO '50ms'
     AS $$
+DECLARE _command "casty_trio".casty_command; _new "casty_trio".casty_command[]; _index integer := 0;
 BEGIN
-    IF NOT _are_new THEN RETURN ARRAY(SELECT "casty_trio".casty_deliver(w) FROM unnest(_commands) AS w); END IF;
-    PERFORM "casty_trio".casty_add_runs(_commands), "casty_trio".casty_add_tokens(_commands, 'done');
-    IF _positions IS NOT NULL THEN DELETE FROM "casty_trio".casty_outbox WHERE position = ANY(_positions); END IF;
-    RETURN array_fill('done 0'::text, ARRAY[cardinality(_commands)]);
+    _results := array_fill('done 0'::text, ARRAY[cardinality(_are_new)]);
+    FOREACH _command IN ARRAY coalesce(_commands, '{}') LOOP
+        _index := _index + 1;
+        IF _are_new[_index] THEN _new := array_append(_new, _command); CONTINUE; END IF;
+        IF _new IS NOT NULL THEN PERFORM "casty_trio".casty_deliver_new(_new); _new := NULL; END IF;
+        _results[_index] := "casty_trio".casty_deliver(_command);
+    END LOOP;
+    IF _new IS NOT NULL THEN PERFORM "casty_trio".casty_deliver_new(_new); END IF;
 END $$;
-CREATE FUNCTION casty_trio.casty_are_new(_commands casty_trio.casty_command[]) RETURNS boolean
+CREATE FUNCTION casty_trio.casty_are_new(_commands casty_trio.casty_command[]) RETURNS boolean[]
     LANGUAGE plpgsql
     AS $$
 BEGIN
-    RETURN count(DISTINCT kind || '/' || id) = count(*) AND count(DISTINCT nullif(token, '')) = count(nullif(token, ''))
-        AND bool_and(
-            action = 'start' AND (SELECT 1 FROM "casty_trio".casty_run WHERE (kind, id) = (w.kind, w.id)) IS NULL
+    RETURN ARRAY(
+        SELECT action = 'start' AND has_rival IS NULL
+            AND (SELECT 1 FROM "casty_trio".casty_run WHERE (kind, id) = (w.kind, w.id)) IS NULL
+            AND (unique_value = '' OR (SELECT 1 FROM "casty_trio".casty_run WHERE unique_value = w.unique_value LIMIT 1) IS NULL)
             AND (token = '' OR (SELECT 1 FROM "casty_trio".casty_reply WHERE ask = token) IS NULL)
             AND (position = 0 OR (SELECT 1 FROM "casty_trio".casty_outbox WHERE position = w.position) IS NOT NULL)
-        ) FROM unnest(_commands) AS w;
+        FROM unnest(_commands) AS w
+    );
 END $$;
-CREATE FUNCTION casty_trio.casty_change(_command casty_trio.casty_command, OUT _verdict text, OUT _owner bigint, OUT _notified bigint[]) RETURNS record
+CREATE FUNCTION casty_trio.casty_cancel(_command casty_trio.casty_command, _number bigint, OUT _has_ended boolean, OUT _notified bigint[]) RETURNS record
     LANGUAGE plpgsql
     AS $$
-DECLARE _run record; _action text := _command.action; _body bytea := decode(_command.body, 'base64'); _known bytea;
+DECLARE _run record;
+BEGIN
+    SELECT number, run_id, stage, queue, key, place, owner, retention, unread, unread_bytes, state IS NOT NULL AS has_state, kind INTO _run FROM "casty_trio".casty_run WHERE number = _number AND stage <> 'ended' FOR UPDATE;
+    IF NOT FOUND THEN RETURN; END IF;
+    _has_ended := NOT _run.has_state AND _run.owner = 0;
+    IF _command.is_forced AND NOT _has_ended THEN
+        PERFORM FROM "casty_trio".casty_worker JOIN "casty_trio".casty_member USING (uid)
+        WHERE uid = _run.owner OR (NOT is_stopping AND kinds::jsonb @> to_jsonb(_run.kind));
+        _has_ended := NOT FOUND;
+    END IF;
+    IF NOT _has_ended THEN
+        _notified := "casty_trio".casty_add_event(_number, 'cancel', decode(_command.body, 'base64'), '', NULL);
+        RETURN;
+    END IF;
+    UPDATE "casty_trio".casty_run SET stage = 'ended', owner = 0, place = NULL, due = NULL, failing_since = NULL, is_hung = false, tried_by = '',
+    unique_value = NULL, status = 'cancelled', reason = '', changed = date_part('epoch', now()), expires = date_part('epoch', now()) + retention,
+        outcome = CASE WHEN _run.has_state THEN decode('80', 'hex') END
+    WHERE number = _number;
+    PERFORM "casty_trio".casty_review_keys(_run.queue, ARRAY[_run.key]);
+    _notified := "casty_trio".casty_notify_waiters(ARRAY[_number], 'ended');
+END $$;
+CREATE FUNCTION casty_trio.casty_change(_command casty_trio.casty_command, OUT _verdict text, OUT _owner bigint, OUT _absorbed_by text, OUT _notified bigint[]) RETURNS record
+    LANGUAGE plpgsql
+    AS $$
+DECLARE
+    _run record; _action text := _command.action; _body bytea := decode(_command.body, 'base64'); _known bytea;
+    _has_ended boolean; _descendant bigint;
 BEGIN
     SELECT number, run_id, stage, queue, key, place, owner, retention, unread, unread_bytes, state IS NOT NULL AS has_state INTO _run FROM "casty_trio".casty_run WHERE (kind, id) = (_command.kind, _command.id) FOR UPDATE;
     _owner := coalesce(_run.owner, 0);
@@ -182,10 +236,10 @@ BEGIN
     END IF;
     _verdict := 'done';
     IF _action = 'start' THEN
-        IF _run.number IS NULL THEN
-            PERFORM "casty_trio".casty_add_runs(ARRAY[_command]);
-        ELSIF _run.run_id <> _command.run_id AND _command.reuse_id AND _run.stage = 'ended' THEN
-            PERFORM "casty_trio".casty_remove_runs(ARRAY[_run.number]);
+        IF _run.number IS NULL OR (_run.run_id <> _command.run_id AND _command.reuse_id AND _run.stage = 'ended') THEN
+            IF _command.unique_value <> '' THEN _absorbed_by := "casty_trio".casty_absorb(_command); END IF;
+            IF _absorbed_by IS NOT NULL THEN _verdict := 'absorbed'; RETURN; END IF;
+            IF _run.number IS NOT NULL THEN PERFORM "casty_trio".casty_remove_runs(ARRAY[_run.number]); END IF;
             PERFORM "casty_trio".casty_add_runs(ARRAY[_command]);
         ELSIF _run.run_id <> _command.run_id THEN
             _verdict := 'exists';
@@ -196,15 +250,19 @@ BEGIN
         PERFORM "casty_trio".casty_remove_runs(ARRAY[_run.number]);
         PERFORM "casty_trio".casty_review_keys(_run.queue, ARRAY[_run.key]);
         _notified := "casty_trio".casty_notify_waiters(ARRAY[_run.number], 'unknown');
+    ELSIF _action = 'retry' THEN
+        _verdict := "casty_trio".casty_retry(_command, _run.number);
     ELSIF _run.stage = 'ended' THEN
         _verdict := 'ended';
     ELSIF _action = 'send' AND "casty_trio".casty_is_full(_run.number, _run.unread, _run.unread_bytes + length(_body)) THEN
         _verdict := 'full';
-    ELSIF _action = 'cancel' AND NOT _run.has_state AND _owner = 0 THEN
-        UPDATE "casty_trio".casty_run SET stage = 'ended', owner = 0, place = NULL, due = NULL, failing_since = NULL, is_hung = false, tried_by = '', status = 'cancelled', reason = '', changed = date_part('epoch', now()), expires = date_part('epoch', now()) + retention
-        WHERE number = _run.number;
-        PERFORM "casty_trio".casty_review_keys(_run.queue, ARRAY[_run.key]);
-        _notified := "casty_trio".casty_notify_waiters(ARRAY[_run.number], 'ended');
+    ELSIF _action = 'cancel' THEN
+        SELECT * INTO _has_ended, _notified FROM "casty_trio".casty_cancel(_command, _run.number);
+        IF _has_ended AND _run.has_state THEN
+            FOREACH _descendant IN ARRAY "casty_trio".casty_descendants(_run.number, false) LOOP
+                _notified := _notified || ("casty_trio".casty_cancel(_command, _descendant))._notified;
+            END LOOP;
+        END IF;
     ELSIF _action = 'send' OR (_action <> 'watch' AND _run.place IS NOT NULL) THEN
         _notified := "casty_trio".casty_add_event(
             _run.number, _action, _body, CASE _action WHEN 'reply' THEN _command.call_id ELSE '' END, NULL
@@ -311,13 +369,31 @@ BEGIN
         IF NOT FOUND THEN RETURN 'skipped 0'; END IF;
     END IF;
     _result := "casty_trio".casty_change(_command);
-    _error := $errors${"unknown":"UnknownWorkflowError: there is no such workflow","full":"WorkflowInboxFullError: the workflow has not received its messages"}$errors$::jsonb->>_result._verdict;
+    _error := $errors${"unknown":"UnknownWorkflowError: there is no such workflow","child":"InvalidCallError: a child cannot be retried","full":"WorkflowInboxFullError: the workflow has not received its messages"}$errors$::jsonb->>_result._verdict;
     IF _message IS NOT NULL AND _error IS NOT NULL AND _command.action <> 'reply' THEN
         INSERT INTO "casty_trio".casty_message (kind, id, message, error, channel, name, due, set_aside)
         VALUES (_command.kind, _command.id, _message, _error, 0, '', now(), 1);
     END IF;
-    RETURN _result._verdict || ' ' || _result._owner;
+    RETURN concat_ws(' ', _result._verdict, _result._owner, _result._absorbed_by);
 END $_$;
+CREATE FUNCTION casty_trio.casty_deliver_new(_starts casty_trio.casty_command[]) RETURNS void
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    PERFORM "casty_trio".casty_add_runs(_starts), "casty_trio".casty_add_tokens(_starts, 'done');
+    DELETE FROM "casty_trio".casty_outbox WHERE position = ANY(ARRAY(SELECT position FROM unnest(_starts) WHERE position <> 0));
+END $$;
+CREATE FUNCTION casty_trio.casty_descendants(_number bigint, _has_ended boolean) RETURNS bigint[]
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    RETURN ARRAY(
+WITH RECURSIVE family(member, has_ended) AS (
+    SELECT number, stage = 'ended' FROM "casty_trio".casty_run WHERE parent = _number
+    UNION ALL SELECT number, stage = 'ended' FROM family CROSS JOIN LATERAL (SELECT number, stage FROM "casty_trio".casty_run WHERE parent = member OFFSET 0) AS children
+) SELECT member FROM family WHERE has_ended = _has_ended ORDER BY 1
+);
+END $$;
 CREATE FUNCTION casty_trio.casty_end_timers() RETURNS void
     LANGUAGE plpgsql
     AS $$
@@ -343,7 +419,7 @@ CREATE FUNCTION casty_trio.casty_exchange(_uid bigint, _commit_json json, _comma
     AS $$
 DECLARE
     _commits "casty_trio".casty_commit[] := ARRAY(SELECT w FROM json_populate_recordset(NULL::"casty_trio".casty_commit, _commit_json) AS w);
-    _commands "casty_trio".casty_command[] := ARRAY(SELECT w FROM json_populate_recordset(NULL::"casty_trio".casty_command, _command_json) AS w);
+    _commands "casty_trio".casty_command[] := ARRAY(SELECT w FROM json_populate_recordset(json_populate_record(NULL::"casty_trio".casty_command, '{"action":"start","kind":"","id":"","body":"","run_id":"","call_id":"","waits":false,"held_queues":[],"queue":"","key":"","priority":0,"delay":0.0,"not_before":0.0,"retention":0.0,"reuse_id":false,"unique_value":"","is_forced":false,"token":"","fingerprint":"","keep":0,"message":0,"position":0}'), _command_json) AS w);
     _lost bigint[];
 BEGIN
     IF NOT EXISTS (SELECT FROM "casty_trio".casty_writer WHERE uid = _uid) THEN
@@ -488,7 +564,7 @@ CREATE FUNCTION casty_trio.casty_hold(_uid bigint, _numbers bigint[], _places bi
     AS $$
 BEGIN
     IF _numbers = '{}' THEN RETURN; END IF;
-    UPDATE "casty_trio".casty_run SET stage = 'held', owner = _uid, is_busy = true, needs_until = NULL,
+    UPDATE "casty_trio".casty_run SET stage = 'held', owner = _uid, is_busy = true, needs_until = NULL, unique_value = NULL,
         place = coalesce(_places[array_position(_numbers, number)], place),
         status = CASE WHEN status = 'queued' AND coalesce(_places[array_position(_numbers, number)], place) > 0
             THEN 'running' ELSE status END
@@ -644,6 +720,22 @@ BEGIN
     DELETE FROM "casty_trio".casty_run_event WHERE run = ANY(_numbers);
     RETURN cardinality(_numbers);
 END $$;
+CREATE FUNCTION casty_trio.casty_retry(_start casty_trio.casty_command, _number bigint) RETURNS text
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _run record;
+BEGIN
+    SELECT * INTO _run FROM "casty_trio".casty_run WHERE number = _number;
+    IF _run.parent IS NOT NULL THEN RETURN 'child'; END IF;
+    IF _run.status NOT IN ('failed', 'cancelled') THEN RETURN 'exists'; END IF;
+    _start.run_id := left(encode(sha256(convert_to(_run.run_id, 'UTF8')), 'hex'), 32);
+    _start.body := encode(_run.start, 'base64');
+    _start.queue := _run.queue; _start.key := _run.key; _start.priority := _run.priority;
+    _start.retention := _run.retention; _start.unique_value := '';
+    PERFORM "casty_trio".casty_remove_runs(_number || "casty_trio".casty_descendants(_number, true));
+    PERFORM "casty_trio".casty_add_runs(ARRAY[_start]);
+    RETURN 'done';
+END $$;
 CREATE FUNCTION casty_trio.casty_review(_gate casty_trio.casty_gate, _key text, _taken casty_trio.casty_waiting) RETURNS casty_trio.casty_waiting[]
     LANGUAGE plpgsql
     AS $$
@@ -683,7 +775,9 @@ BEGIN
         IF (_command.waits OR _command.action = 'watch') AND _result._verdict IN ('done', 'ended') THEN
             _notified := _notified || "casty_trio".casty_watch(_command);
         ELSIF _command.call_id <> '' AND _command.action <> 'reply' THEN
-            _notified := _notified || "casty_trio".casty_add_event(_command.sender, 'reply', '', _command.call_id, _result._verdict);
+            _notified := _notified || "casty_trio".casty_add_event(
+                _command.sender, 'reply', convert_to(_result._absorbed_by, 'UTF8'), _command.call_id, _result._verdict
+            );
         END IF;
     END LOOP;
 END $$;
@@ -1009,6 +1103,8 @@ CREATE TABLE casty_trio.casty_run (
     expires double precision,
     failing_since double precision,
     needs_until double precision,
+    unique_value text COLLATE pg_catalog."C",
+    parent bigint,
     tried_by text DEFAULT ''::text NOT NULL COLLATE pg_catalog."C",
     reason text DEFAULT ''::text NOT NULL COLLATE pg_catalog."C",
     start bytea NOT NULL,
@@ -1064,87 +1160,95 @@ ALTER TABLE ONLY casty_trio.casty_deletion ALTER COLUMN "position" SET DEFAULT n
 ALTER TABLE ONLY casty_trio.casty_message ALTER COLUMN "position" SET DEFAULT nextval('casty_trio.casty_message_position_seq'::regclass);
 ALTER TABLE ONLY casty_trio.casty_run ALTER COLUMN number SET DEFAULT nextval('casty_trio.casty_run_number_seq'::regclass);
 INSERT INTO casty_trio.casty_age VALUES (1, 14);
-INSERT INTO casty_trio.casty_cluster VALUES ('shop', 2, 74521419830873, 'giGUMxnbrXyapCm0GU-sv-0u5Qfj93DPFA7ntQlwXIQ', true);
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ann', 74521419830873, 10000000001, 4, 0, 2, 2853488032663891053, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7478a6737461747573a46f70656ea56e6f74657390', 2, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '000', 0, 0, 0, 7429819693570342345, 0, 0, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '001', 0, 0, 0, 7429819693570342345, 0, 0, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '002', 0, 0, 0, 7429819693570342345, 0, 0, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '005', 0, 0, 0, 7429819693570342345, 1, 0, '\x93aa536861726564446174610196040005919292cf0000789f8d1eb58f0196a473616c65a0a4666c6167c40000c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'bob', 74521419830873, 10000000001, 3, 0, 0, 7359561605067054813, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('', 'total', 0, 0, 0, 0, 1, 8906372312936520049, '\x93a3696e740128', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('', 'ledger', 0, 0, 0, 0, 1, 8627464254307206635, NULL, 0, false, 0, NULL, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '259', 0, 0, 0, 7429819693570342345, 1, 0, '\x93aa5368617265644461746101960400cd0103919292cf0000789f8d1eb58f0396a56d6f74746fa0a87265676973746572c41293a373747201ab74656120666f7220616c6ccf000001726d2d9613c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '350', 0, 0, 0, 7429819693570342345, 1, 0, '\x93aa5368617265644461746101960400cd015e919292cf0000789f8d1eb58f0596a673636f726573a3616e6ea7636f756e746572c4010400c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '438', 0, 0, 0, 7429819693570342345, 1, 0, '\x93aa5368617265644461746101960400cd01b6919292cf0000789f8d1eb58f0496a662616e6e6564a0a3736574c40a93a373747201a365766500c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '490', 0, 0, 0, 7429819693570342345, 1, 0, '\x93aa5368617265644461746101960400cd01ea919292cf0000789f8d1eb58f0296a6766973697473a0a7636f756e746572c4010300c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '512', 0, 0, 0, 7429819693570342345, 1, 0, '\x93aa5368617265644461746101960400cd02009081cf0000789f8d1eb58f0590', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('casty_trio.Schedule', 'yearly', 74521419830873, 10000000001, 109, 0, 1, 5382331167369172663, '\x93b863617374795f7472696f2e5363686564756c6553746174650188aa646566696e6974696f6e85a8776f726b666c6f77a75061636b696e67a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea8617267756d656e74c405a467696674a36b6579c0a87072696f7269747900ab69735f6465636c61726564c2a969735f706175736564c2a86e6578745f72756ecb41d7fbb5a0000000a472756e7390a77374617274656400a7736b697070656400ac6465636c61726174696f6e73c0', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'paused', 74521419830873, 10000000001, 4, 0, 1, 3489339457987454237, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ended', 74521419830873, 10000000001, 4, 0, 1, 3489339457987454237, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'waiting', 74521419830873, 10000000001, 3, 0, 1, 7102298379076001437, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'sleeping', 74521419830873, 10000000001, 3, 0, 1, 6494092967121721417, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'parent', 74521419830873, 10000000001, 4, 0, 1, 5625180359287225823, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'child', 74521419830873, 10000000001, 4, 0, 1, 5220392773518092583, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_event VALUES (1590969603550113, 'Account', 'ann', 1, 1590969603.5353014, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7464');
-INSERT INTO casty_trio.casty_event VALUES (1590969603565286, 'Account', 'ann', 2, 1590969603.5609493, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7414');
-INSERT INTO casty_trio.casty_event VALUES (1590969603595239, '', 'ledger', 1, 1590969603.5922482, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7432');
-INSERT INTO casty_trio.casty_event VALUES (1590969603751403, 'Account', 'ended', 1, 1590969603.7368627, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969603751404, 'Account', 'paused', 1, 1590969603.7368627, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969603766232, 'Account', 'waiting', 1, 1590969603.7546163, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969603781187, 'Account', 'sleeping', 1, 1590969603.7751977, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969603794836, 'Account', 'parent', 1, 1590969603.7859948, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969603837491, 'Account', 'child', 1, 1590969603.8355188, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_cluster VALUES ('shop', 2, 46814958432827, 'gQMDkqKDFqiRXUk_p6K9lSH8nqgzhzQR1XavwdH6o48', true);
+INSERT INTO casty_trio.casty_entity VALUES ('', 'ledger', 0, 0, 0, 0, 1, 3777534649963957213, NULL, 0, false, 0, NULL, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '000', 0, 0, 0, 5995020168921522169, 0, 0, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '001', 0, 0, 0, 5995020168921522169, 0, 0, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '002', 0, 0, 0, 5995020168921522169, 0, 0, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '005', 0, 0, 0, 5995020168921522169, 1, 0, '\x93aa536861726564446174610196040005919292cf0000e44fc6e4aa150196a473616c65a0a4666c6167c40000c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('', 'total', 0, 0, 0, 0, 1, 2077032864653360179, '\x93a3696e740128', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'bob', 46814958432827, 10000000001, 3, 0, 0, 8418164135069269459, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ann', 46814958432827, 10000000001, 4, 0, 2, 453381329140945083, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7478a6737461747573a46f70656ea56e6f74657390', 2, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '259', 0, 0, 0, 5995020168921522169, 1, 0, '\x93aa5368617265644461746101960400cd0103919292cf0000e44fc6e4aa150396a56d6f74746fa0a87265676973746572c41293a373747201ab74656120666f7220616c6ccf000001726d2d903dc2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '350', 0, 0, 0, 5995020168921522169, 1, 0, '\x93aa5368617265644461746101960400cd015e919292cf0000e44fc6e4aa150596a673636f726573a3616e6ea7636f756e746572c4010400c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '438', 0, 0, 0, 5995020168921522169, 1, 0, '\x93aa5368617265644461746101960400cd01b6919292cf0000e44fc6e4aa150496a662616e6e6564a0a3736574c40a93a373747201a365766500c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '490', 0, 0, 0, 5995020168921522169, 1, 0, '\x93aa5368617265644461746101960400cd01ea919292cf0000e44fc6e4aa150296a6766973697473a0a7636f756e746572c4010300c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '512', 0, 0, 0, 5995020168921522169, 1, 0, '\x93aa5368617265644461746101960400cd02009081cf0000e44fc6e4aa150590', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('casty_trio.Schedule', 'yearly', 46814958432827, 10000000001, 109, 0, 1, 5106322208667780901, '\x93b863617374795f7472696f2e5363686564756c6553746174650188aa646566696e6974696f6e85a8776f726b666c6f77a75061636b696e67a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea8617267756d656e74c405a467696674a36b6579c0a87072696f7269747900ab69735f6465636c61726564c2a969735f706175736564c2a86e6578745f72756ecb41d7fbb5a0000000a472756e7390a77374617274656400a7736b697070656400ac6465636c61726174696f6e73c0', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'child', 46814958432827, 10000000001, 4, 0, 1, 1349528900415434635, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'parent', 46814958432827, 10000000001, 4, 0, 1, 3353682842785844057, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'waiting', 46814958432827, 10000000001, 3, 0, 1, 1277114118743631139, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ended', 46814958432827, 10000000001, 4, 0, 1, 4515397054329358515, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'paused', 46814958432827, 10000000001, 4, 0, 1, 4515397054329358515, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'sleeping', 46814958432827, 10000000001, 3, 0, 1, 4515397054329358515, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_event VALUES (1590969602049042, 'Account', 'ann', 1, 1590969602.0283072, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7464');
+INSERT INTO casty_trio.casty_event VALUES (1590969602061270, 'Account', 'ann', 2, 1590969602.0560331, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7414');
+INSERT INTO casty_trio.casty_event VALUES (1590969602104385, '', 'ledger', 1, 1590969602.100411, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7432');
+INSERT INTO casty_trio.casty_event VALUES (1590969602279777, 'Account', 'ended', 1, 1590969602.267522, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969602279778, 'Account', 'paused', 1, 1590969602.267522, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969602279779, 'Account', 'sleeping', 1, 1590969602.267522, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969602315535, 'Account', 'waiting', 1, 1590969602.3061485, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969602324363, 'Account', 'parent', 1, 1590969602.3165002, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969602380507, 'Account', 'child', 1, 1590969602.378028, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
 INSERT INTO casty_trio.casty_head VALUES (true);
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'ann', 'status:1', '\x0f24c48453be62a750af64375d19d346616e6e');
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'ended', 'status:1', '\x0f24c48453be62a750af64375d19d346656e646564');
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'paused', 'status:1', '\x0f24c48453be62a750af64375d19d346706175736564');
-INSERT INTO casty_trio.casty_index VALUES ('Account', 'waiting', 'status:1', '\x0f24c48453be62a750af64375d19d34677616974696e67');
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'sleeping', 'status:1', '\x0f24c48453be62a750af64375d19d346736c656570696e67');
+INSERT INTO casty_trio.casty_index VALUES ('Account', 'waiting', 'status:1', '\x0f24c48453be62a750af64375d19d34677616974696e67');
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'parent', 'status:1', '\x0f24c48453be62a750af64375d19d346706172656e74');
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'child', 'status:1', '\x0f24c48453be62a750af64375d19d3466368696c64');
-INSERT INTO casty_trio.casty_journal VALUES (1, 1, '\x91c468de0004a46b696e64a57374617274a26174cb41d7b51140e7d5b8a576616c7565c406a5656e646564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (2, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b51140e7edf8a576616c7565c407a6706175736564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (1, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b51140e976fba66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f656e6465642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (2, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b51140e98693a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f7061757365642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (3, 1, '\x91c46bde0004a46b696e64a57374617274a26174cb41d7b51140e910caa576616c7565c409a8736c656570696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (4, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b51140e8fe15a576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (3, 2, '\x91c49fde0006a46b696e64a26f6ba26174cb41d7b51140ec77e5a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b84163636f756e742f736c656570696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (4, 2, '\x91c49ede0006a46b696e64a26f6ba26174cb41d7b51140ec815aa66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b74163636f756e742f77616974696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (5, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b51140ebf30ca576616c7565c407a6706172656e74a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (6, 1, '\x91c45ede0004a46b696e64a57374617274a26174cb41d7b51140ec000ea576616c7565c408a772756e6e696e67a66f70656e65649183a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616c');
-INSERT INTO casty_trio.casty_journal VALUES (5, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b51140eed618a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f706172656e742e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (1, 3, '\x91c489de0006a46b696e64a26f6ba26174cb41d7b51140f23279a66e756d62657202a46e616d65b54163636f756e742f656e6465642e6465706f736974a576616c7565c40105a66f70656e65649185a66e756d62657203a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40e81a47461736ba773686970706564a5616674657202');
-INSERT INTO casty_trio.casty_journal VALUES (2, 3, '\x91c44cde0006a46b696e64a26f6ba26174cb41d7b51140f23d3aa66e756d62657202a46e616d65b64163636f756e742f7061757365642e6465706f736974a576616c7565c40105a674696d657273ff');
-INSERT INTO casty_trio.casty_journal VALUES (1, 4, '\x91c449de0005a46b696e64a26f6ba26174cb41d7b51140f38841a66e756d62657203a46e616d65a4776f726ba576616c7565c418b77368697070656420627920746865207265636f72646572');
-INSERT INTO casty_trio.casty_journal VALUES (3, 3, '\x91c469de0007a46b696e64a26f6ba26174cb41d7b51140f339f2a66e756d62657202a46e616d65b84163636f756e742f736c656570696e672e6465706f736974a576616c7565c40105a674696d65727301a577616974739193cb41d7b51140f339f2cb41d7b565a0f339f2c2');
-INSERT INTO casty_trio.casty_journal VALUES (4, 3, '\x91c4a3de0008a46b696e64a26f6ba26174cb41d7b51140f33038a66e756d62657202a46e616d65b74163636f756e742f77616974696e672e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b51140f33038cb42102ab36c0f3304c3');
-INSERT INTO casty_trio.casty_journal VALUES (5, 3, '\x91c5012ede0008a46b696e64a26f6ba26174cb41d7b51140f3f572a66e756d62657202a46e616d65b64163636f756e742f706172656e742e6465706f736974a576616c7565c40105a66f70656e65649383a66e756d62657203a46b696e64a57061746368a46e616d65a86368696c6472656e85a66e756d62657204a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40d81a47461736ba67061636b6564a561667465720286a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a9617267756d656e7473c40e81a46b696e64a777616974696e67a5616674657202a674617267657492a8436865636b6f7574a56368696c64a674696d65727301a577616974739193cb41d7b51140f3f572cb42102ab36c0f3f57c3');
-INSERT INTO casty_trio.casty_journal VALUES (8, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b51140f420e9a576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (5, 4, '\x91c450de0006a46b696e64a26f6ba26174cb41d7b51140f45697a66e756d62657204a46e616d65a4776f726ba576616c7565c417b67061636b656420627920746865207265636f72646572a674696d65727301');
-INSERT INTO casty_trio.casty_journal VALUES (8, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b51140f50147a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f6368696c642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (8, 3, '\x91c4a1de0008a46b696e64a26f6ba26174cb41d7b51140f5fb8da66e756d62657202a46e616d65b54163636f756e742f6368696c642e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b51140f5fb8dcb42102ab36c0f5fb9c3');
-INSERT INTO casty_trio.casty_message VALUES (1, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c40107a26964d9206261326666653631363166323432613264653639316164666635303764373431', 'soon', '2020-06-02 00:00:03.572889+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (2, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c403cd03e8a26964d9203064333036333138386431366462386263613562643231663965663032353539', 'far', '2520-02-01 00:00:03.572889+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (3, 'Bonus', 'cy', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a56772616e74a9617267756d656e747381a6616d6f756e74c40103a26964d9203931326433326263343635366537313466303665626664383533666130396135', '', '2020-06-01 00:00:03.578026+00', 0, 0, NULL, 3613377649526052470, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (6, 'casty_trio.Schedule', 'yearly', '\x93af63617374795f7472696f2e5469636b0186a46e616d65a466697265a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea3647565cb41d7fbb5a0000000a463616c6c82a66d6574686f64a466697265a9617267756d656e747380a870726576696f7573cb0000000000000000ab69735f7363686564756c65c3', 'fire (recurring)', '2021-01-01 08:00:00.000002+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_queue VALUES ('Packing', 1, 1, NULL, NULL, false, false, 1, 1590969603.686351, 1, 0);
+INSERT INTO casty_trio.casty_journal VALUES (1, 1, '\x91c468de0004a46b696e64a57374617274a26174cb41d7b51140894ba4a576616c7565c406a5656e646564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (2, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b511408b8116a576616c7565c407a6706175736564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (3, 1, '\x91c46bde0004a46b696e64a57374617274a26174cb41d7b511408b9313a576616c7565c409a8736c656570696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (1, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b511408c3c31a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f656e6465642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (2, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b511408c497aa66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f7061757365642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (3, 2, '\x91c49fde0006a46b696e64a26f6ba26174cb41d7b511408c5389a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b84163636f756e742f736c656570696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (4, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b511408c013fa576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (5, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b511408c1388a576616c7565c407a6706172656e74a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (6, 1, '\x91c45ede0004a46b696e64a57374617274a26174cb41d7b511408e7d3da576616c7565c408a772756e6e696e67a66f70656e65649183a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616c');
+INSERT INTO casty_trio.casty_journal VALUES (4, 2, '\x91c49ede0006a46b696e64a26f6ba26174cb41d7b511408ed4afa66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b74163636f756e742f77616974696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (5, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b511408edfa0a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f706172656e742e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (10, 1, '\x91c451de0004a46b696e64a57374617274a26174cb41d7b51140922f6ba576616c7565c40b81a86f726465725f69640da66f70656e65649183a66e756d62657201a46b696e64a473746570a46e616d65a36a6f62');
+INSERT INTO casty_trio.casty_journal VALUES (1, 3, '\x91c489de0006a46b696e64a26f6ba26174cb41d7b51140935812a66e756d62657202a46e616d65b54163636f756e742f656e6465642e6465706f736974a576616c7565c40105a66f70656e65649185a66e756d62657203a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40e81a47461736ba773686970706564a5616674657202');
+INSERT INTO casty_trio.casty_journal VALUES (2, 3, '\x91c44cde0006a46b696e64a26f6ba26174cb41d7b511409365fda66e756d62657202a46e616d65b64163636f756e742f7061757365642e6465706f736974a576616c7565c40105a674696d657273ff');
+INSERT INTO casty_trio.casty_journal VALUES (3, 3, '\x91c469de0007a46b696e64a26f6ba26174cb41d7b51140937b00a66e756d62657202a46e616d65b84163636f756e742f736c656570696e672e6465706f736974a576616c7565c40105a674696d65727301a577616974739193cb41d7b51140937b00cb41d7b565a0937b00c2');
+INSERT INTO casty_trio.casty_journal VALUES (11, 1, '\x91c451de0004a46b696e64a57374617274a26174cb41d7b51140938a45a576616c7565c40b81a86f726465725f696413a66f70656e65649183a66e756d62657201a46b696e64a473746570a46e616d65a36a6f62');
+INSERT INTO casty_trio.casty_journal VALUES (1, 4, '\x91c449de0005a46b696e64a26f6ba26174cb41d7b511409522b0a66e756d62657203a46e616d65a4776f726ba576616c7565c418b77368697070656420627920746865207265636f72646572');
+INSERT INTO casty_trio.casty_journal VALUES (4, 3, '\x91c4a3de0008a46b696e64a26f6ba26174cb41d7b5114095a726a66e756d62657202a46e616d65b74163636f756e742f77616974696e672e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b5114095a726cb42102ab36c095a72c3');
+INSERT INTO casty_trio.casty_journal VALUES (5, 3, '\x91c5012ede0008a46b696e64a26f6ba26174cb41d7b51140959061a66e756d62657202a46e616d65b64163636f756e742f706172656e742e6465706f736974a576616c7565c40105a66f70656e65649383a66e756d62657203a46b696e64a57061746368a46e616d65a86368696c6472656e85a66e756d62657204a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40d81a47461736ba67061636b6564a561667465720286a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a9617267756d656e7473c40e81a46b696e64a777616974696e67a5616674657202a674617267657492a8436865636b6f7574a56368696c64a674696d65727301a577616974739193cb41d7b51140959061cb42102ab36c095906c3');
+INSERT INTO casty_trio.casty_journal VALUES (10, 2, '\x91c501a4de0005a46b696e64a56572726f72a26174cb41d7b51140960632a66e756d62657201a46e616d65a36a6f62a56572726f7284a7636c617373657392d92163617374795f7472696f2e6572726f72733a537465704661696c65644572726f72d92263617374795f7472696f2e6572726f72733a4170706c69636174696f6e4572726f72a474657874d94e617474656d70742031206f662073656e645f696e766f69636520686173206661696c65643a20436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea461726773c44f92a57475706c659392a3737472ac73656e645f696e766f69636592a3696e740192a3737472d928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea66669656c647384a473746570c40dac73656e645f696e766f696365a8617474656d707473c40101a56361757365c42ad928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776eaa63617573655f74797065c410af436f6e6e656374696f6e4572726f72');
+INSERT INTO casty_trio.casty_journal VALUES (11, 2, '\x91c453de0005a46b696e64a26f6ba26174cb41d7b51140966dbca66e756d62657201a46e616d65a36a6f62a576616c7565c423d921696e766f69636520313920696e20656e2077697468205b5d20666f722061636d65');
+INSERT INTO casty_trio.casty_journal VALUES (5, 4, '\x91c450de0006a46b696e64a26f6ba26174cb41d7b511409727dba66e756d62657204a46e616d65a4776f726ba576616c7565c417b67061636b656420627920746865207265636f72646572a674696d65727301');
+INSERT INTO casty_trio.casty_journal VALUES (12, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b5114096b0f9a576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (12, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b511409794a9a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f6368696c642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (12, 3, '\x91c4a1de0008a46b696e64a26f6ba26174cb41d7b5114098a612a66e756d62657202a46e616d65b54163636f756e742f6368696c642e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b5114098a612cb42102ab36c098a61c3');
+INSERT INTO casty_trio.casty_message VALUES (1, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c40107a26964d9203937383830626466656565303833303963306635333438663239386164663234', 'soon', '2020-06-02 00:00:02.070977+00', 0, 0, NULL, NULL, '', 0);
+INSERT INTO casty_trio.casty_message VALUES (2, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c403cd03e8a26964d9203632393563303466643731313937323565646630313836303139626330313530', 'far', '2520-02-01 00:00:02.070977+00', 0, 0, NULL, NULL, '', 0);
+INSERT INTO casty_trio.casty_message VALUES (3, 'Bonus', 'cy', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a56772616e74a9617267756d656e747381a6616d6f756e74c40103a26964d9203062643061626334306632316239313139623231653965623062616434363934', '', '2020-06-01 00:00:02.078083+00', 0, 0, NULL, 3613377649526052470, '', 0);
+INSERT INTO casty_trio.casty_message VALUES (7, 'casty_trio.Schedule', 'yearly', '\x93af63617374795f7472696f2e5469636b0186a46e616d65a466697265a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea3647565cb41d7fbb5a0000000a463616c6c82a66d6574686f64a466697265a9617267756d656e747380a870726576696f7573cb0000000000000000ab69735f7363686564756c65c3', 'fire (recurring)', '2021-01-01 08:00:00.000002+00', 0, 0, NULL, NULL, '', 0);
+INSERT INTO casty_trio.casty_queue VALUES ('Packing', 1, 1, NULL, NULL, false, false, 1, 1590969602.225219, 1, 0);
 INSERT INTO casty_trio.casty_reply VALUES ('b8ea486c51942843.27fc56557a593653.28780b10666eb074', '\x93c41031d82f2bf85bb42cb0e2ccff008dc43bc42c93b363617374795f7472696f2e52657475726e65640182a576616c7565c40178aa6861735f656666656374c3c0', 86400, 0);
-INSERT INTO casty_trio.casty_run VALUES (5, 0, 7101970625952955141, 0, 0, 17358969603.811855, 17358969603.811855, 1590969603.654922, 1590969608.819905, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'parent', '16ecbd31228b22339c81a12edfbeea87', 'running', '', '', '', 1, 17358969603.811855, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6706172656e74', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b51140f45697a46f70656e9184a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a773746172746564cb41d7b51140f3f572aa6f70656e5f636f756e7401a574696d6572cb42102ab36c0f3f57', NULL);
-INSERT INTO casty_trio.casty_run VALUES (7, 0, 0, 0, 0, 7, 1590969603.677939, 1590969603.677939, 1590969603.677939, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'behind', 'Packing', 'queued', 'ef7ee1a9dc2c8ea6f490bd47e33c6b44', 'queued', 'Packing', 'ann', '', NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6717565756564', NULL, NULL);
-INSERT INTO casty_trio.casty_run VALUES (2, 0, 8613270131971464935, 0, 0, 1590969603.798386, 1590969603.798386, 1590969603.620741, 1590969603.798386, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'paused', 'efdea6dff780af0d64f04bbc9bbf4354', 'paused', '', '', '', 1, NULL, NULL, NULL, NULL, ' 132626662733199 ', 'run has raised RuntimeError: a bug', '\x81a8617267756d656e74c407a6706175736564', '\xde0005a57068617365a6706175736564a57061757365d92272756e20686173207261697365642052756e74696d654572726f723a206120627567a76368616e676564cb41d7b51140f23d3aa574696d6572cb0000000000000000a874726965645f627991cf0000789f8d1eb58f', NULL);
-INSERT INTO casty_trio.casty_run VALUES (1, 0, 4110367126959944497, 0, 0, 1590969603.618221, 1590969603.618221, 1590969603.618221, 1590969603.814135, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'ended', 'Checkout', 'ended', 'edfd7219cab7e18384958e24268a072d', 'completed', '', '', '', NULL, NULL, 17358969603.814137, NULL, NULL, '', '', '\x81a8617267756d656e74c406a5656e646564', '\xde0002a57068617365a5656e646564a76368616e676564cb41d7b51140f38841', '\x81a6726573756c7481a576616c7565c447d945726573657276656420627920746865207265636f726465722c2062616c616e636520352c20696e20323032302c207368697070656420627920746865207265636f72646572');
-INSERT INTO casty_trio.casty_run VALUES (3, 0, 7727715724995131149, 0, 0, 1591056003.8004117, 1591056003.8004117, 1590969603.631103, 1590969603.814135, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'sleeping', '6765033959f74f78078928b2718d9489', 'running', '', '', '', 1, 1591056003.8004117, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c409a8736c656570696e67', '\xde0003a57068617365a777616974696e67a76368616e676564cb41d7b51140f339f2a574696d6572cb41d7b565a0f339f2', NULL);
-INSERT INTO casty_trio.casty_run VALUES (8, 0, 1361597234964259477, 0, 0, 17358969603.84348, 17358969603.84348, 1590969603.814135, 1590969608.846157, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'child', '1594cc1f476ba6acd864048d8892da2a', 'running', '', '', '', 1, 17358969603.84348, NULL, NULL, NULL, '', '', '\x82a8617267756d656e74c408a777616974696e67a6706172656e7482a9747970655f6e616d65a8436865636b6f7574ab776f726b666c6f775f6964a6706172656e74', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b51140f5fb8da46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b51140f5fb8daa6f70656e5f636f756e7401a574696d6572cb42102ab36c0f5fb9', NULL);
-INSERT INTO casty_trio.casty_run VALUES (6, 0, 100085881565157583, 0, 0, 1590969608.692362, 1590969608.692362, 1590969603.669834, 1590969608.692362, 15768000000, 1, 0, 0, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Packing', 'running', '4e3405cf6b3fac50027587e1a5dc393f', 'running', 'Packing', 'ann', '', 1, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a772756e6e696e67', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b51140ec000ea46f70656e9184a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b51140ec000eaa6f70656e5f636f756e7401a574696d6572cb0000000000000000', NULL);
-INSERT INTO casty_trio.casty_run VALUES (4, 0, 1423327613925725489, 0, 0, 17358969603.79982, 17358969603.79982, 1590969603.63893, 1590969608.810603, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'waiting', '4e3f6f194ddde643b0af2614f72b0cab', 'running', '', '', '', 1, 17358969603.79982, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a777616974696e67', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b51140f33038a46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b51140f33038aa6f70656e5f636f756e7401a574696d6572cb42102ab36c0f3304', NULL);
-INSERT INTO casty_trio.casty_store VALUES (true, '61b011b9f244fe2f93787377f1e624f5', 1);
-INSERT INTO casty_trio.casty_waiter VALUES (8, 5, '1594cc1f476ba6acd864048d8892da2a');
-INSERT INTO casty_trio.casty_worker VALUES (132626662733199, '["Checkout","Packing"]', true);
+INSERT INTO casty_trio.casty_run VALUES (1, 0, 4010494012884273949, 0, 0, 1590969602.139872, 1590969602.139872, 1590969602.139872, 1590969602.342107, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'ended', 'Checkout', 'ended', '006bbb742f763f34ed21e5d8b19d84cd', 'completed', '', '', '', NULL, NULL, 17358969602.342106, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c406a5656e646564', '\xde0004a57068617365a5656e646564a76368616e676564cb41d7b511409522b0a8617474656d70747302a46e6f6465a36f6e65', '\x81a6726573756c7481a576616c7565c447d945726573657276656420627920746865207265636f726465722c2062616c616e636520352c20696e20323032302c207368697070656420627920746865207265636f72646572');
+INSERT INTO casty_trio.casty_run VALUES (5, 0, 4056068065821360767, 0, 0, 17358969602.336937, 17358969602.336937, 1590969602.182325, 1590969607.366076, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'parent', '51776a7050c253f5a3428b95401285d8', 'running', '', '', '', 1, 17358969602.336937, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6706172656e74', '\xde0007a57068617365a777616974696e67a76368616e676564cb41d7b511409727dba46f70656e9184a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a773746172746564cb41d7b51140959061aa6f70656e5f636f756e7401a574696d6572cb42102ab36c095906a8617474656d70747302a46e6f6465a36f6e65', NULL);
+INSERT INTO casty_trio.casty_run VALUES (8, 0, 0, 0, 0, 1590969602.258707, 1591056002.258707, 1590969602.258707, 1590969602.258707, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'delayed', 'send_invoice', 'delayed', '7511f7bc46b4abc0bbe8f8633806c7d1', 'queued', '', '', '', NULL, 1591056002.258707, NULL, NULL, NULL, NULL, NULL, '', '', '\x82a8617267756d656e74c42583a86f726465725f696411a56e6f74657391a67468616e6b73a86c616e6775616765a26465a76361727269656481a674656e616e74a461636d65', NULL, NULL);
+INSERT INTO casty_trio.casty_run VALUES (9, 0, 0, 0, 0, 1590969602.265094, 17358969602.265095, 1590969602.265094, 1590969602.265094, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'delayed', 'send_invoice', 'unique', 'ae25e34fce1e2d7ff78617136dd8b1a5', 'queued', '', '', '', NULL, 17358969602.265095, NULL, NULL, NULL, 'ann', NULL, '', '', '\x82a8617267756d656e74c40b81a86f726465725f696412a76361727269656481a674656e616e74a461636d65', NULL, NULL);
+INSERT INTO casty_trio.casty_run VALUES (7, 0, 0, 0, 0, 7, 1590969602.20965, 1590969602.20965, 1590969602.20965, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'first', 'Packing', 'queued', 'a4bf3f8a6e6f66fe50893252ee5902d6', 'queued', 'Packing', 'ann', '', NULL, NULL, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6717565756564', NULL, NULL);
+INSERT INTO casty_trio.casty_run VALUES (6, 0, 6047544920415920575, 0, 0, 1590969607.231008, 1590969607.231008, 1590969602.199285, 1590969607.231008, 15768000000, 1, 0, 0, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Packing', 'running', '4fa024a390efaf8c215b2907b914d8b1', 'running', 'Packing', 'ann', '', 1, NULL, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a772756e6e696e67', '\xde0006a57068617365a777616974696e67a76368616e676564cb41d7b511408e7d3da46f70656e9184a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b511408e7d3daa6f70656e5f636f756e7401a574696d6572cb0000000000000000a46e6f6465a36f6e65', NULL);
+INSERT INTO casty_trio.casty_run VALUES (2, 0, 2944674527849378769, 0, 0, 1590969602.326992, 1590969602.326992, 1590969602.157308, 1590969602.326992, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'paused', '37bd91c83449221be6bdcea24811aba7', 'paused', '', '', '', 1, NULL, NULL, NULL, NULL, NULL, NULL, ' 251031290423829 ', 'run has raised RuntimeError: a bug', '\x81a8617267756d656e74c407a6706175736564', '\xde0008a57068617365a6706175736564a57061757365d92272756e20686173207261697365642052756e74696d654572726f723a206120627567a76368616e676564cb41d7b511409365fda574696d6572cb0000000000000000a874726965645f627991cf0000e44fc6e4aa15a8617474656d70747301a46e6f6465a36f6e65a974726163656261636bd99854726163656261636b20286d6f737420726563656e742063616c6c206c617374293a0a202046696c6520222e2e2e2e2e2e2e2e2e2e2f74657374732f636f6d7061746962696c6974792f73686f702e7079222c206c696e65203131392c20696e2072756e0a2020202072616973652052756e74696d654572726f722822612062756722290a52756e74696d654572726f723a206120627567', NULL);
+INSERT INTO casty_trio.casty_run VALUES (3, 0, 1645576219426662677, 0, 0, 1591056002.3043823, 1591056002.3043823, 1590969602.173447, 1590969602.326992, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'sleeping', '2a17e9dfdbfbfaf2c6a856c955651fc8', 'running', '', '', '', 1, 1591056002.3043823, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c409a8736c656570696e67', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b51140937b00a574696d6572cb41d7b565a0937b00a8617474656d70747301a46e6f6465a36f6e65', NULL);
+INSERT INTO casty_trio.casty_run VALUES (4, 0, 4940905898711417657, 0, 0, 17358969602.338326, 17358969602.338326, 1590969602.180391, 1590969607.348596, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'waiting', '68b519ccf947df3932354f49b4b20a40', 'running', '', '', '', 1, 17358969602.338326, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a777616974696e67', '\xde0007a57068617365a777616974696e67a76368616e676564cb41d7b5114095a726a46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b5114095a726aa6f70656e5f636f756e7401a574696d6572cb42102ab36c095a72a8617474656d70747301a46e6f6465a36f6e65', NULL);
+INSERT INTO casty_trio.casty_run VALUES (12, 0, 743567996430755235, 0, 0, 17358969602.385136, 17358969602.385136, 1590969602.351653, 1590969607.38866, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'child', '8ce88983c475bb6ca14ee66ce5058d34', 'running', '', '', '', 1, 17358969602.385136, NULL, NULL, NULL, NULL, 5, '', '', '\x82a8617267756d656e74c408a777616974696e67a6706172656e7482a9747970655f6e616d65a8436865636b6f7574ab776f726b666c6f775f6964a6706172656e74', '\xde0007a57068617365a777616974696e67a76368616e676564cb41d7b5114098a612a46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b5114098a612aa6f70656e5f636f756e7401a574696d6572cb42102ab36c098a61a8617474656d70747301a46e6f6465a36f6e65', NULL);
+INSERT INTO casty_trio.casty_run VALUES (10, 0, 1577235177371068413, 0, 0, 1590969602.281423, 1590969602.281423, 1590969602.281423, 1590969602.351653, 15768000000, 2, 0, 0, 0, 0, 0, 0, 0, false, false, 'ended', 'send_invoice', 'failed', '64c26d0f4de42c22f5477c761ca01d0b', 'failed', '', '', '', NULL, NULL, 17358969602.351654, NULL, NULL, NULL, NULL, '', 'casty_trio.errors.StepFailedError: attempt 1 of send_invoice has failed: ConnectionError: the mail server is down', '\x82a8617267756d656e74c40b81a86f726465725f69640da76361727269656481a674656e616e74a461636d65', '\xde0005a57068617365a5656e646564a76368616e676564cb41d7b51140960632a8617474656d70747301a46e6f6465a36f6e65a974726163656261636bd9cb54726163656261636b20286d6f737420726563656e742063616c6c206c617374293a0a202046696c6520222e2e2e2e2e2e2e2e2e2e2f74657374732f636f6d7061746962696c6974792f73686f702e7079222c206c696e65203134332c20696e2073656e645f696e766f6963650a20202020726169736520436f6e6e656374696f6e4572726f722822746865206d61696c2073657276657220697320646f776e22290a436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776e', '\x81a56572726f7284a7636c617373657392d92163617374795f7472696f2e6572726f72733a537465704661696c65644572726f72d92263617374795f7472696f2e6572726f72733a4170706c69636174696f6e4572726f72a474657874d94e617474656d70742031206f662073656e645f696e766f69636520686173206661696c65643a20436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea461726773c44f92a57475706c659392a3737472ac73656e645f696e766f69636592a3696e740192a3737472d928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea66669656c647384a473746570c40dac73656e645f696e766f696365a8617474656d707473c40101a56361757365c42ad928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776eaa63617573655f74797065c410af436f6e6e656374696f6e4572726f72');
+INSERT INTO casty_trio.casty_run VALUES (11, 0, 8713746752490372545, 0, 0, 1590969602.287212, 1590969602.287212, 1590969602.287212, 1590969602.36064, 15768000000, 2, 0, 0, 0, 0, 0, 0, 0, false, false, 'ended', 'send_invoice', 'ended', 'f6648e9d69996b06036a327c47591cf9', 'completed', '', '', '', NULL, NULL, 17358969602.36064, NULL, NULL, NULL, NULL, '', '', '\x82a8617267756d656e74c40b81a86f726465725f696413a76361727269656481a674656e616e74a461636d65', '\xde0004a57068617365a5656e646564a76368616e676564cb41d7b51140966dbca8617474656d70747301a46e6f6465a36f6e65', '\x81a6726573756c7481a576616c7565c423d921696e766f69636520313920696e20656e2077697468205b5d20666f722061636d65');
+INSERT INTO casty_trio.casty_store VALUES (true, '3685f494aea2115dc0ec64580b58463f', 1);
+INSERT INTO casty_trio.casty_waiter VALUES (12, 5, '8ce88983c475bb6ca14ee66ce5058d34');
+INSERT INTO casty_trio.casty_worker VALUES (251031290423829, '["Checkout","Packing","send_invoice"]', true);
 SELECT pg_catalog.setval('casty_trio.casty_deletion_position_seq', 1, false);
-SELECT pg_catalog.setval('casty_trio.casty_event_position', 1590969603837491, true);
+SELECT pg_catalog.setval('casty_trio.casty_event_position', 1590969602380507, true);
 SELECT pg_catalog.setval('casty_trio.casty_message_position_seq', 10, true);
 SELECT pg_catalog.setval('casty_trio.casty_outbox_position_seq', 6, true);
-SELECT pg_catalog.setval('casty_trio.casty_run_number_seq', 8, true);
+SELECT pg_catalog.setval('casty_trio.casty_run_number_seq', 12, true);
 ALTER TABLE ONLY casty_trio.casty_age
     ADD CONSTRAINT casty_age_pkey PRIMARY KEY (id);
 ALTER TABLE ONLY casty_trio.casty_cluster
@@ -1222,12 +1326,15 @@ END || kind)), arrival, number) WHERE ((key <> ''::text) AND (stage = ANY (ARRAY
 CREATE INDEX casty_run_line ON casty_trio.casty_run USING btree (stage, queue, kind, needs, rank, turn, number) WHERE (stage = ANY (ARRAY['woken'::text, 'ready'::text, 'returning'::text, 'new'::text, 'first'::text]));
 CREATE INDEX casty_run_needs ON casty_trio.casty_run USING btree (needs_until) WHERE (needs_until IS NOT NULL);
 CREATE INDEX casty_run_owner ON casty_trio.casty_run USING btree (owner) WHERE (stage = 'held'::text);
+CREATE INDEX casty_run_parent ON casty_trio.casty_run USING btree (parent) WHERE (parent IS NOT NULL);
 CREATE INDEX casty_run_place ON casty_trio.casty_run USING btree (queue, place) WHERE ((queue <> ''::text) AND (place IS NOT NULL));
 CREATE INDEX casty_run_queued ON casty_trio.casty_run USING btree (queue, arrival) WHERE ((queue <> ''::text) AND (stage = ANY (ARRAY['new'::text, 'first'::text, 'behind'::text, 'returning'::text, 'blocked'::text])));
+CREATE INDEX casty_run_search ON casty_trio.casty_run USING btree (key, number) WHERE (length(key) > 0);
 CREATE INDEX casty_run_status ON casty_trio.casty_run USING btree (status, kind, number) WHERE (status <> ''::text);
 CREATE INDEX casty_run_timer ON casty_trio.casty_run USING btree (due, number) WHERE ((stage = ANY (ARRAY['delayed'::text, 'sleeping'::text])) AND (due IS NOT NULL));
 CREATE INDEX casty_run_tried ON casty_trio.casty_run USING btree (number) WHERE ((tried_by <> ''::text) AND (stage = 'sleeping'::text));
 CREATE INDEX casty_run_troubled ON casty_trio.casty_run USING btree (number) WHERE ((failing_since IS NOT NULL) OR is_hung);
+CREATE UNIQUE INDEX casty_run_unique ON casty_trio.casty_run USING btree (unique_value, kind) WHERE (unique_value IS NOT NULL);
 CREATE INDEX casty_run_unseen ON casty_trio.casty_run USING btree (owner) WHERE ((owner <> 0) AND (event_count > events_seen));
 CREATE INDEX casty_tag_position ON casty_trio.casty_tag USING hash ("position");
 ALTER TABLE ONLY casty_trio.casty_writer
