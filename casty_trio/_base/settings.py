@@ -335,6 +335,7 @@ class WorkflowSettings(SettingsSection):
     Attributes:
         max_steps: number of steps that run on one node at the same time. The others wait, the oldest first. A step that
             awaits the result of a workflow does not count. If no step ends for 30 s, as many start in addition.
+        max_threads: number of threads in which a node runs the steps that are a plain ``def``. Further steps wait.
         max_processes: number of child processes in which a node runs the steps with ``process=True``. Further steps wait.
         runs_per_process: number of attempts after which such a process is replaced, which frees leaked memory.
         stop_timeout: time for which a node that stops or leaves its cluster waits for its running steps. Then it cancels
@@ -345,6 +346,7 @@ class WorkflowSettings(SettingsSection):
     """
 
     max_steps: PositiveInt = 500
+    max_threads: PositiveInt = 40
     max_processes: PositiveInt = 4
     runs_per_process: PositiveInt = 1_000
     stop_timeout: Seconds = 100.0

@@ -95,7 +95,7 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc] # Django has no annota
         mode = connection().settings_dict["OPTIONS"].get("transaction_mode") or "DEFERRED"
         if connection().vendor == "sqlite" and mode.upper() == "DEFERRED" and not connection().is_in_memory_db():
             problem = 'a transaction that reads first fails with "database is locked" if a node writes meanwhile'
-            hint = 'Give the database "OPTIONS": {"transaction_mode": "IMMEDIATE"}.'
+            hint = 'Give the database "OPTIONS": {"transaction_mode": "IMMEDIATE", "timeout": 60}.'
             return [checks.Warning(problem, hint, id="casty_trio.W001")]
         return []
 

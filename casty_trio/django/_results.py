@@ -46,9 +46,15 @@ def parse_type_name(name: str) -> tuple[str, str]:
 
 def import_task(path: str) -> Any:
     """Import a task. Any other object is refused, so that a row in the database cannot call an arbitrary function."""
-    found = module_loading.import_string(path)
+    problem = f"a node cannot import {path} as a task: write @task above a top-level function in a module of the project"
+    try:
+        found = module_loading.import_string(path)
+    except ImportError as error:
+        raise InvalidTask(
+            f"{problem}. If you have renamed or moved it, keep `old_name = new_name` in its old module"
+        ) from error
     if not isinstance(found, task_base.Task) or path.startswith("__main__."):
-        raise InvalidTask(f"a node cannot import {path} as a task: write @task above a function in a module of the project")
+        raise InvalidTask(problem)
     return found
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import ExitStack, contextmanager
+from contextvars import Context
 from datetime import timedelta
 from importlib import import_module
 from typing import Any, Final, TypeVar, cast
@@ -74,7 +75,7 @@ def run_enqueued(
 
     running_nodes.append(node.snapshot)
     try:
-        asgiref.async_to_sync(run)()
+        Context().run(asgiref.async_to_sync(run))  # a real node does not have the language or the tenant of the request
     finally:
         running_nodes.clear()
     save_snapshot(asgiref.async_to_sync(node.snapshot)())

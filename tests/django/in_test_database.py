@@ -7,6 +7,7 @@
 from datetime import timedelta
 from importlib import import_module
 from typing import Any
+from unittest.mock import patch
 
 from asgiref.sync import sync_to_async
 from django.conf import settings
@@ -14,14 +15,25 @@ from django.contrib.auth.models import Group
 from django.core.checks import run_checks
 from django.db import IntegrityError, connection, transaction
 from django.test import TestCase, TransactionTestCase
-from django.utils import timezone
+from django.utils import timezone, translation
 
 from casty_trio.django import TaskBackend, outbox
 from casty_trio.django.testing import run_enqueued
 from casty_trio.errors import EncodeError, UsageError
 from tests.django import elsewhere
 from tests.django.shop.jobs import Approval, add_group, rename_groups
-from tests.django.shop.tasks import TASKS, count, create, echo, enqueue_others, fail, repeat_hourly, succeed_at, task
+from tests.django.shop.tasks import (
+    TASKS,
+    count,
+    create,
+    echo,
+    enqueue_others,
+    fail,
+    repeat_hourly,
+    succeed_at,
+    switch_language,
+    task,
+)
 
 errors = import_module(f"{TASKS}.exceptions")
 signals = import_module(f"{TASKS}.signals")
@@ -80,6 +92,17 @@ class Results(TestCase):
         self.assertEqual(result.return_value, [result.id, "RUNNING", "RUNNING", 2])
         self.assertEqual(([each.exception_class for each in result.errors], result.attempts), ([KeyError, OSError], 3))
         self.assertLess(result.started_at, result.last_attempted_at)
+
+    def test_error_with_binary_data_is_stored(self) -> None:
+        self.assertEqual(after_run(fail.enqueue("binary")).errors[0].exception_class, ValueError)
+
+    def test_renamed_task_needs_its_old_name(self) -> None:
+        result = elsewhere.hidden_task.enqueue()
+        with patch.dict(vars(elsewhere)):
+            del vars(elsewhere)["hidden_task"]
+            self.assertRaisesRegex(errors.TaskException, "old_name = new_name", result.refresh)
+            vars(elsewhere)["hidden_task"] = echo
+            self.assertEqual(after_run(result).return_value, [[], {}])
 
     def test_postponed_attempt_does_not_count(self) -> None:
         result = after_run(fail.enqueue("later"))
@@ -191,6 +214,12 @@ class Running(TestCase):
         repeat_hourly.enqueue(0)
         run_enqueued(advance=timedelta(hours=2.5))
         self.assertEqual(names(), ["0", "1", "2"])
+
+    def test_language_comes_neither_from_the_test_nor_from_another_task(self) -> None:
+        with translation.override("fr"):
+            results = [switch_language.enqueue("de") for _ in range(2)]
+            self.assertEqual([after_run(each).return_value for each in results], ["en-us"] * 2)
+            self.assertEqual(translation.get_language(), "fr")
 
     def test_failure_is_raised_once(self) -> None:
         for failing in (fail, fail.using(backend="patient")):

@@ -92,6 +92,10 @@ def test_results_show_a_timeout_a_killed_node_a_cancellation_and_a_retry(project
     project.play("node_is_killed")
 
 
+def test_node_has_as_many_threads_as_its_database_can_serve(project: Project) -> None:
+    project.play("node_has_a_config_file")
+
+
 def test_command_warns_of_locks_and_refuses_another_store(tmp_path: Path) -> None:
     output = Project(tmp_path).manage("casty_node", "--store", "other.db", code=1)
     assert "casty_trio.W001" in output

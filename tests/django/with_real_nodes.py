@@ -16,7 +16,7 @@ from django.contrib.auth.models import Group
 from django.core.management import call_command
 from django.db import connection, transaction
 
-from casty_trio import SyncClient
+from casty_trio import ClusteredActorSystem, SyncClient
 from casty_trio.django import outbox, store
 from casty_trio.django.testing import run_enqueued
 from casty_trio.errors import UsageError
@@ -83,6 +83,19 @@ def work_is_enqueued_before_the_first_node() -> None:
         schema = "main" if connection.vendor == "sqlite" else "casty_trio"
         cursor.execute(f"SELECT due FROM {schema}.casty_run WHERE id = %s", [later.id])
         assert cursor.fetchone()[0] == pytest.approx(later.task.run_after.timestamp(), abs=0.001)
+
+
+def write_limits(system: ClusteredActorSystem) -> None:
+    limits = system.settings.workflows
+    Path("limits.txt").write_text(f"{limits.max_threads} {limits.max_steps}")
+
+
+def node_has_a_config_file() -> None:
+    call_command("migrate", "auth", verbosity=0)
+    Path("node.toml").write_text("[workflows]\nmax_steps = 77")
+    with node(f"{__name__}:write_limits", "--config", "node.toml"):
+        wait_for("SUCCESSFUL", echo.enqueue())
+    assert Path("limits.txt").read_text() == ("4 77" if connection.vendor == "sqlite" else "40 77")
 
 
 def node_is_killed() -> None:

@@ -14,8 +14,8 @@ from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
 from casty_trio import Backoff, ClusteredActorSystem, MemoryStore, Rate, Workflow, step
-from casty_trio._workflows.steps import limits as step_limits
 from casty_trio.errors import SettingsError, UsageError, WorkflowPausedError
+from casty_trio.settings import WorkflowSettings
 from casty_trio.testing import ActorFailures, CrashingSystem, TestSystem, check_workflow
 from tests.workflows.limited import DAY, Calls, Service, busiest_window, start_all, statuses, step_report
 
@@ -201,10 +201,9 @@ class Blocking(Workflow[None, None]):
         await self.ctx.gather(self.block(), self.release(), *map(self.call, range(5)))
 
 
-async def test_steps_that_have_waited_for_a_thread_keep_the_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_steps_that_have_waited_for_a_thread_keep_the_rate() -> None:
     """J5, in real time."""
-    monkeypatch.setattr(step_limits, "MAX_THREADS", 1)
-    async with ClusteredActorSystem("test", store=MemoryStore()) as system:
+    async with ClusteredActorSystem("test", store=MemoryStore(), settings=WorkflowSettings(max_threads=1)) as system:
         system.serve(Blocking, times := list[float](), threading.Event())
         await system.workflow(Blocking, "a").start(None)
         await system.workflow(Blocking, "a").result()

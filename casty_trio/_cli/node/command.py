@@ -81,6 +81,7 @@ def add_node_command(commands: Subcommands) -> None:
     role = "a role of the node, or several with commas; may be repeated"
     parser.add_argument("--role", type=split_commas, action="extend", default=[], metavar="NAME", help=role)
     parser.add_argument("--config", type=Path, metavar="FILE", help="TOML file with the settings of the node")
+    parser.set_defaults(base_settings=Settings())
     insecure = "accept connections from other machines without authentication"
     parser.add_argument("--insecure", action="store_true", help=insecure)
     for option, may in (
@@ -222,7 +223,9 @@ def _create_system(options: argparse.Namespace, env: Env, credentials: dict[str,
 
 
 def _settings(options: argparse.Namespace) -> Settings:
-    settings = Settings.from_toml(options.config) if options.config is not None else Settings()
+    settings: Settings = options.base_settings
+    if options.config is not None:
+        settings = Settings.from_toml(options.config, base=settings)
     if options.stop_timeout is not None:
         check_seconds("--stop-timeout", options.stop_timeout)
         settings = replace(settings, workflows=replace(settings.workflows, stop_timeout=options.stop_timeout))

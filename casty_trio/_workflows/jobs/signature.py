@@ -21,10 +21,14 @@ def with_named_arguments(function: Callable[..., Any]) -> Callable[..., Any]:
     The wrapper has no annotations yet; see `annotations_by_name`.
     """
     signature = signature_of(function)
+    kinds = (Parameter.POSITIONAL_ONLY, Parameter.VAR_POSITIONAL)
+    positional = {each.name for each in signature.parameters.values() if each.kind in kinds}
 
     def call(**arguments: object) -> Any:
         bound = BoundArguments(signature, OrderedDict(arguments))
-        bound.apply_defaults()
+        # Defaults only fill the gaps before positional values, because a decorator may supply an omitted argument.
+        if positional & arguments.keys():
+            bound.apply_defaults()
         return function(*bound.args, **bound.kwargs)
 
     async def call_async(**arguments: object) -> Any:

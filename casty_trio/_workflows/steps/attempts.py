@@ -517,7 +517,9 @@ class StepAttempts:
         timeout = attempt.work.options.timeout
 
         def timeout_error() -> TimeoutError:
-            return TimeoutError(f"it took more than {timeout:g} s: if it needs more time, raise timeout= of its @step")
+            return TimeoutError(
+                f"it took more than {timeout:g} s: if it needs more time, raise the timeout of the step, job or task"
+            )
 
         def time_out() -> None:  # the function has not ended after its cancellation
             self._report(attempt, Failed(timeout_error(), False, nested.record_failure(None)))

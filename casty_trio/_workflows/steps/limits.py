@@ -33,9 +33,6 @@ from casty_trio._base.event_loop import current_time
 from casty_trio._workflows.steps.decorator import StepOptions
 from casty_trio._workflows.steps.rate_waiters import NodeRates
 
-MAX_THREADS: Final = 40
-"""The maximum number of sync steps that run on one node at the same time, each in a thread."""
-
 MAX_HUNG_THREADS: Final = 200
 """The maximum number of threads that outlive their attempts without a slot. Further ones keep their slots."""
 
@@ -154,6 +151,7 @@ class NodeLimits:
         waits_for_rates: False in ``check_workflow``, where a crash must not change the times at which steps run.
         on_room: called when a full limit has a free place again.
         steps: limits all running attempts to ``max_steps``.
+        max_threads: the number of slots for sync attempts.
         max_processes: the number of slots for attempts with ``process=True``.
     """
 
@@ -163,6 +161,7 @@ class NodeLimits:
         self.on_room: Callable[[], None] = lambda: None
         max_steps = runtime.all_settings.workflows.max_steps
         self.steps: OrderedSemaphore = OrderedSemaphore(max_steps, runtime, self._report_room, self._raise_max_steps)
+        self.max_threads: int = runtime.all_settings.workflows.max_threads
         self.max_processes: int = runtime.all_settings.workflows.max_processes
         self._runtime = runtime
         self._slots: dict[str, OrderedSemaphore] = {}
@@ -272,8 +271,8 @@ class Admission(ExitStack):
                 leave_slot()
 
     async def take_thread(self) -> None:
-        """Reserve one of the node's `MAX_THREADS` threads for a sync step, and wait if all are busy."""
-        self._free_thread = await self._take_slot(THREAD, MAX_THREADS, "thread", "a thread")
+        """Reserve one of the node's threads for a sync step, and wait if all are busy."""
+        self._free_thread = await self._take_slot(THREAD, self._limits.max_threads, "thread", "a thread")
         self.callback(self._leave_thread)
 
     async def take_process(self) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 import django
 from django.contrib.auth.models import Group
 from django.db import transaction
-from django.utils import timezone
+from django.utils import timezone, translation
 
 from casty_trio import RetryAfter
 
@@ -42,6 +42,8 @@ async def count() -> int:
 def fail(how: str = "raise") -> object:
     if how == "raise":
         raise ValueError("no stock")
+    if how == "binary":
+        raise ValueError("\0\udcff")
     if how == "exit":
         sys.exit(3)
     if how == "query":
@@ -77,3 +79,10 @@ def repeat_hourly(number: int) -> None:
 def hang_once(context: Any) -> None:
     if context.attempt == 1:
         threading.Event().wait()
+
+
+@task()
+def switch_language(language: str) -> object:
+    previous = translation.get_language()
+    translation.activate(language)
+    return previous

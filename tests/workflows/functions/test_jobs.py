@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
 from datetime import date
+from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -95,6 +96,25 @@ async def test_job_gets_each_kind_of_parameter(node: TestSystem) -> None:
     node.serve(ship)
     handle = await node.job(ship).start(Parcel(1), Parcel(2), latest=date(2040, 1, 1))
     assert await node.workflow(ship, handle.id).result() == ([Parcel(1), Parcel(2)], {"latest": date(2040, 1, 1)})
+
+
+async def test_decorator_may_supply_an_omitted_argument(node: TestSystem) -> None:
+    def export(order: int, session: str = "none") -> str:
+        return f"{order} {session}"
+
+    @job(attempts=1)
+    @wraps(export)
+    def with_session(order: int) -> str:
+        return export(order, session="open")
+
+    node.serve(with_session)
+    assert await (await node.job(with_session).start(17)).result() == "17 open"
+
+
+async def test_parameters_may_have_the_names_of_options(node: TestSystem) -> None:
+    node.serve(echo)
+    named = {"id": 1, "key": 2, "timeout": 3, "queue": 4, "self": 5}
+    assert await (await node.job(echo).start(0, **named)).result() == [0, [], named]
 
 
 async def test_parameters_without_annotations_are_stored_as_plain_json(node: TestSystem) -> None:

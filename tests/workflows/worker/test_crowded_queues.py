@@ -8,8 +8,8 @@ import anyio
 import pytest
 
 from casty_trio import Backoff, Queue, RetryAfter, Workflow, step
-from casty_trio._workflows.steps import limits
 from casty_trio.errors import WorkflowPausedError
+from casty_trio.settings import WorkflowSettings
 from casty_trio.testing import TestSystem
 from tests.workflows.worker.chores import Chores, eventually
 
@@ -17,9 +17,8 @@ pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
 
 @pytest.mark.slow
-async def test_queues_take_turns_at_the_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_queues_take_turns_at_the_threads() -> None:
     """F15"""
-    monkeypatch.setattr(limits, "MAX_THREADS", 1)
     may_end = threading.Event()
     started: list[str] = []
 
@@ -36,7 +35,7 @@ async def test_queues_take_turns_at_the_threads(monkeypatch: pytest.MonkeyPatch)
         async def run(self, _: None) -> None:
             await work("mail")
 
-    async with TestSystem() as node:
+    async with TestSystem(settings=WorkflowSettings(max_threads=1)) as node:
         node.serve(Export)
         node.serve(Mail)
         try:

@@ -95,10 +95,9 @@ async def test_hung_thread_frees_its_place_and_delays_only_its_own_next_attempt(
 
 
 async def test_limited_number_of_hung_threads_leave_the_pool(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "MAX_THREADS", 1)
     monkeypatch.setattr(limits, "MAX_HUNG_THREADS", 2)
     downloads = Downloads()
-    async with downloads.served_by(TestSystem()) as node:
+    async with downloads.served_by(TestSystem(settings=WorkflowSettings(max_threads=1))) as node:
         for name in "abc":
             await downloads.run(node, name, "hung")
         await eventually(lambda: "c" in downloads.cancelled)
@@ -106,11 +105,10 @@ async def test_limited_number_of_hung_threads_leave_the_pool(monkeypatch: pytest
         await downloads.wait_for(node, "d", "a thread")
 
 
-async def test_wait_for_a_thread_is_no_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_wait_for_a_thread_is_no_attempt() -> None:
     """J5"""
-    monkeypatch.setattr(limits, "MAX_THREADS", 1)
     downloads = Downloads()
-    async with downloads.served_by(TestSystem()) as node:
+    async with downloads.served_by(TestSystem(settings=WorkflowSettings(max_threads=1))) as node:
         await downloads.run(node, "export", "slow")
         await node.workflow(downloads.cls, "mail").start("quick")
         await downloads.wait_for(node, "mail", "a thread")

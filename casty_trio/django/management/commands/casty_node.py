@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from importlib import import_module
 from typing import Any, Final
 
+from casty_trio._base.settings import Settings, WorkflowSettings
 from casty_trio._cli.commands import main
 from casty_trio.django._framework import db, management, task_signals
 from casty_trio.django._serving import find_work, serve_project
@@ -18,6 +19,9 @@ from casty_trio.errors import SettingsError
 __all__: list[str] = []
 
 STORE: Final = "casty_trio.django:store"
+
+SQLITE_THREADS: Final = 4
+"""SQLite has one writer, and no fair order. Among many threads, some would not get the lock within Django's five seconds."""
 
 
 class Command(management.BaseCommand):  # type: ignore[misc] # Django has no annotations
@@ -50,6 +54,15 @@ def _add_project(options: argparse.Namespace) -> None:
         raise SettingsError("tasks are enqueued in the project's database: leave --store out, or set CASTY_DATABASE")
     options.program = [*options.program, f"{serve_project.__module__}:{serve_project.__name__}"]
     options.worker_command = [sys.executable, *sys.orig_argv[1:]]
+    options.base_settings = Settings(workflows=WorkflowSettings(max_threads=_max_threads(db.connection)))
+
+
+def _max_threads(database: Any) -> int:
+    """Return the number of tasks that a database can serve. Further ones would fail while they wait for it."""
+    usual = WorkflowSettings().max_threads
+    if database.vendor == "postgresql" and database.pool is not None:
+        return min(usual, max(int(database.pool.max_size) - 1, 1))  # the thread of the async ORM keeps one connection
+    return SQLITE_THREADS if database.vendor == "sqlite" else usual
 
 
 def _avoid_double_reports() -> None:
