@@ -86,7 +86,7 @@ def work_is_enqueued_before_the_first_node() -> None:
 
 
 def write_limits(system: ClusteredActorSystem) -> None:
-    limits = system.settings.workflows
+    limits = system._runtime.all_settings.workflows
     Path("limits.txt").write_text(f"{limits.max_threads} {limits.max_steps}")
 
 
