@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -118,3 +119,9 @@ def error_of(action: Action, name: str, verdict: Verdict) -> ApplicationError | 
         f"the workflow {name} has not received its messages, and keeps at most {MAX_UNREAD} or {MAX_UNREAD_BYTES} bytes: "
         "send this one later, or let run receive them"
     )
+
+
+def check_batch_options(options: Mapping[str, object]) -> None:
+    """Raise an `InvalidCallError` for the keyword of a start that the items of ``start_many`` cannot share."""
+    if options.get("unique") is not None:
+        raise InvalidCallError('one unique= for a batch would drop all items but the first: give each its {"unique": ...}')

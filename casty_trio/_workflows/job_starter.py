@@ -26,6 +26,7 @@ from casty_trio._durable.entities.proxy import ProxyWrapper
 from casty_trio._durable.entities.running_method import RunningMethod, current_method
 from casty_trio._stores.runs.records import CommandResult, RunCommand
 from casty_trio._workflows.awaited_calls import calls_of_run
+from casty_trio._workflows.commands import check_batch_options
 from casty_trio._workflows.job_ids import derived_job_id, new_job_id
 from casty_trio._workflows.steps.attempts import current_step
 from casty_trio._workflows.workflow import JobBase
@@ -141,6 +142,7 @@ class JobBatch:
             raise InvalidCallError("many jobs cannot share one id=: leave it out, or pass ids to start_many(job, items)")
         if not isinstance(items, Iterable):
             refuse("items", items, "a list of results of the job's method arguments(...)")
+        check_batch_options(options)
         self.ids: list[str] = []
         self._items = items
         self._options = options

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 import trio
 
@@ -114,8 +114,9 @@ class Load:
 
     async def start_unique(self, number: int) -> None:
         self.expected["bursts"] += number
-        items = [(f"burst-{number}-{index}", count.arguments("bursts", number)) for index in range(3)]
-        assert await self._client.start_many(count, items, unique=str(number), delay=1) == [True, False, False]
+        arguments = count.arguments("bursts", number)
+        items: list[Any] = [(f"burst-{number}-{index}", arguments, {"unique": str(number)}) for index in range(3)]
+        assert await self._client.start_many(count, items, delay=1) == [True, False, False]
 
     async def use_outbox(self, number: int) -> None:
         def write(commits: bool) -> None:

@@ -12,7 +12,7 @@ from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.proxy import stored_calls
 from casty_trio._stores.runs.records import CommandResult, RunCommand
 from casty_trio._wire.serialization.protocol_messages import encode_message
-from casty_trio._workflows.commands import repeatable
+from casty_trio._workflows.commands import check_batch_options, repeatable
 from casty_trio._workflows.handles.handle import offline_handle
 from casty_trio._workflows.handles.requests import MAX_BATCH, REQUEST_TIMEOUT, ApplyAll, RunGateway
 from casty_trio._workflows.workflow_type import workflow_type_of
@@ -53,6 +53,7 @@ def _encode_items(
     workflow_type_of(gateway, cls)  # a wrong class is not the fault of an item
     if not isinstance(items, Iterable):
         refuse("items", items, "a list of pairs (id, argument)")
+    check_batch_options(options)
     ids = set[str]()
     size = 0
     try:

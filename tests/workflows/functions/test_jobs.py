@@ -209,9 +209,13 @@ async def test_start_without_an_effect_returns_the_existing_job(node: TestSystem
     assert [await each.result() for each in handles] == ["1 en", "1 en"]
 
 
+async def test_start_many_refuses_one_unique_value_for_all_jobs(node: TestSystem) -> None:
+    with pytest.raises(InvalidCallError, match="all items but the first"):
+        await node.job(invoice, unique="a").start_many([invoice.arguments(1), invoice.arguments(2)])
+
+
 async def test_start_many_returns_the_ids_of_the_jobs_that_do_the_work(node: TestSystem) -> None:
-    starter = node.job(invoice, unique="a")
-    ids = await starter.start_many([invoice.arguments(1), invoice.arguments(2), (invoice.arguments(3), {"unique": "b"})])
+    ids = await node.job(invoice).start_many([(invoice.arguments(n), {"unique": name}) for n, name in enumerate("aab", 1)])
     node.serve(invoice)
     assert [await node.workflow(invoice, each).result() for each in ids] == ["1 en", "1 en", "3 en"]
 

@@ -109,6 +109,11 @@ async def test_batch_with_a_wrong_item_names_it_and_stores_nothing(node: TestSys
     assert await ids(node.find()) == []
 
 
+async def test_batch_refuses_one_unique_value_for_all_items(node: TestSystem) -> None:
+    with pytest.raises(InvalidCallError, match="all items but the first"):
+        await node.start_many(Mail, [("1", "a"), ("2", "b")], unique="u")
+
+
 async def test_burst_of_unique_starts_runs_once_and_leaves_no_other_id(node: TestSystem) -> None:
     """J14."""
     assert [await node.workflow(Mail, name).start(name, unique="u", delay=9) for name in "abc"] == [True, False, False]

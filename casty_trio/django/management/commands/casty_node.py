@@ -20,6 +20,9 @@ __all__: list[str] = []
 
 STORE: Final = "casty_trio.django:store"
 
+SERVER_THREADS: Final = 10
+"""Each thread has a connection. PostgreSQL usually allows 100, which several nodes share with the web servers."""
+
 SQLITE_THREADS: Final = 4
 """SQLite has one writer, and no fair order. Among many threads, some would not get the lock within Django's five seconds."""
 
@@ -62,7 +65,7 @@ def _max_threads(database: Any) -> int:
     usual = WorkflowSettings().max_threads
     if database.vendor == "postgresql" and database.pool is not None:
         return min(usual, max(int(database.pool.max_size) - 1, 1))  # the thread of the async ORM keeps one connection
-    return SQLITE_THREADS if database.vendor == "sqlite" else usual
+    return SQLITE_THREADS if database.vendor == "sqlite" else SERVER_THREADS
 
 
 def _avoid_double_reports() -> None:
