@@ -192,7 +192,7 @@ class Driver:
             "timers": (execution.loop.timers.count, execution.timer),
             "events": self.interpreter.events[:],
             "phase": execution.phase,
-            "end": execution.end,
+            "end": execution.end and (*execution.end._replace(error=None), repr(execution.end.error)),
         }
 
 
