@@ -56,8 +56,10 @@ class Calls(Workflow[int, None]):
 async def start_all(system: TestSystem, workflows: int, calls: int = 1, prefix: str = "") -> list[str]:
     """Start workflows one after the other, and return their ids."""
     ids = [f"{prefix}{number}" for number in range(workflows)]
+    await system.settle()
     for each in ids:
         await system.workflow(Calls, each).start(calls)
+        await system.workflow(Calls, each).status()  # waits for the worker, which calls steps in any order if it takes many
     await system.settle()
     return ids
 

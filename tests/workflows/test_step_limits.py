@@ -66,6 +66,7 @@ async def test_step_that_waits_for_a_place_can_be_cancelled(shield: bool) -> Non
     async with node(service) as system:
         for each in "abc":
             await system.workflow(Calls, each).start(1)
+            await anyio.sleep(0.001)
         await system.workflow(Calls, "b").cancel()
         await system.settle()
         assert (service.callers, await statuses(system, "abc")) == (["a", "c"], ["completed", "cancelled", "completed"])

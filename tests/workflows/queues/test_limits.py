@@ -351,6 +351,7 @@ async def test_wrong_start_is_refused(node: TestSystem, queue: Any, options: Any
 
 async def test_misspelt_queue_is_refused(node: TestSystem) -> None:
     Workshop(node, Queue(limit=1))
+    await node.settle()
     with pytest.raises(UnknownQueueError, match=r"no queue 'Tsak'.*known here: Task"):
         await node.queues.pause("Tsak")
 
