@@ -25,7 +25,7 @@ from casty_trio.errors import SettingsError
 _env = RealEnv()
 
 
-class TaskBackend(BaseTaskBackend):  # type: ignore[misc] # Django has no annotations
+class TaskBackend(BaseTaskBackend):
     """The backend for ``django.tasks``. It enqueues in the open transaction, or immediately if there is none.
 
     Results are read from the database, so no node has to run. These keys may be in ``OPTIONS``:
@@ -52,7 +52,7 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc] # Django has no annota
 
     def validate_task(self, task: Any) -> None:
         """Raise Django's ``InvalidTask`` unless the task can run here. ``run_after`` may also be a `timedelta`."""
-        BaseTaskBackend.validate_task(self, replace(task, run_after=None) if isinstance(task.run_after, timedelta) else task)
+        super().validate_task(replace(task, run_after=None) if isinstance(task.run_after, timedelta) else task)
 
     def enqueue(self, task: Any, args: Sequence[object], kwargs: Mapping[str, object]) -> Any:
         """Store a task, and return its ``TaskResult``.

@@ -4,7 +4,7 @@ Before Django 6, the tasks come from the backport ``django-tasks``.
 """
 
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from casty_trio._base.validation import import_extra
 
@@ -27,6 +27,22 @@ task_errors: Any = import_module(f"{_TASKS}.exceptions")
 task_signals: Any = import_module(f"{_TASKS}.signals")
 import_module(f"{_TASKS}.checks")  # so that the backport need not be an installed app
 
-BaseTaskBackend: Any = import_module(f"{_TASKS}.backends.base").BaseTaskBackend
 InvalidTask: Any = task_errors.InvalidTask if django.VERSION >= (6,) else task_errors.InvalidTaskError
 normalize_json: Any = task_base.normalize_json
+
+if TYPE_CHECKING:  # a public class needs a known base
+
+    class AppConfig: ...
+
+    class BaseCommand:
+        def __getattr__(self, name: str) -> Any: ...
+
+    class BaseTaskBackend:
+        def __init__(self, alias: str, params: dict[str, Any]) -> None: ...
+        def __getattr__(self, name: str) -> Any: ...
+        def validate_task(self, task: Any) -> None: ...
+
+else:
+    AppConfig = apps.AppConfig
+    BaseCommand = management.BaseCommand
+    BaseTaskBackend = import_module(f"{_TASKS}.backends.base").BaseTaskBackend

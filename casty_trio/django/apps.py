@@ -1,13 +1,14 @@
 """The configuration that Django loads for ``"casty_trio.django"`` in ``INSTALLED_APPS``."""
 
+from casty_trio.django import _framework
 from casty_trio.django._database import APP, real_names
-from casty_trio.django._framework import apps, db, model_signals
+from casty_trio.django._framework import db, model_signals
 from casty_trio.django._test_store import reset_test_tables
 
 __all__: list[str] = []
 
 
-class CastyConfig(apps.AppConfig):  # type: ignore[misc] # Django has no annotations
+class CastyConfig(_framework.AppConfig):
     name: str = APP
     label: str = "casty_trio"
 

@@ -26,6 +26,7 @@ from casty_trio._base.interfaces.workflow_handle import UNDER_WAY
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.running_method import current_method
 from casty_trio._stores.records import StateCommit
+from casty_trio._stores.runs.contract import RunStore
 from casty_trio._stores.runs.records import ExchangeResult, RunCommit, Take
 from casty_trio._stores.sqlite.runs import SqliteRuns
 from casty_trio._stores.sqlite.store import Database, MemoryClock, MemoryStore
@@ -185,7 +186,7 @@ class CrashingStore(MemoryStore):
         super().__init__()
         self.clock.epoch = started
         self.crashing_runs: CrashingRuns = CrashingRuns(self, self._run)
-        self.runs = self.crashing_runs
+        self.runs: RunStore = self.crashing_runs
 
     def _new_clock(self) -> MemoryClock:
         self.clock = StandingClock()

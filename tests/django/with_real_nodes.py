@@ -95,7 +95,7 @@ def node_has_a_config_file() -> None:
     Path("node.toml").write_text("[workflows]\nmax_steps = 77")
     with node(f"{__name__}:write_limits", "--config", "node.toml"):
         wait_for("SUCCESSFUL", echo.enqueue())
-    assert Path("limits.txt").read_text() == ("4 77" if connection.vendor == "sqlite" else "40 77")
+    assert Path("limits.txt").read_text() == ("4 77" if connection.vendor == "sqlite" else "10 77")
 
 
 def node_is_killed() -> None:

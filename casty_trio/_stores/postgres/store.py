@@ -35,6 +35,7 @@ from casty_trio._stores.records import (
     StoredMessage,
     StoredState,
 )
+from casty_trio._stores.runs.contract import RunStore
 from casty_trio._stores.runs.tables import LAST_NUMBER
 from casty_trio._stores.sql_store import (
     COUNT_FAILURE,
@@ -705,7 +706,7 @@ class PostgresStore(SqlStore):
         )
         self._has_tables = False
         self._checks_grants = True
-        self.runs = PostgresRuns(self)
+        self.runs: RunStore = PostgresRuns(self)
 
     def __repr__(self) -> str:
         return f"<PostgresStore {self._place}>"

@@ -40,6 +40,7 @@ from casty_trio._stores.records import (
     StoredReply,
     StoredState,
 )
+from casty_trio._stores.runs.contract import RunStore
 from casty_trio._stores.runs.tables import run_tables
 from casty_trio._stores.sql_store import (
     COUNT_FAILURE,
@@ -391,7 +392,7 @@ class SqliteStore(SqliteTables):
         self._connection: DatabaseConnection[Database] = DatabaseConnection(
             self._path, partial(Database, self._path, RealEnv().wall_time), CALL_TIMEOUT
         )
-        self.runs = SqliteRuns(self, self._run)
+        self.runs: RunStore = SqliteRuns(self, self._run)
 
     def __repr__(self) -> str:
         return f"SqliteStore({self._path!r})"
@@ -470,7 +471,7 @@ class MemoryStore(SqliteTables):
         self._database = Database(MEMORY, self._clock.now)
         self._database.connection.create_function("wall_time", 0, self._clock.wall_time)
         self._database.connection.create_function("epoch", 0, lambda: self._clock.epoch or 0.0)
-        self.runs = SqliteRuns(self, self._run)
+        self.runs: RunStore = SqliteRuns(self, self._run)
         self._identity = self._database.create_tables()
         weakref.finalize(self, self._database.close)
 

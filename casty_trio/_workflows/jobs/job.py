@@ -29,6 +29,9 @@ class JobKeywords(WorkflowKeywords, StepKeywords, total=False):
     """The options of `job`, for type checkers."""
 
 
+OPTIONS: Final = JobKeywords.__optional_keys__  # in Python 3.15, `__annotations__` may lack the keys of a base
+
+
 class Job(JobBase, Generic[P, R_co]):
     """A function with `job`. Pass it wherever a workflow class is expected. A direct call just runs the function.
 
@@ -38,18 +41,18 @@ class Job(JobBase, Generic[P, R_co]):
 
     def __init__(self, function: Callable[P, R_co], options: Mapping[str, Any]) -> None:
         _check_function(function)
-        for name in options.keys() - JobKeywords.__annotations__:
-            raise SettingsError(f"a job has no option {name}=: its options are {', '.join(JobKeywords.__annotations__)}")
+        for name in options.keys() - OPTIONS:
+            raise SettingsError(f"a job has no option {name}=: its options are {', '.join(sorted(OPTIONS))}")
         update_wrapper(self, function)
         self.function: Final[Callable[P, R_co]] = function
         self._signature = signature_of(function)
         self._variadic = {each.kind: each.name for each in self._signature.parameters.values()}.get(Parameter.VAR_POSITIONAL)
-        step_options = StepOptions.of({name: options[name] for name in options.keys() & StepKeywords.__annotations__})
+        step_options = StepOptions.of({name: options[name] for name in options.keys() & StepKeywords.__optional_keys__})
         if options.get("on_failure") != "pause":
             step_options = replace(step_options, on_failure="fail")
         # The name of the step is fixed, so that a function with name= can be renamed while its jobs run.
         self._step = StepDefinition(with_named_arguments(function), "job", "", step_options, is_job=True)
-        keywords = {name: options[name] for name in options.keys() & WorkflowKeywords.__annotations__}
+        keywords = {name: options[name] for name in options.keys() & WorkflowKeywords.__optional_keys__}
         self._class = _new_class(self._step, {"name": function.__name__, **keywords}, is_named="name" in options)
 
     def __repr__(self) -> str:

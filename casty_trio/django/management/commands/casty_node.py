@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from casty_trio._base.settings import Settings, WorkflowSettings
 from casty_trio._cli.commands import main
-from casty_trio.django._framework import db, management, task_signals
+from casty_trio.django._framework import BaseCommand, db, management, task_signals
 from casty_trio.django._serving import find_work, serve_project
 from casty_trio.errors import SettingsError
 
@@ -27,7 +27,7 @@ SQLITE_THREADS: Final = 4
 """SQLite has one writer, and no fair order. Among many threads, some would not get the lock within Django's five seconds."""
 
 
-class Command(management.BaseCommand):  # type: ignore[misc] # Django has no annotations
+class Command(BaseCommand):
     def create_parser(self, prog_name: str, subcommand: str, **options: object) -> Any:
         """Return a parser for Django's own options, which passes all other arguments to `handle`."""
         parser = management.BaseCommand.create_parser(self, prog_name, subcommand, add_help=False, allow_abbrev=False)
