@@ -468,7 +468,7 @@ async def test_exception_of_a_failed_actor_is_in_no_reference_cycle(caplog: pyte
             ref.tell("go")
             await system.wait_stopped(ref)
             await wait_all_tasks_blocked()
-            assert [each for each in gc.get_objects() if isinstance(each, FreedError)] == []
+            assert [each for each in gc.get_objects() if type(each) is FreedError] == []
         finally:
             gc.enable()
 
