@@ -44,10 +44,14 @@ def add_workflow_commands(add_command: Callable[..., argparse.ArgumentParser]) -
     resume = add_command("resume", partial(act, "resume"), "continue a paused workflow, or all that match")
     cancel = add_command("cancel", partial(act, "cancel"), "cancel a workflow, or all that match")
     for parser in (retry, resume, cancel):
-        parser.add_argument("entity", nargs="?", default="", metavar="TYPE/ID", help="with --all, only a type or nothing")
+        parser.add_argument(
+            "entity", nargs="?", type=_not_empty, metavar="TYPE/ID", help="with --all, only a type or nothing"
+        )
         parser.add_argument("--all", action="store_true", help="all workflows that match the filters")
         parser.add_argument("--yes", action="store_true", help="with --all: do not ask for a confirmation")
-        parser.add_argument("--reason", default="", metavar="TEXT", help="with --all: only those whose reason contains this")
+        parser.add_argument(
+            "--reason", type=_not_empty, metavar="TEXT", help="with --all: only those whose reason contains this"
+        )
         _add_filters(parser)
     resume.add_argument("--accept-stored", action="store_true", help="keep the stored results although arguments differ")
     resume.add_argument("--force", action="store_true", help="continue although the replay misses stored operations")
@@ -108,6 +112,8 @@ async def _read(options: argparse.Namespace, env: Env, type_name: str, before: i
 
 
 async def act(action: WorkflowAction, options: argparse.Namespace, env: Env) -> None:
+    options.entity = options.entity or ""  # argparse would pass an empty default to `_not_empty`
+    options.reason = options.reason or ""
     flags = {name: True for name in ("force", "accept_stored") if getattr(options, name, False)}
     if options.all:
         await _act_on_all(action, flags, options, env)
