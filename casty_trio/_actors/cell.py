@@ -2,14 +2,14 @@
 
 | Part | Module | Job |
 | --- | --- | --- |
-| `life` | `life_cycle` | the state, and the allowed transitions |
-| `mailbox` | `mailbox_channel` | queues the messages, and wakes the task |
+| `life` | `supervision.life_cycle` | the state, and the allowed transitions |
+| `mailbox` | `mailbox.channel` | queues the messages, and wakes the task |
 | `dispatcher` | `dispatch` | turns the next item of the mailbox into the `current` message |
 | `behavior` | `current_behavior` | keeps the handler, and applies its results |
-| `supervision` | `supervision` | queues signals, cancels a handler, decides about failures |
-| `children` | `children` | the nursery for children and background tasks |
+| `supervision` | `supervision.supervisor` | queues signals, cancels a handler, decides about failures |
+| `children` | `supervision.children` | the nursery for children and background tasks |
 | `extras` | `optional_parts` | stash, timers and watches |
-| `meter` | `actor_meter` | counts and times the calls |
+| `meter` | `metrics.actor_meter` | counts and times the calls |
 | `policy` | `policy` | everything in which entities, singletons and their parents differ from ordinary actors |
 
 The parts do not import the cell. Its ref (`local_refs`), its context (`context`), `OpenWork` and `TaskRun` are built on it.
@@ -36,6 +36,8 @@ from casty_trio._actors.behaviors.behavior import (
     UNHANDLED,
     Blueprint,
     Instruction,
+    LoopBehavior,
+    Pool,
     Receive,
     TaskBehavior,
 )
@@ -122,7 +124,7 @@ class ActorCell(Generic[R]):
         policy: the rules for this kind of actor.
         new_ref: creates the ref.
         new_context: creates the ``ctx`` of the handlers and hooks.
-        run_task: runs the function of ``Behaviors.task``.
+        run_task: runs the function of ``Behaviors.task``, or a pool.
         known: the ``Behaviors.spy`` observers that the actor inherits from its parent.
 
     Attributes:
@@ -168,7 +170,7 @@ class ActorCell(Generic[R]):
         policy: ActorPolicy,
         new_ref: Callable[[ActorCell[Any]], R],
         new_context: Callable[[ActorCell[Any]], ActorContext[Any]],
-        run_task: Callable[[ActorCell[Any], TaskBehavior[Any]], Awaitable[Instruction | None]],
+        run_task: Callable[[ActorCell[Any], LoopBehavior], Awaitable[Instruction | None]],
         known: Blueprint = NO_WRAPPERS,
     ) -> None:
         self.runtime: BaseRuntime = runtime
@@ -461,7 +463,7 @@ class ActorCell(Generic[R]):
             self.current.slot = self.current.message = None  # the handler may have passed the reply ref on
         return pending
 
-    async def _finish(self, pending: Coroutine[Any, Any, Any] | DispatchPause | TaskBehavior[Any]) -> Pending:
+    async def _finish(self, pending: Coroutine[Any, Any, Any] | DispatchPause | LoopBehavior) -> Pending:
         """Await the actor's unfinished work: an async handler or setup, a wait between messages, or ``Behaviors.task``.
 
         Returns the next thing to await, `STOPPED`, or None if the actor is ready for its next message.
@@ -475,7 +477,7 @@ class ActorCell(Generic[R]):
             await pending.waiting
             self._batch.left += 1  # so an actor that is suspended again and again still makes progress
             return None
-        if type(pending) is TaskBehavior:
+        if type(pending) is TaskBehavior or type(pending) is Pool:
             self.mailbox.stamps_each = True
             return await self._run_task(self, pending)
         is_starting = self.behavior.handler is None

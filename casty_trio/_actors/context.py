@@ -14,14 +14,15 @@ from anyio.lowlevel import checkpoint
 
 from casty_trio._actors.actor_task import running_task
 from casty_trio._actors.asks.idempotency_keys import keyed_ask_id
-from casty_trio._actors.behaviors.behavior import NO_WRAPPERS, Blueprint
+from casty_trio._actors.behaviors.behavior import NO_WRAPPERS, Blueprint, Instruction, LoopBehavior, Pool
 from casty_trio._actors.cell import ActorCell
 from casty_trio._actors.local_refs import AdapterRef, LocalRef
 from casty_trio._actors.mailbox.channel import mailbox_for
 from casty_trio._actors.mailbox.items import PipedResult
 from casty_trio._actors.policy import ORDINARY, ActorPolicy
+from casty_trio._actors.pool import PoolRun
 from casty_trio._actors.refs import AskableRef, LastingRef, WatchableRef, format_ask_id, instance_of
-from casty_trio._actors.task_behavior import run_task_behavior
+from casty_trio._actors.task_behavior import TaskRun
 from casty_trio._base.errors import NotWatchableError
 from casty_trio._base.event_loop import allow_clean_up
 from casty_trio._base.failure_guards import as_failure
@@ -74,13 +75,13 @@ class Context(ActorContext[M]):
         return PrefixedLog(_log, "actor", self._cell.path)
 
     def spawn(self, behavior: Behavior[N], name: str | None = None, *, mailbox: Mailbox | None = None) -> ActorRef[N]:
-        children = self._cell.ensure_children()
-        observers = self._cell.behavior.blueprint.spied_children
-        known = Blueprint(observers=observers, spied_children=observers) if observers else NO_WRAPPERS
-        child = new_cell(self._cell.runtime, children, children.name_for(name), behavior, mailbox, known=known)
-        children.add(child)
-        ref: LocalRef[N] = child.ref
+        ref: LocalRef[N] = _spawn_child(self._cell, behavior, ORDINARY, name, mailbox).ref
         return ref
+
+    @property
+    def children(self) -> tuple[ActorRef[Any], ...]:
+        children = self._cell.children
+        return () if children is None else tuple(child.ref for child in children.cells.values())
 
     def stop(self, ref: ActorRef[Any]) -> None:
         if not (isinstance(ref, LocalRef) and ref.cell.parent is self._cell.children):
@@ -212,6 +213,27 @@ async def _run_in_background(run: Callable[[*Ts], Awaitable[object]], *args: *Ts
         await result
 
 
+def _spawn_child(
+    parent: ActorCell[Any],
+    behavior: Behavior[Any],
+    policy: ActorPolicy,
+    name: str | None = None,
+    mailbox: Mailbox | None = None,
+) -> ActorCell[Any]:
+    children = parent.ensure_children()
+    observers = parent.behavior.blueprint.spied_children
+    known = Blueprint(observers=observers, spied_children=observers) if observers else NO_WRAPPERS
+    child = new_cell(parent.runtime, children, children.name_for(name), behavior, mailbox, policy=policy, known=known)
+    children.add(child)
+    return child
+
+
+def run_loop_behavior(cell: ActorCell[Any], behavior: LoopBehavior) -> Awaitable[Instruction | None]:
+    if isinstance(behavior, Pool):
+        return PoolRun(cell, behavior, partial(_spawn_child, cell, behavior.worker)).run()
+    return TaskRun(cell, behavior).run()
+
+
 def new_cell(
     runtime: BaseRuntime,
     parent: Children[ActorCell[Any]],
@@ -227,5 +249,5 @@ def new_cell(
     """Create an actor, by default an ordinary one. `Children.add` starts it. For the parameters, see `ActorCell`."""
     check_instance("mailbox", mailbox, Mailbox)
     return ActorCell(
-        runtime, parent, name, behavior, mailbox_for(mailbox), policy, new_ref, new_context, run_task_behavior, known
+        runtime, parent, name, behavior, mailbox_for(mailbox), policy, new_ref, new_context, run_loop_behavior, known
     )

@@ -19,7 +19,9 @@ from casty_trio._actors.behaviors.behavior import (
     Blueprint,
     Durable,
     Instruction,
+    LoopBehavior,
     Persisted,
+    Pool,
     Receive,
     Setup,
     TaskBehavior,
@@ -73,7 +75,7 @@ class CurrentBehavior:
         hooks_started: the number of wrappers whose `pre_start` has returned.
         handler: the function for the next message. None until a start or restart has produced the first one.
         receive: the behaviour to which the handler belongs.
-        task: the current behaviour, if it comes from ``Behaviors.task``. Its function then stands for the handler, from its
+        task: the current behaviour, if it is a task or a pool. It then stands for the handler: a task does so from its
             first ``receive`` on.
     """
 
@@ -107,16 +109,16 @@ class CurrentBehavior:
         self.hooks_started: int = 0
         self.handler: Any = None
         self.receive: Receive[Any] | None = None
-        self.task: TaskBehavior[Any] | None = None
+        self.task: LoopBehavior | None = None
         self._runtime = runtime
         self._ref = ref
         self._policy = policy
 
-    def apply(self, result: Any) -> Coroutine[Any, Any, Any] | TaskBehavior[Any] | Instruction | None:
+    def apply(self, result: Any) -> Coroutine[Any, Any, Any] | LoopBehavior | Instruction | None:
         """Apply the result of a handler or a setup.
 
         Returns:
-            None if the actor is ready for its next message; `STOPPED`, `UNHANDLED` or a `TaskBehavior`, on which the caller
+            None if the actor is ready for its next message; `STOPPED`, `UNHANDLED` or a `LoopBehavior`, on which the caller
             acts; or a coroutine. The caller awaits the coroutine, and applies its result in turn.
 
         Raises:
@@ -129,7 +131,7 @@ class CurrentBehavior:
                     return self._become_after(check, result)
                 self._become(result)
                 return None
-            if kind is CoroutineType or result is STOPPED or kind is TaskBehavior:
+            if kind is CoroutineType or result is STOPPED or kind is TaskBehavior or kind is Pool:
                 return result  # type: ignore[no-any-return] # the condition has checked it
             if self.handler is not None and (result is None or result is SAME or result is UNHANDLED):
                 return UNHANDLED if result is UNHANDLED else None

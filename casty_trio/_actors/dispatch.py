@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, final
 
 import msgspec
 
-from casty_trio._actors.behaviors.behavior import STOPPED, Instruction, TaskBehavior
+from casty_trio._actors.behaviors.behavior import STOPPED, Instruction, LoopBehavior
 from casty_trio._actors.mailbox.channel import ENDED_ASK, MailboxChannel
 from casty_trio._actors.mailbox.items import (
     UNCOUNTED,
@@ -72,7 +72,7 @@ class DispatchPause(msgspec.Struct):
     waiting: Awaitable[None]
 
 
-Pending: TypeAlias = Coroutine[Any, Any, Any] | DispatchPause | TaskBehavior[Any] | Instruction | None
+Pending: TypeAlias = Coroutine[Any, Any, Any] | DispatchPause | LoopBehavior | Instruction | None
 """The next step of an actor: await a result or a pause, run a task, end (`STOPPED`), or take the next message (None)."""
 
 

@@ -221,7 +221,7 @@ class LocalRef(MailboxRef[M]):
         cell = self.cell
         if running_thread() != self.thread:  # the ref belongs to a system of another thread
             cell.runtime.check_thread()
-        if self._mailbox.is_awaited and slot.may_call:
+        if self._mailbox.is_awaited and slot.may_call and not self._mailbox.items:
             self._mailbox.sent += 1
             slot.callee = cell
             slot.called_with = message

@@ -46,14 +46,6 @@ NOTHING: Final = object()
 """The result of `TaskRun._take` if there is no message now."""
 
 
-def run_task_behavior(cell: ActorCell[Any], behavior: TaskBehavior[Any]) -> Awaitable[Instruction | None]:
-    """Run the function of ``Behaviors.task`` in the task of its actor.
-
-    The result is `STOPPED` if the function has returned by itself, and None if a stop or restart has ended its mailbox.
-    """
-    return TaskRun(cell, behavior).run()
-
-
 class TaskRun:
     """Runs the function of ``Behaviors.task`` once, and serves its ``receive`` calls from the actor's mailbox.
 

@@ -206,6 +206,12 @@ MUTANTS = [
         ("TaskRun._take", "cell.supervision.signals", "False"),
     ),
     _mutant(
+        "L21",
+        "a worker that fails takes its stashed messages with it",
+        "actors/test_pool.py::test_stash_of_a_failed_worker_goes_back_to_the_pool",
+        ("PoolRun._on_ended", "cell.ref.put_next(worker.unhandled)", "None"),
+    ),
+    _mutant(
         "L17-ask",
         "the last ask of a task that raises runs into its timeout",
         "actors/test_task_behavior.py::test_ask_of_the_last_message_fails_if_the_function_raises",

@@ -24,6 +24,7 @@ def test_every_guarantee_has_a_mutant() -> None:
     distributed |= {f"J{number}" for number in range(1, 17)}
     distributed |= {"M1", "M2", "M3", "M4", "M5"}
     distributed |= {"K8"}
+    local |= {"L21"}
     assert {mutant.guarantee for mutant in MUTANTS} == local | distributed
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS)
 

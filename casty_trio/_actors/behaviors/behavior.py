@@ -93,6 +93,18 @@ class TaskBehavior(Behavior[M], frozen=True, eq=False):
 
 
 @final
+class Pool(Behavior[M], frozen=True, eq=False):
+    """Passes each message to one of several equal children."""
+
+    worker: Behavior[M]
+    size: int
+
+
+LoopBehavior = TaskBehavior[Any] | Pool[Any]
+"""A behaviour that takes the messages from the mailbox in a loop of its own, instead of having a handler."""
+
+
+@final
 class Instruction(Behavior[Any], frozen=True, eq=False):
     """An instruction to the runtime, such as ``Behaviors.same()``."""
 
@@ -302,6 +314,8 @@ def behavior_message_types(behavior: Behavior[Any]) -> tuple[Any, ...]:
             return factory_message_types(factory)
         case TaskBehavior(run=run):
             return channel_message_types(run)
+        case Pool(worker=worker):
+            return behavior_message_types(worker)
         case DurableHandler(on_command=on_command):
             return parameter_types(on_command, 2)
         case _:
@@ -438,6 +452,35 @@ class Behaviors:
         if on_terminated is not None:
             check_callable("on_terminated", on_terminated)
         return TaskBehavior(run, on_terminated)
+
+    @staticmethod
+    def pool(worker: Behavior[M], size: int) -> Behavior[M]:
+        """Handle up to ``size`` messages concurrently, with that many children behind one ref.
+
+        Messages wait in the mailbox of the pool, and an idle worker takes the next one. So a bound, ``send`` and ``ask``
+        work as for one actor. Messages may finish in any order: for an order by key, use `sharded`.
+
+        A worker that fails loses only its current message. Its own strategy decides first, if it has one. The pool replaces
+        each worker that ends, with a back-off of up to 10 seconds if it has ended before its first message.
+
+        Parameters:
+            worker: the behaviour of each worker. Use `setup` or `task` to give each one its own state or connection.
+            size: the number of workers, 1 or more.
+
+        Raises:
+            SettingsError: ``size`` is below 1, or ``worker`` is durable, or is not the behaviour of one actor.
+
+        Examples:
+            >>> async def resize(ctx: ActorContext[str], photo: str) -> None: ...
+            >>> resizers = Behaviors.pool(Behaviors.receive(resize), 4)
+        """
+        _check_one_actor(worker)
+        check_count("size", size, 1)
+        initial, _ = collect_wrappers(worker)
+        check_initial_behavior(initial)
+        if isinstance(initial, Durable):
+            raise SettingsError("the workers of a pool cannot share one stored state: use Behaviors.sharded")
+        return Pool(worker, size)
 
     @staticmethod
     def same() -> Behavior[Any]:

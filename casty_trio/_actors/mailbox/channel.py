@@ -117,7 +117,8 @@ class MailboxChannel(Generic[M]):
         owner: is set by the ref of the actor. A channel of `open_mailbox` drops no message, and has none.
         senders: the tasks that wait for room; None before the first.
         sent: the number of messages that were offered or accepted. The actor subtracts those that it does not handle.
-        is_awaited: whether the actor is in `wait`, and has not been woken. Then the queue is empty.
+        is_awaited: whether the actor is in `wait`, and has not been woken. Only a pool waits while it has items.
+        on_wait: is called when the actor starts to wait. A pool finds its idle workers with it.
         is_closed: whether nobody takes messages any more.
         appended: the number of items that were added at the end of the queue.
         meter: records when items arrive; None without an actor, or without metrics.
@@ -134,6 +135,7 @@ class MailboxChannel(Generic[M]):
         "items",
         "load",
         "meter",
+        "on_wait",
         "overflow",
         "owner",
         "senders",
@@ -152,6 +154,7 @@ class MailboxChannel(Generic[M]):
         self.senders: WaitingLine | None = None
         self.sent: int = 0
         self.is_awaited: bool = False
+        self.on_wait: Callable[[], None] | None = None
         self.is_closed: bool = False
         self.appended: int = 0
         self.meter: ArrivalMeter | None = None
@@ -267,9 +270,11 @@ class MailboxChannel(Generic[M]):
     # --- Receiving ----------------------------------------------------------------------------------------------------
 
     def wait(self) -> Awaitable[object]:
-        """Wait until an item comes, or `wake` is called. The queue has to be empty. Await the result immediately."""
+        """Wait until an item comes, or `wake` is called. Await the result immediately."""
         if self._parking is None:
             self._parking = running_loop().new_parking()
+        if self.on_wait is not None:
+            self.on_wait()
         self.is_awaited = True
         return self._parking.park(self.suspend_wait)
 

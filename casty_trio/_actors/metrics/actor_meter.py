@@ -107,6 +107,10 @@ class ActorMeter:
             stamps.appendleft((self._mailbox.appended - len(self._mailbox.items) + count, self._first_stamp))
             self._first_stamp = self._arrived
 
+    def inherit_arrival(self, pool: ActorMeter) -> None:
+        """Give the only item in a worker's mailbox the time at which it arrived at the pool, which has just taken it."""
+        self._first_stamp = pool._arrived
+
     def on_taken(self) -> None:
         """Record the arrival time of the item that the actor has just taken from its mailbox."""
         self._arrived = self._first_stamp if self._later_stamps is None else self.arrival(-1)

@@ -492,6 +492,16 @@ class ActorContext(Asker, Generic[M]):
             >>> worker = ctx.spawn(worker_behavior(), "worker", mailbox=Mailbox(1_000))
         """
 
+    @property
+    @abstractmethod
+    def children(self) -> tuple[ActorRef[Any], ...]:
+        """The children of this actor, in the order of their spawn. A child that is stopping counts until it has ended.
+
+        Examples:
+            >>> for child in ctx.children:
+            ...     ctx.stop(child)
+        """
+
     @abstractmethod
     def stop(self, ref: ActorRef[Any]) -> None:
         """Stop a child after its current message, without waiting for its end.

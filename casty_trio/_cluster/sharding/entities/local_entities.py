@@ -28,13 +28,12 @@ from typing import Any, Final, TypeAlias, cast
 
 from casty_trio._actors.behaviors.behavior import STOPPED, Behaviors, Daemons, Sharded
 from casty_trio._actors.cell import ActorCell
-from casty_trio._actors.context import Context
+from casty_trio._actors.context import Context, run_loop_behavior
 from casty_trio._actors.hosting.hosted_actor import HostedActor
 from casty_trio._actors.local_refs import LocalRef
 from casty_trio._actors.mailbox.items import MESSAGES_WAITING, MessagesWaiting, PipedResult, StopAfterQueue
 from casty_trio._actors.refs import AdaptedMessage, ReplySlot
 from casty_trio._actors.supervision.children import Children
-from casty_trio._actors.task_behavior import run_task_behavior
 from casty_trio._base.errors import HandlerTimeoutError
 from casty_trio._base.event_loop import current_time
 from casty_trio._base.held_calls import hold
@@ -166,7 +165,7 @@ class HostedEntity(HostedActor):
             self,
             EntityActorRef,
             partial(HostedEntityContext, self),
-            run_task_behavior,
+            run_loop_behavior,
         )
         self.ref: EntityActorRef = cell.ref
         super().__init__(cell, cluster)

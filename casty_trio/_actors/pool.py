@@ -1,0 +1,188 @@
+"""Runs `Behaviors.pool`: an actor that passes each message to one of its children, the *workers*.
+
+A message stays in the pool's mailbox until a worker waits for its own, empty mailbox. So the bound of the pool covers all
+messages that wait, and no message waits behind a slow one.
+
+The ask and the trace of a message go with it. The worker therefore has the deadline of the asker, and its failure fails the
+ask, as if it had been asked itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from anyio.lowlevel import checkpoint_if_cancelled
+
+from casty_trio._actors.behaviors.behavior import STOPPED, Instruction, Pool
+from casty_trio._actors.dispatch import DispatchPause, NoMessage, WatchNotice
+from casty_trio._actors.policy import ActorPolicy
+from casty_trio._actors.refs import AdaptedMessage, AskedMessage
+from casty_trio._base.event_loop import delay_ctrl_c
+from casty_trio._base.refs.traced_message import TracedMessage
+from casty_trio._base.restart_strategies import Backoff
+
+if TYPE_CHECKING:
+    from casty_trio._actors.cell import ActorCell
+
+START_BACKOFF: Final = Backoff(0.1, 10.0)
+"""The delays before a worker is replaced that has ended before its first message, for example in its setup."""
+
+
+class PoolWorker(ActorPolicy):
+    """The policy of a worker. When the worker ends, it keeps the unhandled messages for the pool.
+
+    Attributes:
+        cell: the cell of the worker.
+        starts: the number of workers in a row, up to this one, that were started and got no message from the pool.
+        unhandled: the queued and stashed messages that the worker has left.
+    """
+
+    __slots__ = ("_on_ended", "cell", "starts", "unhandled")
+
+    def __init__(self, spawn: Spawn, on_ended: Callable[[PoolWorker], None], starts: int) -> None:
+        self._on_ended = on_ended
+        self.starts: int = starts
+        self.unhandled: list[object] = []
+        self.cell: ActorCell[Any] = spawn(self)
+
+    def takes_over(self, item: object, failure: Exception | None) -> bool:
+        message = item.message if type(item) is AskedMessage else item
+        if self.starts or type(message) is AdaptedMessage:  # it cannot have come from the pool
+            return False
+        self.cell.mailbox.sent -= 1  # the pool counts it again
+        self.unhandled.append(item)
+        return True
+
+    def on_ended(self) -> None:
+        self._on_ended(self)
+        self.unhandled.clear()
+
+
+Spawn = Callable[[ActorPolicy], "ActorCell[Any]"]
+"""Starts one worker with this policy, as a child of the pool."""
+
+
+def _workers_of(cell: ActorCell[Any]) -> list[ActorCell[Any]]:
+    children = () if cell.children is None else cell.children.cells.values()
+    return [child for child in children if isinstance(child.policy, PoolWorker)]
+
+
+class PoolRun:
+    """Runs a pool in the task of its actor, from a start to the next stop or restart.
+
+    Attributes:
+        _idle: the workers that have started to wait, the earliest first. A timer may have woken one since then.
+        _vacancies: the value of `PoolWorker.starts` for each worker that has to be started now.
+    """
+
+    def __init__(self, cell: ActorCell[Any], behavior: Pool[Any], spawn: Spawn) -> None:
+        self._cell = cell
+        self._behavior = behavior
+        self._spawn = spawn
+        self._idle: dict[PoolWorker, None] = {}
+        self._vacancies = [1] * behavior.size
+
+    async def run(self) -> Instruction | None:
+        """Pass messages to the workers. Returns `STOPPED`, or None if the cell has to take a signal that ends the pool."""
+        cell = self._cell
+        is_start = not cell.has_handler
+        if is_start and (check := cell.policy.check_start()) is not None:
+            await check
+        cell.behavior.forget_handler()
+        cell.behavior.handler = cell.behavior.task = self._behavior
+        cell.busy_since = None  # only the workers are ever busy
+        if is_start:
+            cell.complete_start()
+        try:
+            return await self._serve()
+        except Exception:  # of an adapter or a watch, which a setup around the pool has made
+            for worker in _workers_of(cell):  # a pool that resumes starts new ones
+                worker.stop(cell.runtime.settings.grace)
+            raise
+
+    @delay_ctrl_c
+    async def _serve(self) -> Instruction | None:
+        cell = self._cell
+        while True:
+            step: object = None
+            if cell.supervision.signals:
+                step = cell.dispatcher.pause_if_suspended() or cell.supervision.resume_or_end()
+            elif self._vacancies:
+                step = await self._start_workers()
+            elif cell.mailbox.items and (worker := self._idle_worker()) is not None:
+                step = self._dispatch(worker)
+            else:
+                await cell.mailbox.wait()
+            if isinstance(step, DispatchPause):
+                await step.waiting
+            elif step is not None:
+                return STOPPED if step is STOPPED else None
+
+    # --- Messages -----------------------------------------------------------------------------------------------------
+
+    def _on_idle(self, worker: PoolWorker) -> None:
+        self._idle[worker] = None
+        if self._cell.mailbox.items:
+            self._cell.mailbox.wake()
+
+    def _idle_worker(self) -> PoolWorker | None:
+        while self._idle:
+            worker = next(iter(self._idle))
+            if worker.cell.mailbox.is_awaited and not worker.cell.mailbox.items:
+                return worker
+            del self._idle[worker]
+        return None
+
+    def _dispatch(self, worker: PoolWorker) -> object:
+        """Pass the next item of the mailbox to a worker. If it is no message, return the step that it demands instead."""
+        cell = self._cell
+        item = cell.dispatcher.open(cell.mailbox.take())
+        if isinstance(item, NoMessage):
+            return item.pending
+        if isinstance(item, WatchNotice):
+            return cell.behavior.handle_signal(item.signal)
+        cell.behavior.notify_observers(item)
+        if cell.current.cause is not None:
+            item = TracedMessage(context=cell.current.cause, message=item)
+        slot = cell.current.slot
+        cell.dispatcher.end_message()
+        if slot is not None:
+            if slot.watched:  # it watches the worker from now on
+                cell.ref.remove_watcher(slot)
+            slot.held_by = worker.cell.ref
+            item = AskedMessage(item, slot)
+        del self._idle[worker]
+        worker.starts = 0
+        worker.cell.mailbox.accept(item)
+        worker.cell.meter.inherit_arrival(cell.meter)
+        return None
+
+    # --- Workers ------------------------------------------------------------------------------------------------------
+
+    async def _start_workers(self) -> Instruction | None:
+        # If the system is cancelled, the workers end, too, and must not be replaced.
+        await checkpoint_if_cancelled()
+        if self._cell.has_to_stop:  # an entity or a singleton, whose stop message has stopped a worker
+            return STOPPED
+        while self._vacancies:
+            worker = PoolWorker(self._spawn, self._on_ended, self._vacancies.pop())
+            worker.cell.mailbox.on_wait = partial(self._on_idle, worker)
+        return None
+
+    def _on_ended(self, worker: PoolWorker) -> None:
+        cell = self._cell
+        self._idle.pop(worker, None)
+        cell.ref.put_next(worker.unhandled)
+        if cell.stopping:
+            return
+        if worker.starts:
+            delay = START_BACKOFF.delay(worker.starts, cell.runtime.env.rng)
+            cell.runtime.call_later(delay, partial(self._add_vacancy, worker.starts + 1))
+        else:
+            self._add_vacancy(1)
+
+    def _add_vacancy(self, starts: int) -> None:
+        self._vacancies.append(starts)
+        self._cell.mailbox.wake()
