@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 
 import anyio
 
-from casty_trio._base.errors import ProtocolError
+from casty_trio._base.errors import LinkClosedError, LinkFullError, ProtocolError
 from casty_trio._base.event_loop import in_own_task
 from casty_trio._base.failures import exit_nursery, has_cancellation
 from casty_trio._base.interfaces.events import ContactPoints, Event, EventTypes, TopologySnapshot
@@ -145,14 +146,26 @@ class ClientParts:
             self.topics.on_published(body)
         elif kind == FrameKind.FOLLOWING:
             self.topics.on_report(body)
-        elif kind == FrameKind.STATE:
+        else:
+            self._on_cluster_change(stream, link, kind, body)
+
+    def _on_cluster_change(self, stream: Stream, link: Link, kind: int, body: memoryview) -> None:
+        if kind == FrameKind.STATE:
             self._on_state(messages.unpack(messages.StateFrame, body))
         elif kind == FrameKind.LEAVING:
             stream.on_leaving()
+        elif kind == FrameKind.WITHDRAWAL:
+            self._on_withdrawal(link, messages.unpack(messages.Withdrawal, body))
         elif kind == FrameKind.LISTINGS:
             self.listings.on_frame(body)
         else:
             raise ProtocolError(f"a frame of kind {kind} has no meaning for a client")
+
+    def _on_withdrawal(self, link: Link, frame: messages.Withdrawal) -> None:
+        """Confirm that the program has the listings without the services of a leaving node."""
+        self.runtime.actors.services.report_changes()
+        with suppress(LinkClosedError, LinkFullError):
+            link.write(FrameKind.WITHDRAWAL, messages.pack(messages.Withdrawal(frame.number, is_reply=True)))
 
     def _on_nack(self, nack: messages.NackFrame) -> None:
         ask = self.runtime.asks.find(nack.ask)

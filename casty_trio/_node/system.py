@@ -780,7 +780,8 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
     async def leave(self) -> None:
         """Leave the cluster, and wait until the other members have confirmed it. The system keeps running without a cluster.
 
-        First, singletons, shards and clients move away. Then the node accepts no clients. The end of the block does the
+        First, services and subscribers handle their queued messages, within `ActorSettings.grace`.
+        Next, singletons, shards and clients move away. Then the node accepts no clients. The end of the block does the
         same. While a member is unreachable and not declared down, the others cannot confirm. Use ``anyio.move_on_after`` to
         limit the wait; the node still leaves.
 

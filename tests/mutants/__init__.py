@@ -1019,6 +1019,12 @@ MUTANTS = [
         ("Region.stop_hosting", "self._perform(...)", "None"),
     ),
     _mutant(
+        "C8-mailboxes",
+        "a leaving node does not wait for the mailboxes of its services",
+        "node/test_planned_stop_on_both_loops.py::test_a_planned_stop_handles_the_accepted_messages",
+        ("MemberLifeCycle._drain_mailboxes", "self._drain.wait()", "checkpoint()"),
+    ),
+    _mutant(
         "V2-flag",
         "a flag that is switched on and off at the same time is off",
         "durable/shared_data/test_replica.py::test_concurrent_changes_are_merged_by_the_rules_of_each_type",

@@ -78,6 +78,10 @@ class RemoteListings:
         """The actors of other nodes that offer a service."""
         return ()
 
+    def has_withdrawn(self) -> bool:
+        """Whether this node has withdrawn its services, because it leaves its cluster."""
+        return False
+
     def report(self, names: Collection[str]) -> None:
         """Report changed services to the clients of this node."""
 
@@ -139,7 +143,10 @@ class LocalReceptionist:
         check_key(key)
         listing = self._listings.get(key.name)
         if listing is None:
-            listing = listing_of(key, [*self._offered.under(key.name), *self.remote.refs(key.name)])
+            remote = list(self.remote.refs(key.name))
+            # The actors of a leaving node may still need a service that no other node offers.
+            local = () if remote and self.remote.has_withdrawn() else self._offered.under(key.name)
+            listing = listing_of(key, [*local, *remote])
             if listing.instances:  # programs may search any number of names that no actor offers
                 self._listings[key.name] = listing
         return listing
@@ -225,10 +232,10 @@ class LocalReceptionist:
         for name in names:
             self._listings.pop(name, None)
         if not self.changed_names:
-            self._runtime.watch_deadline(ScheduledCall(self._next_report, self._report))
+            self._runtime.watch_deadline(ScheduledCall(self._next_report, self.report_changes))
         self.changed_names.update(dict.fromkeys(names))
 
-    def _report(self) -> None:
+    def report_changes(self) -> None:
         """Send the listings of the changed services to their subscribers."""
         names, self.changed_names, started = self.changed_names, {}, self._runtime.clock()
         for name in names:

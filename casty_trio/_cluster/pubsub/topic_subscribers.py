@@ -148,11 +148,12 @@ class SubscriberTable:
 
         Returns a list with that actor, or an empty list if there are no actors.
         """
-        local: list[Recipient] = [each for each in actors if local_affinity and not isinstance(each, ActorAddress)]
+        prefers_local = local_affinity and self._cluster.runtime.uid not in self._registry.withdrawn
+        local: list[Recipient] = [each for each in actors if prefers_local and not isinstance(each, ActorAddress)]
         return [self._pick(local or actors)] if actors else []
 
     def _pick(self, subscribers: list[Recipient]) -> Recipient:
-        """Pick a random subscriber, on a node that can be reached if there is one."""
+        """Pick a random subscriber, if possible on a node that can be reached and does not leave."""
         unreachable = {member.uid for member in self._cluster.state.unreachable}
         reachable = [
             each
@@ -160,7 +161,10 @@ class SubscriberTable:
             if not isinstance(each, ActorAddress)
             or not (each.uid in unreachable or self._cluster.connections.has_lost_connection(each.uid))
         ]
-        return self._cluster.runtime.env.rng.choice(reachable or subscribers)
+        here = self._cluster.runtime.uid
+        withdrawn = self._registry.withdrawn
+        staying = [each for each in reachable if (each.uid if isinstance(each, ActorAddress) else here) not in withdrawn]
+        return self._cluster.runtime.env.rng.choice(staying or reachable or subscribers)
 
 
 def check_usable(runtime: ActorRuntime) -> None:

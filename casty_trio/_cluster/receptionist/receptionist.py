@@ -64,8 +64,8 @@ class ReceptionistService(RemoteListings):
         added = list[ServiceEntry]()
         removed = list[ServiceEntry]()
         for key in sorted(names):
-            local = [ref.address for ref in self.cluster.runtime.services.offering(key)]
-            remote = [address for _, address in self.registry.remote_entries(key)]
+            local = [ref.address for ref in self.cluster.runtime.services.offering(key) if not self.has_withdrawn()]
+            remote = self._listed(key)
             before = self._client_entries.pop(key, frozenset())
             after = frozenset(ServiceEntry(key, address) for address in (*local, *remote))
             added += sorted(after - before)
@@ -99,7 +99,14 @@ class ReceptionistService(RemoteListings):
         self.registry.remove(_entry(name, ref))
 
     def refs(self, name: str) -> Iterable[ActorRef[Any]]:
-        return [self.cluster.node.peers.ref(address, dial=True) for _, address in self.registry.remote_entries(name)]
+        return [self.cluster.node.peers.ref(address, dial=True) for address in self._listed(name)]
+
+    def has_withdrawn(self) -> bool:
+        return self.cluster.runtime.uid in self.registry.withdrawn
+
+    def _listed(self, name: str) -> list[ActorAddress]:
+        """The actors of other nodes that offer a service, and are not withdrawn."""
+        return [address for _, address in self.registry.remote_entries(name) if address.uid not in self.registry.withdrawn]
 
 
 def _entry(name: str, ref: LocalRef[Any]) -> RegistryEntry:

@@ -33,6 +33,7 @@ class RegistryService:
     Attributes:
         state: the registry as this node sees it. Use `add` and `remove` to change it.
         members: the other nodes whose entries it has, by uid.
+        withdrawn: the uids of the leaving nodes, whose actors get no new work. This node may be one of them.
     """
 
     def __init__(self, cluster: ClusterService, kind: int, changed: Callable[[tuple[str, ...]], None]) -> None:
@@ -42,6 +43,7 @@ class RegistryService:
         self._next_flush = -math.inf
         self.state: Registry = self._new_registry()
         self.members: dict[int, Member] = {}
+        self.withdrawn: set[int] = set()
         self._now = cluster.runtime.env.now
         self._timer = WakeupTimer(self._now, self._next_wakeup, self._tick)
         cluster.node.handlers[kind] = self._on_frame
@@ -65,6 +67,12 @@ class RegistryService:
     def remove(self, entry: RegistryEntry) -> None:
         self.state.remove(entry)
         self._timer.wake()
+
+    def withdraw(self, uid: int) -> None:
+        """Add a node to `withdrawn`. Its entries stay, because they admit the messages that clients have already sent."""
+        self.withdrawn &= {self.state.uid, *self.members}
+        self.withdrawn.add(uid)
+        self._changed((*self.state.remote_keys(), *(entry.lookup_key for entry in self.state.own)))
 
     def remote_entries(self, key: str) -> Iterator[tuple[RegistryEntry, ActorAddress]]:
         """The entries of other members under a key, in no particular order."""

@@ -61,6 +61,7 @@ CLIENT_KINDS: Final = frozenset(
         FrameKind.SEND,
         FrameKind.SUBSCRIBE,
         FrameKind.TERMINATED,
+        FrameKind.WITHDRAWAL,
     }
 )
 """The frames that clients may send. All others are for nodes alone."""

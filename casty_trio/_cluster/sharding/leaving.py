@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
 
 import anyio
 
+from casty_trio._actors.cell import ActorCell
 from casty_trio._base.event_loop import current_time, open_nursery
 from casty_trio._cluster.sharding.node_context import NodeContext
 from casty_trio._cluster.sharding.region import Region, wait_shards_moved
@@ -35,6 +36,12 @@ class ShardHandOver:
         """Whether messages wait here for shards that other members have, or will get."""
         return any(region.router.held.count and region.must_hand_off for region in self._running())
 
+    def staying_entities(self) -> list[ActorCell[Any]]:
+        """The entities that no other member takes. Beside other members, that is known only after `stop_hosting`."""
+        return [
+            entity.cell for region in self._running() if not region.must_hand_off for entity in region.entities.all_actors()
+        ]
+
     def stop_hosting(self, until: float) -> None:
         """Start to move all shards to other members, without waiting. ``until`` is the deadline, on the loop's clock."""
         left = until - current_time()
@@ -49,10 +56,10 @@ class ShardHandOver:
             for region in self._running():
                 region.host_as_last_resort()
 
-    async def hand_over(self, until: float) -> None:
+    async def hand_over(self, until: float, before_stop: Callable[[], Awaitable[None]]) -> None:
         """Move this node's shards to other members, and stop the entities that remain. Called when the node leaves.
 
-        ``until`` is the deadline for the moves, on the loop's clock.
+        ``until`` is the deadline for the moves, on the loop's clock. ``before_stop`` is awaited after the moves.
         """
         self.stop_hosting(until)
         started = current_time()
@@ -62,6 +69,7 @@ class ShardHandOver:
             self._node.cluster_log.warning(text, ", ".join(late), "ShardingSettings.leave_timeout")
         async with open_nursery() as nursery:
             nursery.start_soon(self._fail_abandoned_asks)
+            await before_stop()
             await self._wait_for_tasks(started, until - _reserve(until - started))
             await self._finish_entities()
             await self._stop_entities()

@@ -17,6 +17,7 @@ from casty_trio._cluster.singletons.service import SingletonService
 from casty_trio._durable.shared_data.service import DataService
 from casty_trio._node.runtime.clients import ClientSubscriptions
 from casty_trio._node.runtime.refs import ClusterRefs
+from casty_trio._node.runtime.withdrawal import WithdrawalService
 from casty_trio._wire.transport.link import Link
 from casty_trio._wire.transport.message_buffer import BufferedMessage
 from casty_trio.errors import (
@@ -39,6 +40,7 @@ class ConnectionHooks:
     singletons: SingletonService
     clients: ClientSubscriptions
     refs: ClusterRefs
+    withdrawal: WithdrawalService
 
     @property
     def cluster_id(self) -> int:
@@ -48,11 +50,13 @@ class ConnectionHooks:
         self.cluster.connected(peer)
         self.receptionist.registry.state.connected(peer.uid)
         self.topics.peer_connected(peer.uid)
+        self.withdrawal.peer_connected(peer.uid)
         self.data.replicator.connected(peer.uid)
 
     def connection_ended(self, connection: PeerConnection) -> None:
         self.clients.connection_ended(connection)
         self.topics.connection_ended(connection)
+        self.withdrawal.connection_ended(connection)
         if connection.peer is not None and self.cluster.has_left:
             self.receptionist.registry.cluster_changed()
             self.topics.registry.cluster_changed()

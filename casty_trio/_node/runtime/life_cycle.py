@@ -31,7 +31,9 @@ from casty_trio._cluster.sharding.service import ShardingService
 from casty_trio._cluster.singletons.service import SingletonService
 from casty_trio._durable.shared_data.service import DataService
 from casty_trio._node.runtime.clients import ClientSubscriptions
+from casty_trio._node.runtime.drain import MailboxDrain
 from casty_trio._node.runtime.polling import wait_until
+from casty_trio._node.runtime.withdrawal import WithdrawalService
 from casty_trio._workflows.service import WorkflowService
 from casty_trio._workflows.worker.worker import Worker
 from casty_trio.errors import (
@@ -75,6 +77,8 @@ class MemberLifeCycle:
         clients: ClientSubscriptions,
         workflows: WorkflowService,
         *,
+        withdrawal: WithdrawalService,
+        drain: MailboxDrain,
         discovery: SeedDiscovery | None,
         rejoins: bool,
     ) -> None:
@@ -89,6 +93,8 @@ class MemberLifeCycle:
         self._clients = clients
         self._workflows = workflows
         self._has_stopped_workflows = False
+        self._withdrawal = withdrawal
+        self._drain = drain
         self._discovery = discovery
         self._rejoins = rejoins
         self._nursery = ServiceNursery(cluster.runtime.name)
@@ -97,6 +103,8 @@ class MemberLifeCycle:
         cluster.on_ended.append(self._on_membership_ended)
         self._runtime.shutdown.add_step("drain", self._hand_over)
         self._runtime.shutdown.add_limited_step("leave", "leaving the cluster", self._leave_at_end)
+        self._runtime.shutdown.add_step("leave", drain.record_rest)
+        self._runtime.shutdown.add_step("actors", drain.warn_about_rest)
 
     def open(self) -> AbstractAsyncContextManager[None]:
         """Run the tasks that leave the cluster, join it again, or end the block with `NodeDownedError`."""
@@ -224,10 +232,12 @@ class MemberLifeCycle:
             if self._cluster.members:
                 self._node.cluster_log.info("leaving the cluster: shards, singletons and clients move to other nodes first")
             await self._stop_workflows()
+            await self._drain_mailboxes()
             until = current_time() + self._runtime.all_settings.sharding.leave_timeout
             self._sharding.leaving.stop_hosting(until)
             await self._singletons.hand_over()
-            await self._sharding.leaving.hand_over(until)  # after the singletons: stopped entities must not start again
+            # After the singletons: stopped entities must not start again.
+            await self._sharding.leaving.hand_over(until, self._drain_after_moves)
             await self._data.quorums.hand_over(max(until - current_time(), 1.0))
             with anyio.CancelScope(deadline=max(until, current_time() + self._node.link_settings.close_timeout)):
                 await self._clients.drain()
@@ -237,6 +247,20 @@ class MemberLifeCycle:
             released = set(self._barriers.releases)  # parties that may never continue if this node ends before they do
             await wait_until(lambda: released.isdisjoint(self._barriers.releases), RELAY_TIMEOUT)
             self._handed_over = True
+
+    async def _drain_mailboxes(self) -> None:
+        """Withdraw the services and group members, and wait for the accepted messages while entities still reply (C8)."""
+        async with open_nursery() as nursery:
+            nursery.start_soon(self._sharding.leaving.keep_types_available)  # `_stop_workflows` may have given them up
+            await self._withdrawal.withdraw()
+            await self._drain.wait()
+            nursery.cancel_scope.cancel()
+
+    async def _drain_after_moves(self) -> None:
+        """Give the rest of the grace period to entities that no member has taken, and to messages sent by an old listing."""
+        if len(self._cluster.members) > 1:
+            await self._drain.wait()
+        await self._drain.record_rest()
 
     async def _stop_workflows(self) -> None:
         """Let the running steps finish, while they can still use the whole cluster (F13)."""

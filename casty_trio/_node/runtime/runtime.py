@@ -19,6 +19,7 @@ Programs use it through `ClusteredActorSystem`.
 | `WorkflowService` | the worker that runs workflows |
 | `OutboxDelivery` | the commands for workflows from entities and transactions, if there is a store |
 | `ScheduleService` | schedules |
+| `WithdrawalService`, `MailboxDrain` | the last messages for the services and subscribers of a leaving node |
 | `MemberLifeCycle` | leaving the cluster, and joining it again |
 """
 
@@ -51,9 +52,11 @@ from casty_trio._durable.entities.serving.service import EntityService
 from casty_trio._durable.shared_data.service import DataService
 from casty_trio._node.runtime.actors import ClusterActors
 from casty_trio._node.runtime.clients import ClientSubscriptions
+from casty_trio._node.runtime.drain import MailboxDrain
 from casty_trio._node.runtime.hooks import ConnectionHooks
 from casty_trio._node.runtime.life_cycle import MemberLifeCycle
 from casty_trio._node.runtime.refs import ClusterRefs
+from casty_trio._node.runtime.withdrawal import WithdrawalService
 from casty_trio._stores.state_store import StateStore
 from casty_trio._wire.discovery.lookups import Addresses
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
@@ -118,10 +121,12 @@ class ClusterRuntime:
         self.clients: ClientSubscriptions = ClientSubscriptions(
             cluster, self.receptionist, self.topics, self.sharding.topology
         )
+        self._withdrawal = WithdrawalService(cluster, self.receptionist.registry, self.topics.registry)
+        drain = MailboxDrain(node, self.receptionist.registry, self.topics.registry, self.sharding.leaving)
         rejoins = on_downed == "rejoin" or (on_downed == "auto" and store is not None)
         handing_over = self.sharding, self._singletons, self.data, self.topics.barriers, self.clients, self.workflows
         self.life_cycle: MemberLifeCycle = MemberLifeCycle(
-            cluster, *handing_over, discovery=self._discovery, rejoins=rejoins
+            cluster, *handing_over, withdrawal=self._withdrawal, drain=drain, discovery=self._discovery, rejoins=rejoins
         )
         self._connect()
 
@@ -186,7 +191,7 @@ class ClusterRuntime:
         if runtime.persistence is not None:  # or actors would reply from old states
             cluster.on_merged.append(runtime.persistence.check_claims)
         services = self.receptionist, self.topics, self.data, self.sharding, self._singletons, self.clients
-        self.node.attach(ConnectionHooks(cluster, *services, self._refs))
+        self.node.attach(ConnectionHooks(cluster, *services, self._refs, self._withdrawal))
         for message_type in (MessagesWaiting, InDoubtMessage, RoomQuery):
             self.node.codec.register(message_type)
         runtime.event_stream.initial_events = self._initial_events

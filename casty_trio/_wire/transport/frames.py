@@ -76,6 +76,7 @@ class FrameKind:
     SEND = 48
     LISTINGS = 49
     LEAVING = 51
+    WITHDRAWAL = 52
     SINGLETON = 54
     DATA = 58
     FOLLOW = 64

@@ -107,6 +107,13 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True):
     count: Annotated[int, Meta(ge=0, le=MAX_ENTRIES)]
 
 
+class Withdrawal(msgspec.Struct, frozen=True, array_like=True):
+    """Reports that a node withdraws its services. The receiver replies with the same number, behind its queued messages."""
+
+    number: int
+    is_reply: bool = False
+
+
 class SendFrame(msgspec.Struct, frozen=True, array_like=True):
     """A client's message to actors that are registered for clients.
 

@@ -58,6 +58,7 @@ ROOM: Final = {
     FrameKind.DATA: 3,  # more than for forwarded messages: callers wait for the confirmation of their changes
     FrameKind.PLACEMENT: RESERVED,
     FrameKind.FLUSH_MARKER: RESERVED,
+    FrameKind.WITHDRAWAL: RESERVED,
     FrameKind.HAND_OFF_COMPLETE: RESERVED,
     FrameKind.VIEW: RESERVED,
 }
