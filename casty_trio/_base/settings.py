@@ -305,7 +305,7 @@ class EntitySettings(SettingsSection):
             any actor, within `ActorSettings.grace`. Passivation waits as long for the tasks of ``ctx.start_soon``.
         revive_rate: maximum number of remembered entities or daemons of one type that a node starts per second;
             ``math.inf`` for no limit.
-        min_restart_delay: delay before a remembered entity or a daemon that has failed starts again. It doubles each time.
+        min_restart_delay: delay before a failed remembered entity, daemon or singleton starts again. It doubles each time.
         max_restart_delay: longest such delay.
         keep_deleted: time for which the store keeps the row of a durable actor without a state, for example after a
             deletion; less than 10 s count as 10 s. The row fences off previous owners, such as a node that was paused.

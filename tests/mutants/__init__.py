@@ -906,6 +906,12 @@ MUTANTS = [
         ("SingletonRouter.send_remaining", "self._held.take(0)", "()"),
     ),
     _mutant(
+        "S10",
+        "a singleton, a daemon or a remembered entity that has failed starts again without a growing delay",
+        "cluster/sharding/test_restarts_on_both_loops.py::test_failed_actor_comes_back_and_is_a_problem_meanwhile",
+        ("DelayedRestarts.failed", "self._failures.happened(...)", "1"),
+    ),
+    _mutant(
         "S8-lease",
         "a lease that is not renewed never expires",
         "cluster/sharding/test_singleton_lease.py::test_singleton_stops_when_its_lease_cannot_be_renewed",

@@ -1003,8 +1003,10 @@ class Behaviors:
         the actor starts on another member, with its initial behaviour; store its state elsewhere if you need it. `spawn`
         returns a ref that reaches the actor on any node, and keeps messages while the actor moves.
 
-        An actor that stops by itself, or that fails without a restart strategy (`supervise`), stays stopped until it moves.
-        Until then, its messages become dead letters.
+        If a failure ends the actor, it starts again after ``EntitySettings.min_restart_delay`` seconds, and the delay
+        doubles each time up to ``max_restart_delay``. New messages wait meanwhile. Those in its mailbox become dead letters,
+        which a restart by `supervise` avoids. An actor that returns `stopped()` stays stopped until it moves. Until then,
+        its messages become dead letters.
 
         Parameters:
             behavior: initial behaviour of the actor. The message types are read as for `broadcasted`.

@@ -29,12 +29,20 @@ MAX_PATH_LENGTH: Final = 4_000
 
 
 class RecentFailure(msgspec.Struct, frozen=True):
-    """The number of recent failures of one actor, and the time, the error message and the source line of the last one."""
+    """The number of recent failures of one actor, and the time, the error message and the source line of the last one.
+
+    ``restart_delay`` is the seconds of the back-off while the actor waits to restart, and None at other times.
+    """
 
     count: int
     at: float
     error: str
     place: str
+    restart_delay: float | None = None
+
+    @property
+    def awaits_restart(self) -> bool:
+        return self.restart_delay is not None
 
 
 class RecentLetter(msgspec.Struct):
@@ -71,6 +79,12 @@ class RecentProblems:
         if len(self._failures) > MAX_FAILING:
             self._failures.popitem(last=False)
 
+    def expect_restart(self, path: str, delay: float | None) -> None:
+        """Record that a failed actor waits ``delay`` seconds for its restart. None means that the wait has ended."""
+        path = path[:MAX_PATH_LENGTH]
+        if (last := self._failures.get(path)) is not None:
+            self._failures[path] = msgspec.structs.replace(last, restart_delay=delay)
+
     def _place_of(self, failure: Exception) -> str:
         """The file, line and function of the user's code that is innermost in the traceback; empty if there is none."""
         for frame, line in reversed(list(walk_tb(failure.__traceback__))):
@@ -79,9 +93,9 @@ class RecentProblems:
         return ""
 
     def failures(self) -> dict[str, RecentFailure]:
-        """The recent failures, by the path of their actor."""
+        """The recent failures, by the path of their actor. A failure stays recent during its back-off."""
         since = self._wall_time() - FAILURE_MEMORY
-        return {path: failure for path, failure in self._failures.items() if failure.at > since}
+        return {path: each for path, each in self._failures.items() if each.at + (each.restart_delay or 0.0) > since}
 
     def add_letter(self, recipient: str, reason: str, kind: str) -> None:
         about = shortened(recipient), shortened(reason), shortened(kind)

@@ -320,9 +320,11 @@ class Supervision:
     async def back_off(self, delay: float) -> None:
         """Wait ``delay`` seconds before a restart. A stop ends the wait. Other tasks get to run even if ``delay`` is 0."""
         if not self._life.is_stopping:
+            self._runtime.recent_problems.expect_restart(self._ref.path, delay)
             with anyio.move_on_after(delay) as self._backoff:
                 await anyio.sleep_forever()
             self._backoff = None
+            self._runtime.recent_problems.expect_restart(self._ref.path, None)
 
     async def run_post_stop(self) -> None:
         """Run the `post_stop` hooks, shielded and for at most `hook_timeout` seconds.

@@ -36,8 +36,8 @@ A planned move loses no message and keeps the order:
 4. All messages that are left go to the oldest claiming node (`successor`), followed by `SingletonReleased`.
 5. The claiming node starts its actor and informs all members (`SingletonHosted`).
 
-These control messages may be lost with a connection, but keep their order. Claims are repeated. The host waits at most two
-seconds for `SingletonFlushed`.
+These control messages may be lost with a connection, but keep their order. Claims are repeated. The host waits at most
+`HOLD_FOR` seconds for `SingletonFlushed`.
 
 After a crash, the next host starts when the old one is removed. The old mailbox is lost, except stored messages.
 
@@ -127,8 +127,11 @@ unpack: Final[StrictDecoder[SingletonMessage]] = strict_decoder(SingletonMessage
 CHECK_FACTOR: Final = 10
 """After this many retry intervals, a node asks the singleton's host whether it still runs the singleton."""
 
-HOLD_FOR: Final = 2.0
-"""The most seconds for which a singleton's stopping host waits until all members confirm that they have stopped sending."""
+HOLD_FOR: Final = 8.0
+"""The most seconds for which a singleton's stopping host waits until all members confirm that they have stopped sending.
+
+It outlasts a link that stalls for some seconds, and is shorter than the `FORWARD_TIMEOUT` of a leaving node.
+"""
 
 
 class SingletonPhase(Enum):
@@ -138,7 +141,7 @@ class SingletonPhase(Enum):
         IDLE: this node does not host the singleton. Another one does, or this one must not.
         CLAIMING: this node wants to host it, and waits for the replies of others.
         STARTING: the actor has to start. Then call `started`.
-        HOSTING: the actor runs.
+        HOSTING: the actor runs, has stopped by itself, or waits for its restart after a failure.
         STOPPING: the actor has to stop, if it runs. Then call `stopped`, as soon as `may_release`.
     """
 
@@ -186,6 +189,7 @@ class SingletonState:
         self._epoch = 0
         self._number = number  # of the last claim
         self._waiting: dict[int, None] = {}  # members whose reply is missing, for a claim or while STOPPING
+        self._unflushed: frozenset[int] = frozenset()  # like `_waiting` while STOPPING, but it outlasts `HOLD_FOR`
         self._claims: dict[int, int] = {}  # claims of others that wait until the actor has stopped
         self._free_at = -math.inf  # until then, a member that has left may still run the actor
         self._asked_at = 0.0  # the time of the last messages that need a reply, or of the last message of the host
@@ -221,6 +225,11 @@ class SingletonState:
     def may_release(self) -> bool:
         """Whether this node is giving up the singleton, and no reachable member has messages for it on the way here."""
         return self.phase is SingletonPhase.STOPPING and self._unreachable.issuperset(self._waiting)
+
+    @property
+    def unflushed(self) -> list[Member]:
+        """The members whose messages may still be on the way to this node, while it gives up the singleton."""
+        return [member for uid, member in self.members.items() if uid in self._unflushed]
 
     @property
     def successor(self) -> int:
@@ -283,6 +292,7 @@ class SingletonState:
             case SingletonFlushed(epoch=epoch):
                 if self.phase is SingletonPhase.STOPPING and epoch == self._epoch:
                     self._waiting.pop(sender, None)
+                    self._unflushed -= {sender}
             case FindSingletonHost(expected=expected):
                 self._on_find(sender, expected=expected)
         return self._advance(now)
@@ -303,6 +313,7 @@ class SingletonState:
         """
         if self.phase is SingletonPhase.STOPPING:
             self.phase = SingletonPhase.IDLE
+            self._unflushed = frozenset()
             claims, self._claims = self._claims, {}
             for uid, number in claims.items():
                 self._release_to(uid, number)
@@ -423,6 +434,7 @@ class SingletonState:
         if self.phase is SingletonPhase.HOSTING:
             self.host = 0
             self._waiting = dict.fromkeys(self._others())
+            self._unflushed = frozenset(self._waiting)
             self._asked_at = now
             self._send(self._waiting, HoldSingletonMessages(self._name, self._epoch))
         self.phase = SingletonPhase.STOPPING

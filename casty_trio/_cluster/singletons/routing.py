@@ -1,4 +1,4 @@
-"""Sends the messages for a singleton to its actor, on any node, or holds them while the actor moves."""
+"""Sends the messages for a singleton to its actor, on any node, or holds them while the actor moves or restarts."""
 
 from __future__ import annotations
 
@@ -40,6 +40,7 @@ class SingletonRouter:
     Attributes:
         actor: the last actor that has started on this node, even if it has ended.
         host: the uid of the node that gets the messages; 0 while they are held.
+        awaits_restart: whether the actor has failed on this node, and starts here again. Messages are held meanwhile.
     """
 
     def __init__(
@@ -62,6 +63,8 @@ class SingletonRouter:
         self._expected: ExpectedInstance | None = None  # a watch that waits for the actor
 
         self.host: int = 0
+        self.awaits_restart: bool = False
+        self._sent_to: dict[int, str] = {}  # by uid, the ids of the hosts that got messages and have announced no move
         self._refusal: str | None = None  # the reason for which all messages are dead letters, if they are
         self._remaining = self._new_buffer(0)  # the messages that an actor has left, without a limit
         self._held = self._new_buffer(self._runtime.all_settings.singletons.buffer)  # those that were sent since
@@ -134,7 +137,20 @@ class SingletonRouter:
         host = self._state().host
         peer = self._cluster.connections.peer_of(host)
         is_gone = host not in self._cluster.by_uid or (peer is not None and peer.is_gone(host))
-        self.host = 0 if is_gone or self._refusal is not None else host
+        self.host = 0 if is_gone or self.awaits_restart or self._refusal is not None else host
+
+    def on_move_announced(self, uid: int) -> None:
+        """Record that the host ``uid`` waits for the messages of this node. It warns itself if they come too late."""
+        self._sent_to.pop(uid, None)
+
+    def warn_of_removed_hosts(self) -> None:
+        """Log that messages may be lost with a host that is gone. They are not acknowledged, so their number is unknown."""
+        name = self._ref.cell.name
+        text = "the last messages for the singleton %r may be lost: its host %s is gone, and has not confirmed them"
+        for uid in self._sent_to.keys() - self._cluster.by_uid.keys():
+            node_id = self._sent_to.pop(uid)
+            if self._runtime.uid in self._cluster.by_uid:  # else this node has left, and not the host
+                self._node.cluster_log.warning(text, name, node_id)
 
     def take_back(self, uid: int, encoded: EncodedMessage, slot: ReplySlot | None) -> None:
         """Queue a message for the next host, ahead of newer ones. It was still unsent when the host ``uid`` was removed."""
@@ -251,6 +267,9 @@ class SingletonRouter:
             return frame
         except LinkClosedError as error:
             self._refuse(message, slot, str(error))
+        else:
+            if slot is None and uid == self.host and uid in self._cluster.by_uid:  # a lost ask fails at its caller
+                self._sent_to[uid] = self._cluster.by_uid[uid].node_id
         return b""
 
     def _continue_later(self, uid: int, unsent: bytes) -> None:

@@ -10,7 +10,7 @@ The parent has these children:
   when it moved. They go ahead of the messages that are held on this node.
 
 `SingletonState` decides which node runs the actor. `SingletonManager` passes in events, and does what its phase requires.
-`LeaseHolder` holds the lease that a singleton may need.
+`LeaseHolder` holds the lease that a singleton may need. `DelayedRestarts` starts a failed actor again, on the same node.
 """
 
 from __future__ import annotations
@@ -41,9 +41,11 @@ from casty_trio._base.interfaces.context import Behavior, Mailbox
 from casty_trio._base.interfaces.member import Member
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._cluster.membership.service import ClusterService
+from casty_trio._cluster.sharding.delayed_restarts import DelayedRestarts
 from casty_trio._cluster.sharding.held_messages import content_of
 from casty_trio._cluster.singletons.lease import LeaseHolder
 from casty_trio._cluster.singletons.placement import (
+    HoldSingletonMessages,
     SendToMember,
     SingletonMessage,
     SingletonPhase,
@@ -54,6 +56,9 @@ from casty_trio.errors import (
     AskError,
     UsageError,
 )
+
+INSTANCE: Final = "instance"
+"""The name of a singleton's actor among the children of its parent."""
 
 FORWARD_TIMEOUT: Final = 10.0
 """Seconds for which a leaving node waits for another host to take the messages that it holds."""
@@ -171,19 +176,21 @@ class SingletonInstance(HostedActor):
     """The actor of a singleton.
 
     Attributes:
+        has_failed: whether a failure has ended the actor. A failure of its `post_stop` hook does not count.
         keeps_messages: whether unhandled messages go to the next actor, instead of becoming dead letters.
     """
 
-    __slots__ = ("keeps_messages", "manager", "ref")
+    __slots__ = ("has_failed", "keeps_messages", "manager", "ref")
 
     def __init__(self, manager: SingletonManager, behavior: Behavior[Any], mailbox: Mailbox | None) -> None:
         parent = manager.cell
         self.manager: SingletonManager = manager
+        self.has_failed: bool = False
         self.keeps_messages: bool = False
         cell = new_cell(
             parent.runtime,
             parent.ensure_children(),
-            "instance",
+            INSTANCE,
             behavior,
             mailbox,
             policy=self,
@@ -199,9 +206,13 @@ class SingletonInstance(HostedActor):
 
     def recovers_lost_changes(self, error: AskError) -> bool:
         """Restart the actor from its stored state after a failed commit. Always returns True: the actor need not stop."""
-        # A stopped entity would start again with its next message, but a singleton would not.
+        # Unlike a stop, a restart keeps the mailbox. No strategy sees this error, so it is recorded here for the inspector.
+        self.cell.runtime.recent_problems.add_failure(self.cell.path, error)
         self.cell.signal(RestartOrder(error, RELOAD_DELAY))
         return True
+
+    async def before_close(self, failure: Exception | None) -> None:
+        self.has_failed = failure is not None
 
     def takes_over(self, item: object, failure: Exception | None) -> bool:
         if not self.keeps_messages:
@@ -213,7 +224,7 @@ class SingletonInstance(HostedActor):
 
     def on_ended(self) -> None:
         super().on_ended()
-        self.manager.on_actor_ended()
+        self.manager.on_actor_ended(has_failed=self.has_failed)
 
 
 async def stop_in_steps(instance: SingletonInstance, patience: float) -> None:
@@ -288,6 +299,7 @@ class SingletonManager:
 
         self._instance: SingletonInstance | None = None
         self._lease: LeaseHolder | None = None
+        self._restarts = DelayedRestarts(self._node, cell.path, self._on_restart_due)
         self.router: SingletonRouter = SingletonRouter(cluster, nursery, cell.ref, lambda: self._state, self.update)
 
         children = cell.ensure_children()
@@ -358,6 +370,7 @@ class SingletonManager:
             self._state = self._new_state()
         self._review_store()
         self._perform(self._state.set_members(current_time(), members, unreachable, margin))
+        self.router.warn_of_removed_hosts()
 
     def require_store(self) -> None:
         """Record that the actor uses the store, so that it moves if this node loses the store."""
@@ -372,6 +385,8 @@ class SingletonManager:
         self._perform(self._state.set_lacks_store(current_time(), lacks_store=self._lacks_store))
 
     def receive(self, sender: int, message: SingletonMessage) -> None:
+        if isinstance(message, HoldSingletonMessages):
+            self.router.on_move_announced(sender)
         self._perform(self._state.receive(current_time(), sender, message))
 
     def node_removed(self, reason: str | None = None) -> None:
@@ -411,8 +426,12 @@ class SingletonManager:
 
         Called after each event of the state machine, the actor or the lease.
         """
+        if self._state.phase is not SingletonPhase.HOSTING:  # the next host starts the actor without a back-off
+            self.router.awaits_restart = False
+            self._restarts.forget(INSTANCE)
         self.router.find_host()
-        if self._state.phase is SingletonPhase.STARTING:
+        is_restart_due = self.router.awaits_restart and not self._restarts.is_waiting(INSTANCE) and self._runtime.running
+        if self._state.phase is SingletonPhase.STARTING or is_restart_due:
             self._start()
         elif self._instance is not None and not self._instance.cell.ended:
             if self._state.phase is SingletonPhase.STOPPING:
@@ -448,6 +467,7 @@ class SingletonManager:
                 return
         self._instance = self.router.actor = instance = SingletonInstance(self, self._behavior.behavior, self._mailbox)
         instance.cell.parent.add(instance.cell)
+        self.router.awaits_restart = False
         self._node.cluster_log.info("the singleton %r starts on this node", self.name)
         self._perform(self._state.started(current_time()))
 
@@ -470,8 +490,16 @@ class SingletonManager:
 
     def _release(self) -> None:
         """Send the unhandled messages of the stopped actor to the next host, and then allow that node to start it."""
-        if self.router.send_remaining(self._state.successor):
-            self._perform(self._state.stopped(current_time()))
+        if not self.router.send_remaining(self._state.successor):
+            return
+        if names := ", ".join(member.node_id for member in self._state.unflushed):
+            text = "the singleton %r moves without a reply from %s, whose last messages for it may be lost or out of order"
+            self._node.cluster_log.warning(text, self.name, names)
+        self._perform(self._state.stopped(current_time()))
+
+    def _on_restart_due(self, name: str) -> None:
+        self.router.discard_ended_asks()  # their callers have given up during the back-off
+        self.update()
 
     # --- Suspension and lease -----------------------------------------------------------------------------------------
 
@@ -493,22 +521,18 @@ class SingletonManager:
             self._lease.release()
             await self._changed.wait()
 
-    def on_actor_ended(self) -> None:
+    def on_actor_ended(self, *, has_failed: bool) -> None:
         """React to the end of the singleton's actor on this node.
 
-        If the lease was lost, release it. If the singleton is moving, pass it to the next host. If the actor has failed and
-        will not start again, log a warning.
+        If the lease was lost, release it. If the singleton is moving, pass it to the next host. Otherwise, an actor that
+        has failed starts again after a back-off.
         """
         if self._lease is not None and not self._lease.is_held:
             self._lease.release()
+        if has_failed and self._state.phase is SingletonPhase.HOSTING and not self.cell.stopping:
+            self.router.awaits_restart = True
+            self._restarts.failed(INSTANCE)
         self.update()
-        has_failed = self._instance is not None and self._instance.cell.last_failure is not None
-        if has_failed and self._state.phase is SingletonPhase.HOSTING and self._runtime.running:
-            self._node.cluster_log.warning(
-                "the singleton %r has failed, and no node runs it until it moves; to restart it after a failure, spawn "
-                "Behaviors.singleton(Behaviors.supervise(behavior, strategy))",
-                self.name,
-            )
 
     def _on_lease_changed(self) -> None:
         """Start the actor if the lease was acquired, stop it if the lease was lost, and forget a released lease."""

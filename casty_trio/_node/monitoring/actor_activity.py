@@ -60,6 +60,9 @@ MIN_WINDOW: Final = 0.1
 STUCK_AFTER: Final = 1.0
 """Seconds after which a handler counts as stuck."""
 
+WAITING_TO_RESTART: Final = "waiting to restart"
+"""The status of an actor during its back-off."""
+
 MAX_ROWS: Final = 500
 MAX_CHILDREN: Final = 100
 MAX_FRAMES: Final = 20
@@ -227,6 +230,8 @@ class Activities:
         failure = failures.get(path)
         if failure is None:
             return activity
+        if failure.awaits_restart:
+            activity = replace(activity, status=WAITING_TO_RESTART)
         return replace(activity, failures=failure.count, last_failure=Failure(failure.at, failure.error, failure.place))
 
     def _stuck_for(self, cell: Cell) -> float:
@@ -285,7 +290,7 @@ def _status(cell: Cell, place: str) -> str:
     if cell.stopping:
         return "stopping"
     if cell.life.state is RESTARTING:
-        return "waiting to restart"
+        return WAITING_TO_RESTART
     if place == WAITS_FOR_STORE or (not place and cell.extras.is_storing):
         return "waiting for the store"
     return "idle" if cell.is_idle else "busy"

@@ -8,7 +8,7 @@ from typing import Final, Literal
 import msgspec
 
 from casty_trio._durable.engine.stored_message_delivery import MAX_COUNTED
-from casty_trio._node.monitoring.actor_activity import STUCK_AFTER
+from casty_trio._node.monitoring.actor_activity import STUCK_AFTER, WAITING_TO_RESTART
 from casty_trio._node.monitoring.formatting import count, duration_text, number
 from casty_trio._node.monitoring.inspector_results import Activity, ClusterDetail, Top
 from casty_trio._node.monitoring.metrics.reports import NodeReport, QueueReport
@@ -27,7 +27,7 @@ SEVERE_AFTER: Final = 5.0
 SEVERE_FAILURES: Final = 5
 
 RECOVERED_AFTER: Final = 60.0
-"""Seconds after its last failure from which an actor no longer counts as failing."""
+"""Seconds after its last failure from which an actor no longer counts as failing, unless it still waits to restart."""
 
 STANDSTILL_AFTER: Final = 900.0
 """Seconds without an admission after which a queue with waiting workflows is reported, as in the Prometheus alert."""
@@ -112,9 +112,12 @@ def problems_of_actor(each: Activity, now: float) -> Iterator[Problem]:
     if each.queued >= FLOODED_FROM:
         text = f"has {each.queued:,} queued messages, and handles {number(each.rate)} per second"
         yield Problem("flooded", each.name, each.node, text, each)
-    if (last := each.last_failure) and now - last.at < RECOVERED_AFTER:
+    is_down = each.status == WAITING_TO_RESTART
+    if (last := each.last_failure) and (is_down or now - last.at < RECOVERED_AFTER):
         text = "has failed once" if each.failures == 1 else f"has failed {count(each.failures, 'time')}"
-        yield Problem("failing", each.name, each.node, text, each, last.error, last.place, each.failures >= SEVERE_FAILURES)
+        text += ", and waits to restart" if is_down else ""
+        is_severe = is_down or each.failures >= SEVERE_FAILURES
+        yield Problem("failing", each.name, each.node, text, each, last.error, last.place, is_severe)
 
 
 def queues_of(cluster: ClusterDetail) -> tuple[QueueReport, ...]:

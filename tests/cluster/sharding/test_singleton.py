@@ -14,6 +14,7 @@ from casty_trio.errors import UnsupportedTypeError
 from casty_trio.settings import SingletonSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.simulated_clusters import PORT, cluster, run
+from tests.cluster.sharding.faulty_lease import MemoryLease
 from tests.cluster.sharding.recorded_singleton import Close, Log, Note
 from tests.cluster.sharding.singletons import THREE, Refs, formed, leave, where
 from tests.internals import member_of
@@ -506,9 +507,7 @@ def test_instance_that_stops_itself_is_not_restarted() -> None:
 
 
 @pytest.mark.parametrize(("message", "warnings"), [("fail", 1), ("stop", 0)])
-def test_log_explains_how_to_restart_a_failed_singleton(
-    message: str, warnings: int, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_log_announces_a_restart_only_after_a_failure(message: str, warnings: int, caplog: pytest.LogCaptureFixture) -> None:
     def receive(ctx: ActorContext[str], text: str) -> Behavior[str]:
         if text == "fail":
             raise ValueError(text)
@@ -520,7 +519,58 @@ def test_log_explains_how_to_restart_a_failed_singleton(
             await trio.sleep(1)
 
     run(scenario)
-    assert caplog.text.count("the singleton 'boss' has failed, and no node runs it until it moves") == warnings
+    assert caplog.text.count("/boss/instance has stopped after a failure, and starts again in") == warnings
+
+
+FAILING = Note("test", 0, work=-1.0)
+"""Makes the handler raise, because it cannot sleep for a negative time."""
+
+
+@pytest.mark.parametrize("has_lease", [False, True])
+@pytest.mark.parametrize("next_host", ["n1", "n2"])
+def test_messages_wait_for_a_failed_singleton(next_host: str, has_lease: bool) -> None:
+    """S10: also if its host leaves during the back-off."""
+
+    async def scenario(sim: Simulation) -> None:
+        log = Log()
+        async with formed(sim, log, "n1", "n2", singleton={"lease": MemoryLease() if has_lease else None}) as (nodes, refs):
+            refs["n1"].tell(FAILING)
+            await trio.sleep(0.1)
+            for name, ref in refs.items():
+                ref.tell(Note(name, 1))
+                ref.tell(Note(name, 2))
+            await trio.sleep(0.1)
+            assert not log.running
+            if next_host == "n2":
+                await leave(nodes, "n1")
+            assert await nodes.systems["n2"].ask(refs["n2"], where) == next_host
+            assert log.of("n1") == log.of("n2") == [1, 2]
+            assert log.homes == ["n1", next_host]
+
+    run(scenario)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("stall", "is_lost"), [(3, False), (15, True)])
+def test_message_on_a_stalled_link_to_a_leaving_host_is_handled_or_reported(
+    stall: float, is_lost: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    """S8: both the host and the sender warn."""
+
+    async def scenario(sim: Simulation) -> None:
+        log = Log()
+        async with formed(sim, log, *THREE) as (_, refs):
+            sim.network.set_conditions(Conditions(stalled=True), between=("n1", "n3"))
+            refs["n3"].tell(Note("n3", 1))
+            sim.host("n1").terminate()
+            await trio.sleep(stall)
+            sim.network.set_conditions(Conditions(), between=("n1", "n3"))
+            await trio.sleep(5)
+            assert log.of("n3") == ([] if is_lost else [1])
+            assert ("n1: the singleton 'boss' moves without a reply from n3," in caplog.text) == is_lost
+            assert ("n3: the last messages for the singleton 'boss' may be lost" in caplog.text) == is_lost
+
+    run(scenario)
 
 
 def test_single_node_runs_the_singleton_immediately() -> None:

@@ -291,6 +291,8 @@ class HostedEntity(HostedActor):
 
     def recovers_lost_changes(self, error: AskError) -> bool:
         self._lost_changes = True
+        if self.entities.remembering is not None:  # the inspector shows why the entity waits to restart
+            self.cell.runtime.recent_problems.add_failure(self.cell.path, error)
         return False
 
     def on_erased(self) -> None:
@@ -773,6 +775,9 @@ class EntityChildren(Children[ActorCell[Any]]):
             remembering.failed(entity.entity_id)
         elif was_passivated or not entity.told_to_stop:
             remembering.stopped(entity.shard, entity.entity_id)
+        elif entity.paused is None and self.router.assignments.accepts(entity.shard):
+            # Its shard stays, so a strategy has stopped it together with a sibling that has failed.
+            remembering.failed(entity.entity_id)
 
     # --- Shards -------------------------------------------------------------------------------------------------------
 

@@ -16,73 +16,19 @@ Each shard with something to store has a task, which calls the store until all i
 
 from __future__ import annotations
 
-import math
 from collections import deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from functools import partial
-from typing import Final
 
 import anyio
 import msgspec
 
-from casty_trio._actors.runtime import ActorRuntime
-from casty_trio._base.deadlines import ScheduledCall
-from casty_trio._base.event_loop import current_time
 from casty_trio._base.failures import describe_error
 from casty_trio._base.refs.entity import EntityStore, ShardClaim, daemon_id
-from casty_trio._base.restart_strategies import Backoff
+from casty_trio._cluster.sharding.delayed_restarts import DelayedRestarts
 from casty_trio._cluster.sharding.node_context import NodeContext
-from casty_trio._cluster.sharding.recent_counter import RecentCounter
 from casty_trio._cluster.sharding.routing import ShardRouter
 from casty_trio.errors import StaleOwnerError, StoreUnavailableError, SystemClosedError, UsageError
-
-FORGET_FACTOR: Final = 2.0
-"""The failures of an entity are forgotten after this factor times the longest delay of a restart."""
-
-
-class DelayedRestarts:
-    """Starts failed entities again, after a delay that grows with each failure.
-
-    Parameters:
-        runtime: has the settings and the deadlines.
-        start: called with the id of each entity that is to start.
-    """
-
-    def __init__(self, runtime: ActorRuntime, start: Callable[[str], object]) -> None:
-        self._runtime = runtime
-        self._start: Callable[[str], object] = start
-        settings = runtime.all_settings.entities
-        self._backoff = Backoff(initial=settings.min_restart_delay, maximum=settings.max_restart_delay)
-        self._failures: RecentCounter[str] = RecentCounter(FORGET_FACTOR * settings.max_restart_delay)
-        self._waiting: dict[str, ScheduledCall] = {}
-
-    def failed(self, entity_id: str) -> None:
-        """Count a failure of an entity, and schedule its restart with exponential backoff."""
-        times = self._failures.happened(current_time(), entity_id)
-        self.start_later(entity_id, self._backoff.delay(times, self._runtime.env.rng))
-
-    def start_later(self, entity_id: str, delay: float) -> None:
-        """Start an entity after ``delay`` seconds; infinity means never. This replaces a start that is already scheduled."""
-        self._cancel(entity_id)
-        if delay < math.inf:
-            due = self._waiting[entity_id] = ScheduledCall(current_time() + delay, lambda: self._on_due(entity_id))
-            self._runtime.watch_deadline(due)
-
-    def forget(self, entity_id: str) -> None:
-        """Cancel the scheduled restart of an entity, and reset its backoff."""
-        self._failures.forget(entity_id)
-        self._cancel(entity_id)
-
-    def _cancel(self, entity_id: str) -> None:
-        if (due := self._waiting.pop(entity_id, None)) is not None:
-            due.close()
-
-    def _on_due(self, entity_id: str) -> None:
-        del self._waiting[entity_id]
-        self._start(entity_id)
-
-
-# --- Entities and their store -----------------------------------------------------------------------------------------
 
 
 class DaemonIds:
@@ -139,7 +85,7 @@ class RememberedEntities:
         self._calling: set[int] = set()  # shards with a task
         self._to_start: deque[str] = deque()
         self._is_starting = self._closed = False
-        self._restarts = DelayedRestarts(self._runtime, self.revive)
+        self._restarts = DelayedRestarts(node.cluster.node, f"/{router.shard_type}", self.revive)
 
     def close(self) -> None:
         """Make no more calls to the store, because the type has stopped on this node."""
