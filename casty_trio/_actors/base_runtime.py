@@ -114,6 +114,7 @@ class BaseRuntime(ABC):
         self._incarnation = self._retired_sent = self._retired_handled = 0
         self.started_at: float = 0.0
         self.stopped_at: float = 0.0
+        self.overflows: int = 0  # the number of messages that full mailboxes have dropped
         self._throttled_log = ThrottledLogger(self.log, self.env.now)
         self.dead_letters: ActorRef[Any] = DeadLetterRef(self.address_of, self.check_thread, self.dead_letter)
 

@@ -131,6 +131,12 @@ class Dispatcher:
     _meter: ActorMeter
     handled: int = 0
     own_messages: int = 0
+    _last_own: int = -1  # the value of `handled` at the last of these messages
+
+    @property
+    def is_last_message_own(self) -> bool:
+        """Whether the message that the actor has taken last is one of its `own_messages`."""
+        return self._last_own == self.handled
 
     # --- To the handler -----------------------------------------------------------------------------------------------
 
@@ -225,6 +231,7 @@ class Dispatcher:
             self._extras.timers.fired(item)
         if type(item) is not PipedResult:  # an entity that gets results is not idle
             self.own_messages += 1
+            self._last_own = self.handled
         return self._make_current(item.message, item.cause if type(item) is StoredItem else None)
 
     def _make_current(self, message: object, cause: TraceContext | None = None) -> object:

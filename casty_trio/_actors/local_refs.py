@@ -203,6 +203,7 @@ class LocalRef(MailboxRef[M]):
         """Turn a message that the mailbox refuses or removes into a dead letter, and fail its ask with ``error``."""
         self.discard(item, reason, error)
         if error is MailboxFullError:
+            self.cell.runtime.overflows += 1
             self.check_queue()  # `tell` checks only at some values of ``sent``, which dropped messages do not change
 
     def is_abandoned(self, item: object) -> bool:

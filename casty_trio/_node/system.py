@@ -733,12 +733,15 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
         moves until a member joins, leaves or fails. Only shards whose entities are still working after
         `ShardingSettings.hand_off_timeout` move later.
 
+        Afterwards, this node also has the services and subscribers that the other members had registered before it joined.
+
         Parameters:
             n: number of members, including this node.
             timeout: time limit in seconds.
 
         Raises:
-            WaitTimeoutError: there were fewer members in time, their views differ, or shards are still moving.
+            WaitTimeoutError: there were fewer members in time, their views differ, shards are still moving, or the services
+                and topics of a member have not arrived.
             NodeDownedError: this node was declared down.
             SystemClosedError: the node has left the cluster, or the system is not running.
             SettingsError: ``n`` is not a whole number from 1, or the timeout is negative or not a number.

@@ -794,6 +794,18 @@ MUTANTS = [
         ("ShardHandOver._stop_entities", "region.shards.stop_for_good()", "region.shards.stop_entities('')"),
     ),
     _mutant(
+        "C7",
+        "wait_for returns before the services and topics of the other members have arrived",
+        "cluster/registry/test_ready_on_both_loops.py::test_new_node_reaches_what_was_registered_before_it_joined",
+        ("RegistryService.awaited", "each.uid in self.state.awaited", "False"),
+    ),
+    _mutant(
+        "S7-timer",
+        "the handler of a timer keeps an idle entity in memory",
+        "cluster/sharding/test_passivation.py::test_timer_that_runs_at_every_check_does_not_prevent_passivation",
+        ("Dispatcher.is_last_message_own", "self._last_own == self.handled", "False"),
+    ),
+    _mutant(
         "S2-work",
         "a shard moves although an entity has open work",
         "cluster/sharding/test_moves_with_work.py::test_rebalance_cancels_no_work_and_moves_the_shards_later",

@@ -25,6 +25,7 @@ def test_every_guarantee_has_a_mutant() -> None:
     distributed |= {"M1", "M2", "M3", "M4", "M5"}
     distributed |= {"K8"}
     local |= {"L21"}
+    distributed |= {"C7", "S7"}
     assert {mutant.guarantee for mutant in MUTANTS} == local | distributed
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS)
 

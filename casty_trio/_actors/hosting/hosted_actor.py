@@ -18,6 +18,7 @@ import anyio
 from casty_trio._actors.hosting.deferred_messages import DeferredMessages
 from casty_trio._actors.hosting.open_work import OpenWork
 from casty_trio._actors.mailbox.items import UNCOUNTED, StopAfterQueue
+from casty_trio._actors.mailbox.timers import Timer
 from casty_trio._actors.policy import ActorPolicy
 from casty_trio._actors.refs import AdaptedMessage, AskedMessage, ReplySlot
 from casty_trio._actors.supervision.life_cycle import FINISHING, RUNNING
@@ -90,6 +91,11 @@ class HostedActor(ActorPolicy):
     def waits_for_work(self) -> bool:
         """Whether a passivation or move is under way, and waits only for the actor's open work."""
         return self.planned_stop is not None and self.planned_stop.next_check is not None
+
+    @property
+    def has_queued_messages(self) -> bool:
+        """Whether the mailbox has anything but timers. A timer whose handler outlasts its interval is always there."""
+        return any(type(item) is not Timer for item in self.cell.mailbox.items)
 
     def stop_after_queue(self, message: object, timeout: float) -> None:
         """Request a *planned stop*, for a passivation or move: it waits for the queued messages and the open work.
@@ -194,7 +200,7 @@ class HostedActor(ActorPolicy):
             return False
         if request.forced:
             return True
-        if self.cell.mailbox.items:  # the result of a task, for example
+        if self.has_queued_messages:  # the result of a task, for example
             self.cell.mailbox.put(request)
             return False
         if request.waits_since is None:

@@ -97,8 +97,8 @@ class Passivation:
     Attributes:
         idle: seconds without a message until an entity is passivated; it may take a quarter longer. ``math.inf`` disables
             it. Messages from the entity's own timers do not count, but results of its ``ctx.pipe_to_self`` do. An entity
-            is not idle while it or one of its children handles a message, while it has to reply to an ask, or while messages
-            are in its stash.
+            is not idle while it handles any other message, while one of its children handles a message, while it has to
+            reply to an ask, or while messages are in its stash.
         limit: maximum number of entities of the type on one node. If there are more, the least recently used entity is
             passivated, once it has handled its messages, stashed ones included. ``math.inf`` is no limit.
 

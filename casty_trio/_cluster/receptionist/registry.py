@@ -5,6 +5,8 @@
 Each member has one *bucket* of entries, which only it writes. Of two versions of a bucket, the higher one wins, so
 there are no conflicts and no tombstones. When a member is exiting or down, the others drop its bucket.
 
+- A node requests the `FullBucket` of each new member until that member has sent it, even if it is empty. So the node can
+  tell when its copy is complete.
 - After a change, a node sends a `BucketDelta` to all members. It names the version to which it applies. A member with
   another version requests the `FullBucket`.
 - From time to time, each node sends the versions of all its buckets (`BucketVersions`) to one other member, in turn. So
@@ -166,6 +168,7 @@ class Registry:
     Attributes:
         uid: as above.
         next_wakeup: when `tick` is due.
+        awaited: the members that have not sent their bucket yet. A copy from a third node does not count: it may be old.
     """
 
     def __init__(
@@ -177,6 +180,7 @@ class Registry:
     ) -> None:
         self.uid: int = uid
         self.next_wakeup: float = math.inf
+        self.awaited: set[int] = set()
         self._interval = interval
         self._send = send
         self._changed = changed
@@ -280,6 +284,7 @@ class Registry:
         """
         before, self._members = self._members, tuple(sorted(set(uids) - {self.uid}))
         self._buckets.update({uid: Bucket() for uid in self._members if uid not in before})
+        self.awaited = {uid for uid in self._members if uid in self.awaited or uid not in before}
         changed: set[str] = set()
         for uid in sorted(set(before) - set(self._members)):
             changed |= self._change_bucket(uid, 0, self._buckets[uid].entries, ())
@@ -296,13 +301,18 @@ class Registry:
 
     def connected(self, uid: int) -> None:
         """Tell a newly connected member the version of this node's entries, so that it can request missed changes."""
-        if uid in self._members and self._sent_version:
+        if uid in self._members:
             self._send(uid, BucketVersions(((self.uid, self._sent_version),), whole=False))
 
     def tick(self, now: float) -> None:
-        """If a comparison is due, send `versions` to one member, to detect lost updates. The members take turns."""
+        """If a comparison is due, send `versions` to one member, to detect lost updates. The members take turns.
+
+        The requests for the buckets of `awaited` are repeated, too.
+        """
         if now >= self.next_wakeup:
             self.next_wakeup = now + self._interval
+            for uid in sorted(self.awaited):
+                self._send(uid, RequestBuckets((uid,)))
             versions = self.versions()
             if versions:
                 following = bisect_right(self._members, self._last_compared)
@@ -324,6 +334,8 @@ class Registry:
                 if uid in self._members and version > self._buckets[uid].version:
                     removed = self._buckets[uid].entries.keys() - {*entries}
                     self._notify(self._change_bucket(uid, version, removed, entries))
+                if uid == sender:
+                    self.awaited.discard(uid)
             case BucketDelta(base, version, added, removed) if version > self._buckets[sender].version:
                 if base == self._buckets[sender].version:
                     self._notify(self._change_bucket(sender, version, removed, added))
@@ -348,6 +360,8 @@ class Registry:
         if self._own.version < theirs.get(self.uid, 0) < LAST_VERSION:  # the sender ignores changes up to that version
             self._own.version = theirs[self.uid] + 1
         missing = [uid for uid in sorted(theirs) if uid in self._members and theirs[uid] > self._buckets[uid].version]
+        if sender in self.awaited and sender not in missing:  # it ignored the request while this node was not in its view
+            missing.append(sender)
         if missing:
             self._send(sender, RequestBuckets(tuple(missing)))
 
@@ -356,7 +370,7 @@ class Registry:
             if uid == self.uid:
                 self.flush()  # so that the next delta applies to the version that is sent here
             bucket = self._buckets.get(uid)
-            if bucket is not None and bucket.version:
+            if bucket is not None and (bucket.version or uid == self.uid):
                 self._send(receiver, FullBucket(uid, bucket.version, tuple(bucket.entries)))
 
     # --- Buckets of other nodes ---------------------------------------------------------------------------------------

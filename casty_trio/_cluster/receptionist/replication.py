@@ -6,6 +6,8 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Final
 
+import anyio
+
 from casty_trio._actors.subscriptions.local_receptionist import next_report
 from casty_trio._base.interfaces.member import Member, MemberStatus
 from casty_trio._base.refs.address import ActorAddress
@@ -41,6 +43,7 @@ class RegistryService:
         self._kind = kind
         self._changed = changed
         self._next_flush = -math.inf
+        self._progress = anyio.Event()  # set and replaced when `awaited` may have changed
         self.state: Registry = self._new_registry()
         self.members: dict[int, Member] = {}
         self.withdrawn: set[int] = set()
@@ -80,6 +83,20 @@ class RegistryService:
         for uid, entry in self.state.remote_entries(key):
             yield entry, ActorAddress(name, entry.path, *self.members[uid].address, uid, entry.incarnation)
 
+    @property
+    def awaited(self) -> list[Member]:
+        """The members that are up, and whose entries have not arrived yet."""
+        return [each for each in self._cluster.members if each.status == MemberStatus.UP and each.uid in self.state.awaited]
+
+    async def settle(self) -> None:
+        """Wait until each member that is up has sent its entries."""
+        while self.awaited:
+            await self._progress.wait()
+
+    def _notify(self) -> None:
+        self._progress.set()
+        self._progress = anyio.Event()
+
     def cluster_changed(self) -> None:
         """Pass the current members to the registry. It drops the entries of exiting, down and removed members.
 
@@ -99,6 +116,7 @@ class RegistryService:
         if self.members.keys() != before:
             self.state.set_members(self._now(), self.members)
             self._timer.wake()
+        self._notify()
 
     def _rejoin(self) -> None:
         """Start a new registry with only the entries of this node, after it has joined again under a new uid."""
@@ -114,6 +132,7 @@ class RegistryService:
             ProtocolError: the frame is malformed or too large.
         """
         self.state.receive(connection.link.peer.uid, protocol.unpack(body))
+        self._notify()
 
     def _send(self, uid: int, message: Message) -> None:
         """Send a message to a member, without retries. The regular comparison of the registries makes up for a loss."""

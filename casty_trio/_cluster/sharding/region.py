@@ -86,13 +86,18 @@ FORWARDED: Final = "it was on its way to another node when the type stopped here
 class RegionPolicy(ActorPolicy):
     """The life-cycle hooks of the parent actor of a type's entities. They hand the shards off before it ends."""
 
-    __slots__ = ("region",)
+    __slots__ = ("_dead_letters_before", "_has_moved", "region")
     type_kind: ClassVar[ActorKind] = "sharded"
     region: Region
+
+    def __init__(self) -> None:
+        self._dead_letters_before = 0  # when the type started to stop
+        self._has_moved = False  # whether all shards that another member can take have moved in time
 
     async def before_close(self, failure: Exception | None) -> None:
         cell = self.region.cell
         stop_at = cell.supervision.stop_at
+        self._dead_letters_before = self._dead_letters
         with cell.supervision.open_scope():  # a second stop may move its deadline
             await self._hand_off(stop_at if stop_at < math.inf else current_time() + cell.runtime.settings.grace)
 
@@ -104,6 +109,7 @@ class RegionPolicy(ActorPolicy):
         left = until - current_time()
         self.region.stop_hosting(work_for=left / 2, cancel_after=left)
         await wait_shards_moved(self.region.node, [self.region], part_way(0.75, until))
+        self._has_moved = not self.region.must_hand_off
         await self.region.shards.finish(until)
 
     async def after_close(self) -> None:
@@ -113,9 +119,26 @@ class RegionPolicy(ActorPolicy):
         """
         await wait_shards_moved(self.region.node, [self.region], current_time() + TYPE_END_TIMEOUT)
         self.region.close()
+        self._log_dropped()
         await self.region.node.wait_until(
             lambda: self.region.router.assignments.is_reported, current_time() + TYPE_END_TIMEOUT
         )
+
+    @property
+    def _dead_letters(self) -> int:
+        cell = self.region.cell
+        return cell.runtime.meters.type_at(cell.path).dead_letters
+
+    def _log_dropped(self) -> None:
+        """Warn if the stop has dropped messages because their shards could not move (S2)."""
+        dropped = self._dead_letters - self._dead_letters_before
+        if dropped and not self._has_moved:
+            name = self.region.shard_type
+            text = (
+                "%r has stopped before its shards could move, and %d messages were dropped: "
+                "stop a type while all members are reachable, or give it a longer grace period"
+            )
+            self.region.node.throttled_log.warning(("dropped at stop", name), text, name, dropped)
 
     def on_ended(self) -> None:
         self.region.on_end()

@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Final, Literal, TypeAlias
@@ -27,6 +28,7 @@ from casty_trio._cluster.barriers import BarrierService
 from casty_trio._cluster.membership.gossip import MembershipEnded
 from casty_trio._cluster.membership.seed_discovery import SeedDiscovery
 from casty_trio._cluster.membership.service import ClusterService
+from casty_trio._cluster.receptionist.replication import RegistryService
 from casty_trio._cluster.sharding.service import ShardingService
 from casty_trio._cluster.singletons.service import SingletonService
 from casty_trio._durable.shared_data.service import DataService
@@ -60,6 +62,7 @@ class MemberLifeCycle:
 
     Parameters:
         cluster: the membership of this node.
+        registries: the registries of the services and of the topics.
         discovery: this node withdraws from it after it has left.
         rejoins: whether this node joins again after it was declared down.
 
@@ -79,6 +82,7 @@ class MemberLifeCycle:
         *,
         withdrawal: WithdrawalService,
         drain: MailboxDrain,
+        registries: Sequence[RegistryService],
         discovery: SeedDiscovery | None,
         rejoins: bool,
     ) -> None:
@@ -95,6 +99,7 @@ class MemberLifeCycle:
         self._has_stopped_workflows = False
         self._withdrawal = withdrawal
         self._drain = drain
+        self._registries = registries
         self._discovery = discovery
         self._rejoins = rejoins
         self._nursery = ServiceNursery(cluster.runtime.name)
@@ -136,7 +141,7 @@ class MemberLifeCycle:
                 await self._cluster.changed.wait()
 
     async def wait_for(self, n: int, *, timeout: float = 60.0) -> None:
-        """Wait until ``n`` members are up and no shards move; see `ClusteredActorSystem.wait_for`."""
+        """Wait until ``n`` members are up, and this node is ready to use them; see `ClusteredActorSystem.wait_for`."""
         check_count("n", n, 1)
         check_seconds("timeout", timeout)
         self._runtime.check_running()
@@ -147,18 +152,30 @@ class MemberLifeCycle:
                     if self.ended is not None:
                         raise self._end_error(self.ended)
                     await self._cluster.changed.wait()
+                for registry in self._registries:
+                    await registry.settle()
                 await self._sharding.settle()
-                if self._are_up(n):
+                if self._are_up(n) and not self._awaited_nodes():  # the members may have changed meanwhile
                     return
+        raise self._timeout_error(n, timeout)
+
+    def _timeout_error(self, n: int, timeout: float) -> WaitTimeoutError:
         members = self._cluster.members
         up = sum(member.status == MemberStatus.UP for member in members)
         text = f"{self._runtime.name}: {up} of {n} members {'is' if up == 1 else 'are'} up after {timeout:g} s"
         if self._are_up(n):
-            text += ", but their shards still move"
+            nodes = ", ".join(self._awaited_nodes())
+            text += (
+                f", but the services and topics of {nodes} have not arrived" if nodes else ", but their shards still move"
+            )
         if not members:
             node_id = self._runtime.node_id
             text += f"; {node_id} has joined none: the log says which nodes or store it did not reach, or why it was refused"
-        raise WaitTimeoutError(text)
+        return WaitTimeoutError(text)
+
+    def _awaited_nodes(self) -> list[str]:
+        """The ids of the members whose services or topics have not arrived yet."""
+        return sorted({member.node_id for registry in self._registries for member in registry.awaited})
 
     def _are_up(self, n: int) -> bool:
         state = self._cluster.state

@@ -125,8 +125,15 @@ class ClusterRuntime:
         drain = MailboxDrain(node, self.receptionist.registry, self.topics.registry, self.sharding.leaving)
         rejoins = on_downed == "rejoin" or (on_downed == "auto" and store is not None)
         handing_over = self.sharding, self._singletons, self.data, self.topics.barriers, self.clients, self.workflows
+        registries = self.receptionist.registry, self.topics.registry
         self.life_cycle: MemberLifeCycle = MemberLifeCycle(
-            cluster, *handing_over, withdrawal=self._withdrawal, drain=drain, discovery=self._discovery, rejoins=rejoins
+            cluster,
+            *handing_over,
+            registries=registries,
+            withdrawal=self._withdrawal,
+            drain=drain,
+            discovery=self._discovery,
+            rejoins=rejoins,
         )
         self._connect()
 

@@ -25,6 +25,7 @@ from casty_trio._wire.transport.messages import MAX_ENTRIES, MAX_PATH_LENGTH
 from casty_trio.errors import UsageError
 
 ONE, TWO, THREE = 11, 22, 33
+EMPTY = BucketVersions(((ONE, 0),), whole=False)
 
 
 def entry(key: str, number: int = 1, group: str = "") -> RegistryEntry:
@@ -40,6 +41,8 @@ class Node:
             uid, 1.0, lambda to, message: self._effects.append((to, message)), lambda keys: self._effects.append(keys)
         )
         self.call("set_members", 0.0, (uid, *others))
+        for other in others:
+            self.call("receive", other, FullBucket(other, 0, ()))
 
     def call(self, method: str, *args: Any) -> list[Any]:
         getattr(self.registry, method)(*args)
@@ -94,7 +97,7 @@ def test_entries_of_non_members_are_ignored_or_removed() -> None:
     assert one.call("receive", TWO, FullBucket(ONE, 1, (entry("a"),))) == [], "other nodes cannot change this node's bucket"
     one.call("receive", TWO, FullBucket(TWO, 1, (entry("a"), entry("b"))))
     one.call("receive", TWO, BucketVersions(((TWO, 1),), whole=True))
-    assert one.call("set_members", 1.0, (ONE, TWO, THREE)) == [(THREE, RequestBuckets((THREE,)))]
+    assert one.call("set_members", 1.0, (ONE, TWO, THREE)) == [(THREE, EMPTY), (THREE, RequestBuckets((THREE,)))]
     one.call("receive", THREE, FullBucket(THREE, 1, (entry("a"), entry("a", 2))))
     assert one.call("set_members", 1.0, (ONE, THREE)) == [("a", "b")]
     assert entries_of(one.registry, "a") == [(THREE, entry("a")), (THREE, entry("a", 2))]
@@ -116,7 +119,7 @@ def test_entries_of_removed_members_are_gone_before_the_report() -> None:
 
 def test_new_members_and_new_connections_get_the_version() -> None:
     one = Node(ONE, TWO)
-    assert one.call("connected", TWO) == [], "an empty bucket is not announced"
+    assert one.call("connected", TWO) == [(TWO, EMPTY)]
     one.registry.add(entry("a"))
     one.call("flush")
     versions = BucketVersions(((ONE, 1),), whole=False)
@@ -128,6 +131,25 @@ def test_new_members_and_new_connections_get_the_version() -> None:
     assert one.call("receive", THREE, RequestBuckets((ONE, ONE, 99))) == [(THREE, FullBucket(ONE, 1, (entry("a"),)))]
     assert three.call("receive", ONE, FullBucket(ONE, 1, (entry("a"),))) == [("a",)]
     assert three.call("receive", ONE, versions) == []
+
+
+def test_bucket_of_a_new_member_is_requested_until_that_member_sends_it() -> None:
+    two = Node(TWO, THREE)
+    two.call("set_members", 0.0, (ONE, TWO, THREE))
+    request = RequestBuckets((ONE,))
+    assert two.call("receive", ONE, EMPTY) == [(ONE, request)]
+    two.call("receive", THREE, FullBucket(ONE, 0, ()))
+    assert two.call("tick", 1.0) == [(ONE, request)]
+    [(_, reply)] = Node(ONE, TWO).call("receive", TWO, request)
+    two.call("receive", ONE, reply)
+    assert two.call("tick", 2.0) == []
+
+
+def test_bucket_of_a_removed_member_is_not_awaited() -> None:
+    one = Node(ONE)
+    one.call("set_members", 0.0, (ONE, TWO, THREE))
+    one.call("set_members", 0.0, (ONE, THREE))
+    assert one.registry.awaited == {THREE}
 
 
 def test_node_compares_with_members_in_turn() -> None:

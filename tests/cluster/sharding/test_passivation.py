@@ -461,6 +461,56 @@ def test_timers_do_not_prevent_passivation() -> None:
     simulate(scenario, 1)
 
 
+@pytest.mark.parametrize(("interval", "work"), [(2.5, 0.0), (2.5, 2.0), (1.0, 1.0), (1.0, 3.0)])
+def test_timer_that_runs_at_every_check_does_not_prevent_passivation(interval: float, work: float) -> None:
+    """S7: also if it is due again before its handler ends. No handler is cancelled."""
+    unfinished = list[str]()
+
+    async def flush(ctx: Ctx, message: str) -> None:
+        if message == "start":
+            ctx.timers.periodic("flush", interval, "flush")
+            return
+        unfinished.append(message)
+        await trio.sleep(work)
+        unfinished.pop()
+
+    async def scenario(sim: Simulation) -> None:
+        async with make_node(sim, messages=[str]) as system:
+            system.spawn(Behaviors.sharded(lambda _: Behaviors.receive(flush), passivation=Passivation(idle=10.0)), "cart")
+            for entity_id in "abc":
+                system.entity_ref("cart", entity_id).tell("start")
+                await trio.sleep(0.7)
+            await trio.sleep(12.5 + 2 * work)
+            assert system.report().type("cart").running == 0
+            assert not unfinished
+
+    simulate(scenario, 1)
+
+
+def test_message_ends_a_passivation_that_waits_beside_a_busy_timer() -> None:
+    """S7: the entity has open work, and its timer leaves it no pause."""
+    handled = list[str]()
+
+    async def receive(ctx: Ctx, message: str) -> None:
+        handled.append(message)
+        if message == "start":
+            ctx.timers.periodic("flush", 1.0, "flush")
+            ctx.start_soon(trio.sleep, 100)
+        elif message == "flush":
+            await trio.sleep(1.1)
+
+    async def scenario(sim: Simulation) -> None:
+        async with make_node(sim, messages=[str]) as system:
+            system.spawn(Behaviors.sharded(lambda _: Behaviors.receive(receive), passivation=Passivation(idle=10.0)), "cart")
+            system.entity_ref("cart", "a").tell("start")
+            await trio.sleep(13)
+            system.entity_ref("cart", "a").tell("late")
+            await trio.sleep(4)
+            assert "late" in handled
+
+    simulate(scenario, 1)
+
+
 def test_entity_whose_child_works_is_not_idle() -> None:
     """S7: the child finishes its message."""
     finished = list[str]()

@@ -193,7 +193,7 @@ class HostedEntity(HostedActor):
         stash = self.cell.extras.used_stash
         if stash:
             stash.discard_ended_asks()
-        return bool(self.mailbox.items or stash or self.deferred) or self.work.has_busy_children
+        return bool(self.has_queued_messages or stash or self.deferred) or self.work.has_busy_children
 
     def blocks_sender(self) -> bool:
         return self.mailbox.has_urgent_query
@@ -226,7 +226,7 @@ class HostedEntity(HostedActor):
         waits = super().waits_longer(request, waited)
         cell = self.cell
         is_idle = not (self.mailbox.items or cell.extras.is_storing) and cell.busy_since is None  # else it may reply soon
-        if self.paused is not None and self.paused.has_messages and (is_idle or not waits):
+        if self.paused is not None and self.paused.has_messages and (is_idle or not waits or not self.paused.requested):
             self.entities.use_again(self.paused)
         return waits or self.paused is None  # `use_again` sets it to None if the actor continues with these messages
 

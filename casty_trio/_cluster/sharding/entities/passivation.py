@@ -83,7 +83,9 @@ class Passivator(Generic[E]):
                     continue
                 last_count, checks = before.get(entity, (-1, 0))
                 count = entity.cell.mailbox.sent - entity.cell.dispatcher.own_messages
-                is_used = count != last_count or entity.cell.busy_since is not None or entity.has_unfinished_messages()
+                # A periodic timer may run at every check. The passivation waits for the end of its handler.
+                is_busy = entity.cell.busy_since is not None and not entity.cell.dispatcher.is_last_message_own
+                is_used = count != last_count or is_busy or entity.has_unfinished_messages()
                 if is_used or checks + 1 < CHECKS:
                     unchanged[entity] = count, 0 if is_used else checks + 1
                 else:
