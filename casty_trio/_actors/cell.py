@@ -55,6 +55,7 @@ from casty_trio._actors.tracing.switch import leave_trace
 from casty_trio._base.env import real_time
 from casty_trio._base.errors import HandlerTimeoutError
 from casty_trio._base.event_loop import EventLoop, allow_clean_up, allow_ctrl_c, current_time, delay_ctrl_c, forbid_clean_up
+from casty_trio._base.event_loop.open_scopes import close_open_scopes
 from casty_trio._base.failure_guards import as_failure, split_failure
 from casty_trio._base.interfaces import events
 from casty_trio.errors import ActorFailedError, SystemClosedError
@@ -285,7 +286,8 @@ class ActorCell(Generic[R]):
         try:
             while True:
                 try:
-                    await self._serve(self._start())
+                    async with close_open_scopes():  # for plain setups and handlers
+                        await self._serve(self._start())
                     break
                 except BaseException as error:
                     self.runtime.loop.uncancel()  # ``Task.cancel`` of asyncio is a failure of this actor alone
@@ -317,14 +319,15 @@ class ActorCell(Generic[R]):
             pending = await self._wait() or self._handle_batch()
         if pending is STOPPED:
             return
-        # Both blocks stay open: a scope for each handler would cost more than the handler. Entering the scope only when a
+        # The blocks stay open: a scope for each handler would cost more than the handler. Entering the scope only when a
         # handler suspends is not possible: it corrupts Trio's stack of scopes if the handler has opened scopes itself.
         with self.supervision.open_scope(), allow_clean_up() as clean_up:
-            while type(pending) is not Instruction:
-                pending = await (self._wait() if pending is None else self._finish(pending))
-                if clean_up.is_running:
-                    clean_up.end()
-                pending = pending or self._handle_batch()
+            async with close_open_scopes():
+                while type(pending) is not Instruction:
+                    pending = await (self._wait() if pending is None else self._finish(pending))
+                    if clean_up.is_running:
+                        clean_up.end()
+                    pending = pending or self._handle_batch()
             return
         self.supervision.raise_cancelling_signal(self.dispatcher)
 

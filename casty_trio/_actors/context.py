@@ -25,6 +25,7 @@ from casty_trio._actors.refs import AskableRef, LastingRef, WatchableRef, format
 from casty_trio._actors.task_behavior import TaskRun
 from casty_trio._base.errors import NotWatchableError
 from casty_trio._base.event_loop import allow_clean_up
+from casty_trio._base.event_loop.open_scopes import close_open_scopes
 from casty_trio._base.failure_guards import as_failure
 from casty_trio._base.held_calls import hold
 from casty_trio._base.interfaces.context import ActorContext, Mailbox, System
@@ -156,7 +157,8 @@ class Context(ActorContext[M]):
         async def pipe() -> None:
             try:
                 with allow_clean_up():
-                    result = await awaitable
+                    async with close_open_scopes():
+                        result = await awaitable
                 message: Any = result if mapper is None else mapper(result)
             except BaseException as error:  # `on_failure` handles a failure; without that, the actor fails
                 failure = None if on_failure is None else as_failure(error)
@@ -210,7 +212,8 @@ async def _run_in_background(run: Callable[[*Ts], Awaitable[object]], *args: *Ts
     assert task is not None  # `Children` has started it
     check_awaitable(f"the result of {task.name}", result)  # else the traceback would name no function
     with allow_clean_up():
-        await result
+        async with close_open_scopes():
+            await result
 
 
 def _spawn_child(

@@ -33,6 +33,7 @@ from casty_trio._actors.behaviors.behavior import (
 )
 from casty_trio._actors.refs import WatchableRef
 from casty_trio._base.errors import DeathPactError
+from casty_trio._base.event_loop.open_scopes import close_open_scopes
 from casty_trio._base.interfaces.events import SpyEvent, Terminated
 from casty_trio.errors import CastyError, UsageError
 
@@ -233,13 +234,15 @@ class CurrentBehavior:
         """
         for each in reversed(self.blueprint.hooks[: self.hooks_started]):
             with guard():
-                await _run_hook(each.pre_restart, self.context, failure)
+                async with close_open_scopes():
+                    await _run_hook(each.pre_restart, self.context, failure)
 
     async def run_post_stop(self, guard: Guard) -> None:
         """Run the `post_stop` hooks, the innermost first. ``guard`` catches each failure, so that all hooks run."""
         for each in reversed(self.blueprint.hooks):
             with guard():
-                await _run_hook(each.post_stop, self.context)
+                async with close_open_scopes():
+                    await _run_hook(each.post_stop, self.context)
 
     def forget_handler(self) -> None:
         """Drop the handlers of the current instance, before a restart."""

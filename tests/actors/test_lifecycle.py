@@ -1,7 +1,6 @@
 """Life-cycle hooks: their order, time limits and failures during starts, restarts and stops (L3, L8, L10)."""
 
 import asyncio
-from contextlib import suppress
 from typing import Any
 
 import anyio
@@ -461,20 +460,6 @@ async def test_parents_stop_after_their_children_during_cancellation(autojump_cl
             system.spawn(level(5))
             await anyio.sleep_forever()
     assert stopped == [0, 1, 2, 3, 4, 5]
-
-
-async def test_failure_after_a_hook_has_left_a_scope_open_names_the_alternative() -> None:
-    def pre_start(ctx: Ctx) -> None:
-        anyio.CancelScope().__enter__()
-
-    with suppress(RuntimeError):  # on asyncio, anyio cannot recover, so the block fails, too
-        async with ActorSystem() as system:
-            failures = collect_events(system, ActorFailed)
-            ref = system.spawn(Behaviors.with_lifecycle(counter(), pre_start=pre_start))
-            await wait_all_tasks_blocked()
-            await system.stop(ref)
-            await wait_all_tasks_blocked()
-    assert "Behaviors.task" in failures[0].failure.__notes__[0]
 
 
 async def test_failure_of_code_for_the_other_event_loop_names_that_loop(loop_name: str) -> None:

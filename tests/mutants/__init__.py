@@ -146,6 +146,12 @@ MUTANTS = [
         ("Supervision.recovers_from", "self._parent.escalate(...)", "None"),
     ),
     _mutant(
+        "L20",
+        "a nursery that is left open is not closed",
+        "actors/test_open_scopes.py::test_open_scope_fails_only_its_owner",
+        ("_close_nurseries", "_finish_nursery is None", "True"),
+    ),
+    _mutant(
         "L12",
         "the exception from the body of the system's block is raised in a group",
         "actors/test_leaving_a_system.py::test_other_failures_become_notes_on_the_exception_of_the_body",

@@ -707,8 +707,8 @@ class Behaviors:
         actor together have ``ActorSettings.hook_timeout`` seconds, and all ``pre_restart`` hooks ``ActorSettings.grace``.
         Then the running hook is cancelled. The next ones still run, but are cancelled as soon as they wait.
 
-        A hook must not leave a nursery or a cancel scope open. Hold a resource that contains one, such as a websocket, in
-        an ``async with`` block of `Behaviors.task`.
+        A nursery or a cancel scope that a hook leaves open is closed before ``post_stop``, and the actor fails. Hold a
+        resource that contains one, such as a websocket, in an ``async with`` block of `Behaviors.task`.
 
         Parameters:
             behavior: the behaviour. It may have other wrappers, in any order.

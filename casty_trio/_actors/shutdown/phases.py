@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Literal
 import anyio
 
 from casty_trio._base.event_loop import open_nursery
+from casty_trio._base.event_loop.open_scopes import close_open_scopes
 from casty_trio._base.failure_guards import catch_task_failures
 from casty_trio._base.failures import combine_errors, flatten, leaf_errors
 from casty_trio._base.interfaces.events import ShutdownHookFailed
@@ -151,9 +152,10 @@ class Shutdown:
 
     async def _run_hook(self, phase: Phase, hook: ShutdownHook, run: Hook, limit: float) -> None:
         with anyio.move_on_after(limit) as scope, catch_task_failures(partial(self._failed, phase, str(hook))):
-            result = run()
-            if inspect.isawaitable(result):
-                await result
+            async with close_open_scopes():
+                result = run()
+                if inspect.isawaitable(result):
+                    await result
         if scope.cancelled_caught:
             is_own_limit = limit < PHASES[phase](self._settings)
             setting = "the timeout= of the hook" if is_own_limit else f"ShutdownSettings.{phase.replace('-', '_')}"

@@ -25,6 +25,7 @@ from casty_trio._actors.actor_task import ActorTask
 from casty_trio._actors.supervision.life_cycle import ENDED
 from casty_trio._actors.supervision.signals import Signal, UndecidedFailure
 from casty_trio._base.event_loop import EventLoop, Nursery, StopScope, current_time, delay_ctrl_c, open_nursery
+from casty_trio._base.event_loop.open_scopes import close_open_scopes
 from casty_trio._base.failure_guards import catch_task_failures
 from casty_trio._base.failures import flatten
 from casty_trio._base.refs.address import check_name
@@ -340,7 +341,8 @@ class Children(Generic[C]):
         task.task.start_step()
         try:
             with catch_task_failures(self._task_failed), task.scope:
-                await run()
+                async with close_open_scopes():
+                    await run()
         finally:
             task.task.end()
             del self._tasks[task]

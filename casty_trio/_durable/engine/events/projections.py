@@ -24,6 +24,7 @@ import msgspec
 from casty_trio._actors.behaviors.behavior import Behaviors
 from casty_trio._actors.behaviors.projection import Projection, ProjectionStatus
 from casty_trio._base.event_loop import Nursery, allow_clean_up, current_time, open_nursery
+from casty_trio._base.event_loop.open_scopes import close_open_scopes
 from casty_trio._base.interfaces.context import ActorContext, Behavior
 from casty_trio._base.restart_strategies import OneForOneStrategy
 from casty_trio._durable.engine.events.reader import EventReader
@@ -184,7 +185,8 @@ async def _call(function: Callable[[], object]) -> None:
     result = function()
     if inspect.isawaitable(result):
         with allow_clean_up():
-            await result
+            async with close_open_scopes():
+                await result
 
 
 async def list_projections(store: StateStore, now: float) -> tuple[ProjectionStatus, ...]:

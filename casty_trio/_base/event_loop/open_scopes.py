@@ -1,0 +1,159 @@
+"""Closes the cancel scopes and task groups that code of the program has left open (L20).
+
+A scope stays open if the code returns early from a generator that contains it, or keeps it in an exit stack. Its
+cancellation would reach the nursery of the system, and end all other tasks. So would the error for a task that ends in it.
+
+An `IsolatedTask` prevents that with public names, but its second task would double the cost of a spawn. Even one more scope
+would add a third. So this module uses four private names. If a later version lacks one, correct programs still run.
+
+| Library | Name | Purpose |
+| --- | --- | --- |
+| Trio | ``Task._cancel_status`` | the innermost scope of a task, as a node in the tree of all scopes |
+| Trio | ``Nursery._nested_child_finished`` | waits for the tasks of a nursery, and removes it from its task |
+| anyio | ``_task_states`` | the innermost scope of each task on asyncio |
+| anyio | ``CancelScope._parent_scope`` | the scope around a scope |
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractAsyncContextManager
+from importlib import import_module
+from typing import Any, Final
+
+import anyio
+import trio
+from trio.lowlevel import current_task, enable_ki_protection, in_trio_task
+
+from casty_trio._base.failures import add_note, ends_program
+from casty_trio.errors import UsageError
+
+LEFT_OPEN: Final = (
+    "the code has left a task group or a cancel scope open, which is now cancelled and closed. If a generator contains it, "
+    "iterate in `async with contextlib.aclosing(...)`. To hold a resource from one message to the next, write its "
+    "`async with` block in a Behaviors.task(...), or in a task of ctx.start_soon(...)"
+)
+
+
+def _find_task_states() -> Mapping[object, object]:
+    """Return anyio's record for each task of asyncio, which has the task's innermost scope; empty if it is not found."""
+    try:
+        return getattr(import_module("anyio._backends._asyncio"), "_task_states", {})
+    except ImportError:
+        return {}
+
+
+_task_states: Final = _find_task_states()
+_finish_nursery: Final = getattr(trio.Nursery, "_nested_child_finished", None)
+
+
+def close_open_scopes() -> AbstractAsyncContextManager[None, None]:
+    """Return a context manager that cancels and closes the scopes and task groups that its block leaves open.
+
+    It waits for their tasks, as the end of a task group does. If nothing is open, it executes no checkpoint. Put it inside
+    our own scopes, because they can end only after those of the program.
+
+    Raises:
+        UsageError: the block has left a scope open, and has returned or was cancelled by that scope. Any other exception
+            of the block propagates with a note, because strategies and retries decide by its type.
+    """
+    return _TrioGuard() if in_trio_task() else _AsyncioGuard()
+
+
+class _TrioGuard:
+    __slots__ = ("_nursery_count", "_outer_status", "_task")
+
+    async def __aenter__(self) -> None:
+        self._task = current_task()
+        self._nursery_count = len(self._task.child_nurseries)
+        self._outer_status = getattr(self._task, "_cancel_status", None)
+
+    @enable_ki_protection
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        has_scope = getattr(self._task, "_cancel_status", None) is not self._outer_status
+        # A nursery can be open without its scope: Trio detaches that when a scope around it ends.
+        nurseries = self._task.child_nurseries[self._nursery_count :]
+        if not (has_scope or nurseries):
+            return
+        failures = await _close_nurseries(nurseries)
+        _detach_scopes(self._task, self._outer_status)
+        if failures is not None and ends_program(failures):
+            raise failures
+        _report(error, failures, was_cancelled=isinstance(error, trio.Cancelled))
+
+
+def _detach_scopes(task: Any, outer_status: object) -> None:
+    """Detach the scopes that the current task has entered within ``outer_status``. A late exit from them does nothing."""
+    status: Any = getattr(task, "_cancel_status", None)
+    while status is not None and status.parent is not outer_status:
+        status = status.parent
+    if status is not None:
+        status.close()
+        with trio.CancelScope():  # noqa: ASYNC100 - its exit moves the task to its parent
+            task._cancel_status.parent = outer_status
+
+
+async def _close_nurseries(nurseries: list[Any]) -> BaseException | None:
+    """Cancel nurseries of the current task, and wait for their tasks. Returns the failures of these tasks, if any."""
+    if _finish_nursery is None:
+        return None
+    for nursery in nurseries:
+        nursery.cancel_scope.cancel()
+        # A hook or the finalizer of a generator may still exit the nursery. Trio would then wake this task by mistake, or
+        # take a newer nursery from it.
+        nursery._nested_child_finished = _skip_exit
+    results = [await _finish_nursery(nursery, None) for nursery in reversed(nurseries)]
+    raised: list[BaseException] = [each for each in results if each is not None]
+    return BaseExceptionGroup("failures in open nurseries", raised).split(trio.Cancelled)[1] if raised else None
+
+
+async def _skip_exit(error: BaseException | None) -> BaseException | None:
+    return error
+
+
+class _AsyncioGuard:
+    __slots__ = ("_outer_scope", "_state")
+
+    async def __aenter__(self) -> None:
+        self._state: Any = _task_states.get(asyncio.current_task())
+        self._outer_scope = getattr(self._state, "cancel_scope", None)
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if getattr(self._state, "cancel_scope", None) is self._outer_scope:
+            return
+        was_cancelled = isinstance(error, asyncio.CancelledError) and _is_cancelled()
+        closed: list[anyio.CancelScope] = []
+        while (scope := self._state.cancel_scope) is not self._outer_scope:
+            scope.cancel()
+            scope.__exit__(None, None, None)
+            closed.append(scope)
+        with anyio.CancelScope(shield=True):  # the tasks are cancelled, so only their own shields can delay this
+            while tasks := set(_running_tasks_in(closed)):
+                await asyncio.wait(tasks)
+        _report(error, None, was_cancelled=was_cancelled)
+
+
+def _running_tasks_in(scopes: list[anyio.CancelScope]) -> Iterator[asyncio.Task[object]]:
+    for task in asyncio.all_tasks():
+        scope = getattr(_task_states.get(task), "cancel_scope", None)
+        while scope is not None and scope not in scopes:
+            scope = getattr(scope, "_parent_scope", None)
+        if scope is not None:
+            yield task
+
+
+def _is_cancelled() -> bool:
+    return anyio.current_effective_deadline() == -math.inf
+
+
+def _report(error: BaseException | None, failures: BaseException | None, *, was_cancelled: bool) -> None:
+    """Raise a `UsageError` for scopes that had to be closed, or add a note to ``error``, the exception of the block.
+
+    ``failures`` come from the tasks in these scopes. ``was_cancelled`` is whether ``error`` is a cancellation by any scope.
+    """
+    # A cancellation that is over now came from a closed scope, so no scope would catch it.
+    if error is None or (was_cancelled and not _is_cancelled()):
+        raise UsageError(LEFT_OPEN) from failures or error
+    add_note(error, LEFT_OPEN)
