@@ -210,7 +210,9 @@ async def test_post_stop_may_exit_a_group_that_is_closed_already() -> None:
 
 @only_on_trio
 @pytest.mark.filterwarnings("ignore:Async generator:ResourceWarning")
-async def test_generator_may_be_finalized_while_its_nursery_is_closed() -> None:
+@pytest.mark.parametrize("place", ["setup", "handler", "post_stop", "start_soon", "job"])
+@pytest.mark.parametrize("continues", [False, True])
+async def test_abandoned_generator_with_a_nursery_fails_only_its_owner(place: str, continues: bool) -> None:
     mistake = Mistake()
 
     async def lines() -> AsyncGenerator[None]:
@@ -218,12 +220,32 @@ async def test_generator_may_be_finalized_while_its_nursery_is_closed() -> None:
             await mistake.group()
             yield
 
-    async def first_line() -> None:
+    async def first_line(*_: object) -> None:
         await anext(lines())
+        if continues:
+            await anyio.sleep(1)
 
     async with TestSystem() as system:
-        await run_in("job", system, first_line)
+        await run_in(place, system, first_line)
         assert mistake.running == 0
+        assert await ask(system, system.spawn(echo())) == "alive"
+
+
+@only_on_trio
+@pytest.mark.filterwarnings("ignore:Async generator:ResourceWarning")
+async def test_nursery_around_an_abandoned_generator_still_waits_for_its_tasks() -> None:
+    async def lines() -> AsyncGenerator[None]:
+        yield
+
+    async def handle(ctx: object, reply_to: ActorRef[str]) -> None:
+        async with anyio.create_task_group() as group:
+            group.start_soon(anyio.sleep, 1)
+            await anext(lines())
+        reply_to.tell("done")
+
+    async with ActorSystem() as system:
+        assert await ask(system, system.spawn(Behaviors.receive(handle))) == "done"
+        assert anyio.current_time() == 1
 
 
 WITHOUT_PRIVATE_NAMES = """

@@ -18,8 +18,11 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterator, Mapping
+import sys
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
+from functools import partial
 from importlib import import_module
 from typing import Any, Final
 
@@ -66,6 +69,7 @@ class _TrioGuard:
     __slots__ = ("_nursery_count", "_outer_status", "_task")
 
     async def __aenter__(self) -> None:
+        _GeneratorFinalizer.install()
         self._task = current_task()
         self._nursery_count = len(self._task.child_nurseries)
         self._outer_status = getattr(self._task, "_cancel_status", None)
@@ -101,16 +105,45 @@ async def _close_nurseries(nurseries: list[Any]) -> BaseException | None:
         return None
     for nursery in nurseries:
         nursery.cancel_scope.cancel()
-        # A hook or the finalizer of a generator may still exit the nursery. Trio would then wake this task by mistake, or
-        # take a newer nursery from it.
-        nursery._nested_child_finished = _skip_exit
+        _protect(nursery)
     results = [await _finish_nursery(nursery, None) for nursery in reversed(nurseries)]
     raised: list[BaseException] = [each for each in results if each is not None]
     return BaseExceptionGroup("failures in open nurseries", raised).split(trio.Cancelled)[1] if raised else None
 
 
-async def _skip_exit(error: BaseException | None) -> BaseException | None:
+def _protect(nursery: Any) -> None:
+    """Make the exit of a nursery harmless if it comes from another task, or after `_close_nurseries`."""
+    nursery._nested_child_finished = partial(_finish_if_own, nursery)
+
+
+@enable_ki_protection
+async def _finish_if_own(nursery: trio.Nursery, error: BaseException | None) -> object:
+    if _finish_nursery is not None and nursery in current_task().child_nurseries:
+        return await _finish_nursery(nursery, error)
+    # Trio would wake the owner of the nursery by mistake, or take a newer nursery from it. That crashes or hangs the run.
+    nursery.cancel_scope.cancel()
     return error
+
+
+@dataclass(frozen=True)
+class _GeneratorFinalizer:
+    """Protects the nurseries of a task that drops an unfinished async generator, which Trio closes in another task."""
+
+    finalize: Callable[[AsyncGenerator[Any, Any]], None]
+
+    @classmethod
+    def install(cls) -> None:
+        """Wrap Trio's hook, unless it is wrapped already. Trio removes both at the end of its run."""
+        finalize = sys.get_asyncgen_hooks().finalizer
+        if finalize is not None and _finish_nursery is not None and not isinstance(finalize, cls):
+            sys.set_asyncgen_hooks(finalizer=cls(finalize))
+
+    @enable_ki_protection
+    def __call__(self, generator: AsyncGenerator[Any, Any]) -> None:
+        if in_trio_task():
+            for nursery in current_task().child_nurseries:
+                _protect(nursery)
+        self.finalize(generator)
 
 
 class _AsyncioGuard:
