@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import threading  # noqa: TID251 - it starts no thread
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Final, cast
@@ -10,7 +11,7 @@ from typing import Final, cast
 import anyio
 
 from casty_trio._base.event_loop import current_time, running_loop
-from casty_trio._base.failures import describe_error, ends_program, has_cancellation, leaf_errors
+from casty_trio._base.failures import describe_error, ends_program, error_message, has_cancellation, leaf_errors
 from casty_trio._base.logs import Log
 
 OTHER_LOOP: Final = {
@@ -51,27 +52,33 @@ def as_failure(error: BaseException) -> Exception | None:
     return failure
 
 
-def replace_exit(error: BaseException) -> BaseException:
-    """Replace a `SystemExit` with a `RuntimeError`, also within a group. Any other exception is returned itself.
+def replace_exit(error: BaseException, *, ignores_ctrl_c: bool = False) -> BaseException:
+    """Replace each exception that would end the node with a `RuntimeError`, also within a group. Others are unchanged.
 
     Steps and methods may call code that was written for a command line. Its ``sys.exit`` must not end the node.
+
+    Call it in the thread that has raised the exception. Python handles signals only in the main thread. There, a
+    `KeyboardInterrupt` may be a real Ctrl-C, so it stays, unless the process ``ignores_ctrl_c``.
     """
-    if not any(isinstance(each, SystemExit) for each in leaf_errors(error)):
+    may_be_ctrl_c = not ignores_ctrl_c and threading.current_thread() is threading.main_thread()
+    exits = (SystemExit, GeneratorExit) if may_be_ctrl_c else (SystemExit, GeneratorExit, KeyboardInterrupt)
+    if not any(isinstance(each, exits) for each in leaf_errors(error)):
         return error
     if isinstance(error, BaseExceptionGroup):
         group = cast("BaseExceptionGroup[BaseException]", error)
-        return group.derive([replace_exit(each) for each in group.exceptions])
-    failure = RuntimeError(f"the code has raised {error!r}: if this exit is no failure, catch SystemExit around the call")
+        return group.derive([replace_exit(each, ignores_ctrl_c=ignores_ctrl_c) for each in group.exceptions])
+    raised = f"{type(error).__name__}({error_message(error)})"
+    failure = RuntimeError(f"the code has raised {raised}: if this exit is no failure, catch it around the call")
     failure.__cause__ = error
     return failure
 
 
 @contextmanager
 def fail_on_exit() -> Generator[None]:
-    """Raise a `RuntimeError` in place of a `SystemExit` of the block; see `replace_exit`."""
+    """Raise a `RuntimeError` in place of an exception of the block that would end the node; see `replace_exit`."""
     try:
         yield
-    except (SystemExit, BaseExceptionGroup) as error:
+    except BaseException as error:
         failure = replace_exit(error)
         if failure is error:
             raise

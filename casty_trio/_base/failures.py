@@ -30,6 +30,7 @@ from casty_trio.errors import (
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from contextlib import AbstractAsyncContextManager
+    from types import TracebackType
 
 
 class ShardMovedError(AskError):
@@ -44,6 +45,16 @@ class UnstorableIdError(SettingsError):
     """The store cannot keep the id of an entity, or an idempotency key. It may come from a user, so it is no bug."""
 
 
+def error_message(error: BaseException) -> str:
+    """Return ``str(error)``, or a placeholder if that fails. Use it for errors of the program."""
+    try:
+        return str(error)
+    except KeyboardInterrupt:
+        raise
+    except BaseException:  # noqa: BLE001 - the report of a failure must not fail
+        return f"<str() of {type(error).__name__} has failed>"
+
+
 def describe_error(error: BaseException) -> str:
     """Return the type and message of an exception in one line. The result can be encoded as UTF-8.
 
@@ -52,9 +63,24 @@ def describe_error(error: BaseException) -> str:
     errors = [error]
     if isinstance(error, BaseExceptionGroup):
         errors += islice(leaf_errors(cast("BaseException", error)), 3)
-    descriptions = [traceback.format_exception_only(each)[0].encode(errors="backslashreplace").decode() for each in errors]
-    first, *others = [" ".join(filter(None, map(str.strip, text.splitlines()))) for text in descriptions]
+    first, *others = map(_describe_one, errors)
     return f"{first}: {'; '.join(others)}" if others else first
+
+
+def _describe_one(error: BaseException) -> str:
+    # `traceback.format_exception_only` would put the source of a `SyntaxError` before this line, and notes after it.
+    cls = type(error)
+    name = cls.__qualname__ if cls.__module__ in ("builtins", "__main__") else f"{cls.__module__}.{cls.__qualname__}"
+    message = " ".join(filter(None, map(str.strip, error_message(error).splitlines())))
+    return (f"{name}: {message}" if message else name).encode(errors="backslashreplace").decode()
+
+
+def format_traceback(error: BaseException, frames: TracebackType | None) -> list[str]:
+    """Return the parts of a traceback that starts at ``frames``, also for an exception that Python cannot format."""
+    try:
+        return traceback.format_exception(type(error), error, frames)
+    except Exception:  # noqa: BLE001 - for example, a parser has put bytes into its `SyntaxError`
+        return [*traceback.format_tb(frames), f"{describe_error(error)}\n"]
 
 
 def escaped(text: str, limit: int = 200) -> str:

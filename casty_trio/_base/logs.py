@@ -16,6 +16,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, TypeAlias, cast
 
+from casty_trio._base.failures import error_message, format_traceback
+
 MAX_LOGGED_LOSSES: Final = 10
 """Lost messages that are logged in a minute, late replies aside. Further ones are only counted and published."""
 
@@ -269,8 +271,9 @@ def _exception_messages(error: BaseException) -> Iterator[str]:
         if each is None or id(each) in seen:
             continue
         seen.add(id(each))
-        with suppress(Exception):  # the `__str__` of a program may raise anything
-            yield from map(str, (*getattr(each, "__notes__", ()), each))
+        with suppress(Exception):  # the notes of a program may be any object
+            yield from map(str, getattr(each, "__notes__", ()))
+        yield error_message(each)
         todo.append(each.__cause__ if each.__suppress_context__ else each.__context__)
         if isinstance(each, BaseExceptionGroup):
             todo += cast("BaseExceptionGroup[BaseException]", each).exceptions
@@ -278,7 +281,7 @@ def _exception_messages(error: BaseException) -> Iterator[str]:
 
 def _quoted_traceback(error: BaseException) -> str:
     """Format a traceback with a bar before each line, so that no line of an exception's text looks like a record."""
-    text = "".join(_shorten(part, MAX_MESSAGE) for part in traceback.format_exception(error))
+    text = "".join(_shorten(part, MAX_MESSAGE) for part in format_traceback(error, error.__traceback__))
     lines = _cut(text, MAX_TRACEBACK).removesuffix("\n").split("\n")
     return _cut("\n".join(f"  | {_one_line(line, MAX_MESSAGE)}" for line in lines), MAX_TRACEBACK)
 

@@ -11,7 +11,7 @@ from typing import Final
 from starlette.responses import Response
 
 from casty_trio._actors.asks.retries import was_not_handled
-from casty_trio._base.failures import ClosedDuringAskError, UnstorableIdError
+from casty_trio._base.failures import ClosedDuringAskError, UnstorableIdError, error_message
 from casty_trio._durable.entities.application_errors import fields_of
 from casty_trio.errors import (
     ActorFailedError,
@@ -83,7 +83,7 @@ def status_of(error: Exception, statuses: dict[type[Exception], int] = STATUSES)
 
 def error_json(error: Exception, status: int) -> bytes:
     """Return JSON with ``error`` and ``detail``, and for an `ApplicationError` also its values."""
-    name, detail = _SERVER_ERRORS.get(status) or (type(error).__name__, str(error))
+    name, detail = _SERVER_ERRORS.get(status) or (type(error).__name__, error_message(error))
     content: dict[str, object] = {"error": name, "detail": detail}
     if isinstance(error, ApplicationError) and status not in _SERVER_ERRORS:
         content |= {"args": error.args, "fields": {key: value for key, value in fields_of(error).items() if key[0] != "_"}}

@@ -104,6 +104,7 @@ def node_is_killed() -> None:
     repeated = hang_once.using(backend="patient").enqueue()
     hanging = fail.using(backend="hasty").enqueue("hang")
     with node("--node-id", "killed", "--loop", "trio"):
+        assert "KeyboardInterrupt" in wait_for("FAILED", fail.enqueue("interrupt")).errors[0].traceback  # L8
         wait_for("SUCCESSFUL", count.enqueue())
         wait_for("RUNNING", single)
         wait_for("RUNNING", repeated)

@@ -114,6 +114,12 @@ MUTANTS = [
         ("ActorCell._handle_batch", "self.supervision.signals", "self.supervision.signals and not mailbox.items"),
     ),
     _mutant(
+        "L8-exit",
+        "a KeyboardInterrupt in the thread of a step ends the node",
+        "workflows/test_unusual_exceptions.py::test_exception_fails_only_its_call_or_attempt",
+        ("replace_exit", "threading.current_thread() is threading.main_thread()", "True"),
+    ),
+    _mutant(
         "L8",
         "a supervision strategy inside a behaviour with lifecycle hooks is ignored",
         "actors/test_supervision.py::test_order_of_wrappers_does_not_matter",

@@ -19,6 +19,7 @@ import trio
 
 from casty_trio._base.event_loop.asyncio_loop import awaited_tasks
 from casty_trio._base.event_loop.clean_up import CLEAN_UP_TIME
+from casty_trio._base.event_loop.interface import WrappedCoroutine
 
 CancelScope: TypeAlias = anyio.CancelScope | trio.CancelScope
 
@@ -90,6 +91,26 @@ class TrioIsolatedTask(IsolatedTask):
             self._scope.cancel()
 
 
+class _TaskCoroutine(WrappedCoroutine):
+    """Lets the function of an `AsyncioIsolatedTask` catch the `GeneratorExit` of a thread or future that it awaits.
+
+    asyncio throws that exception into the task. Without a group around it, Python would close all nested coroutines.
+    """
+
+    __slots__ = ()
+
+    def send(self, value: object, /) -> Any:
+        return self._coroutine.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        if isinstance(error[0], GeneratorExit):
+            error = (BaseExceptionGroup("an awaited future has failed", [error[0]]),)
+        try:
+            return self._coroutine.throw(*error)
+        finally:
+            del error  # its traceback refers to this frame: leave no cycle
+
+
 class AsyncioIsolatedTask(IsolatedTask):
     """An `IsolatedTask` on asyncio. A cancellation raises one `CancelledError`, so the code can await its clean-up.
 
@@ -99,7 +120,7 @@ class AsyncioIsolatedTask(IsolatedTask):
 
     async def run(self, function: Callable[[], Coroutine[Any, Any, None]], name: str) -> None:
         waiting = asyncio.current_task()
-        self._task = asyncio.create_task(self._run_function(function), name=name)
+        self._task: asyncio.Task[None] = asyncio.create_task(_TaskCoroutine(self._run_function(function)), name=name)
         awaited_tasks[waiting] = self._task, self._end_clean_up
         try:
             await asyncio.shield(self._task)  # a cancellation must reach the task only through `cancel`

@@ -10,6 +10,7 @@ import inspect
 from contextlib import suppress
 from typing import Any
 
+from casty_trio._base.failures import error_message
 from casty_trio._durable.entities.messages import Raised
 from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCodec
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
@@ -38,7 +39,7 @@ class ErrorCodec:
         classes = tuple(wire_name(each) for each in cls.__mro__ if issubclass(each, ApplicationError))
         try:
             fields = {name: self._field(cls, name).encode(value, check=True) for name, value in fields_of(error).items()}
-            return Raised(classes, str(error), self._any.encode(error.args), fields)
+            return Raised(classes, error_message(error), self._any.encode(error.args), fields)
         except EncodeError as problem:
             raise EncodeError(
                 f"{cls.__name__} cannot be sent to the caller: give it only values that can be sent, in attributes that its "

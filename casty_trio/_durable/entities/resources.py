@@ -17,6 +17,7 @@ import anyio
 
 from casty_trio._base.event_loop import IsolatedTask, current_time, new_isolated_task, open_nursery
 from casty_trio._base.failure_guards import replace_exit, split_failure
+from casty_trio._base.failures import ends_program, leaf_errors
 from casty_trio.errors import UsageError
 
 T = TypeVar("T")
@@ -97,6 +98,7 @@ class Opening:
         entering: the cancel scope around the resource that is being opened.
         attributes: the current attributes of the object that the resources get as ``self``.
         constructed: the attributes that its constructor has set.
+        interrupt: an exception in a resource that has to end the node, such as that of Ctrl-C.
     """
 
     decided: anyio.Event = field(default_factory=anyio.Event)
@@ -106,6 +108,7 @@ class Opening:
     constructed: dict[str, object] = field(default_factory=dict[str, object])
     is_open: bool = False
     failure: BaseException | None = None
+    interrupt: BaseException | None = None
 
 
 class OpenResources:
@@ -160,7 +163,9 @@ class OpenResources:
                 opening.entering.cancel()
             raise
         if not opening.is_open:
-            raise opening.failure or UsageError("a resource has ended immediately after its 'yield'")
+            if opening.failure is not None:
+                raise opening.failure
+            raise UsageError("a resource has ended immediately after its 'yield'")
 
     def failure_of_user(self) -> Exception:
         """The error for a method that was cancelled because a resource has failed."""
@@ -195,6 +200,8 @@ class OpenResources:
             if closing.cancelled_caught:
                 self._log.error("its resources took more than %g s to close, and were cancelled", self._grace)
             nursery.cancel_scope.cancel()
+        if opening.interrupt is not None:
+            raise opening.interrupt
 
     async def _enter_and_leave(self, opening: Opening) -> None:
         try:
@@ -220,7 +227,9 @@ class OpenResources:
                     if self.user is not None and self._opening is opening:
                         self.user.cancel()
         except BaseException as error:  # noqa: BLE001 - an `IsolatedTask` raises nothing
-            opening.failure = split_failure(replace_exit(error))[0]
+            raised = replace_exit(error)
+            opening.interrupt = next(filter(ends_program, leaf_errors(raised)), None)
+            opening.failure = split_failure(raised)[0]
             if opening.failure is not None and opening.decided.is_set():
                 then = "while it closed" if opening.leave.is_set() else "and opens again for the next call"
                 self._log.error("a resource has failed %s", then, exc_info=opening.failure)

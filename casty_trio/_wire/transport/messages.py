@@ -22,7 +22,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from casty_trio._base.errors import ShardCountError
-from casty_trio._base.failures import ShardMovedError, describe_error, escaped
+from casty_trio._base.failures import ShardMovedError, describe_error, error_message, escaped
 from casty_trio._base.interfaces.services import ServiceEntry
 from casty_trio._base.interfaces.shared_data import Delta, Level, Name, Position, ValueChange
 from casty_trio._base.refs.address import ActorAddress, quote_name
@@ -526,7 +526,7 @@ def nack(ask: int, error: Exception) -> bytes:
 
 def nack_of(ask: int, error: Exception) -> NackFrame:
     """Convert an exception into the error reply (NACK) for the ask with the number ``ask``."""
-    text = str(error) if isinstance(error, CastyError) else describe_error(error)  # others may raise in `str()`
+    text = error_message(error) if isinstance(error, CastyError) else describe_error(error)
     reason = text.encode(errors="replace")[:_REASON].decode(errors="ignore")
     return NackFrame(ask, _CODES.get(type(error), "refused"), reason)
 

@@ -18,6 +18,7 @@ from multiprocessing.connection import Connection
 from typing import Final, NamedTuple
 
 from casty_trio._base.env import RealEnv, default_signals_in_forks, start_thread, withheld_from_forks
+from casty_trio._base.failure_guards import replace_exit
 from casty_trio._workflows.loop.workflow_loop import LoopMistake
 from casty_trio._workflows.processes.pickling import dump, load
 from casty_trio._workflows.processes.stand_ins import ContextStandIn, ContextValues
@@ -110,10 +111,8 @@ def capture(function: Callable[[], object]) -> bytes:
     """Call a function, and return its result and its exception as a pickled pair."""
     try:
         return dump((function(), None), "the result")
-    except KeyboardInterrupt:  # it would end the node
-        return dump((None, RuntimeError("the step has raised KeyboardInterrupt")), "the exception")
     except BaseException as error:  # noqa: BLE001 - the node raises it
-        return dump((None, error), "the exception")
+        return dump((None, replace_exit(error, ignores_ctrl_c=True)), "the exception")
     finally:
         with suppress(OSError, ValueError):  # nobody reads the output any more
             sys.stdout.flush()

@@ -31,7 +31,7 @@ from zlib import crc32
 
 import anyio
 
-from casty_trio._base.failures import describe_error, leaf_errors
+from casty_trio._base.failures import describe_error, error_message, leaf_errors
 from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
 from casty_trio._durable.entities.application_errors import ErrorCodec, application_error_in
 from casty_trio._durable.entities.messages import Raised, Returned
@@ -751,7 +751,7 @@ def _classes_of_bugs(error: BaseException | None) -> set[type]:
 def _pause_for(error: BaseException) -> PauseReason:
     """The reason for a pause after an unexpected exception in ``run``, with a hint for common causes."""
     if isinstance(error, LoopMistake | UsageError):
-        return PauseReason(str(error), error)
+        return PauseReason(error_message(error), error)
     text = f"run has raised {describe_error(error)}"
     if TRIO_ERRORS.search(text):
         text += ". Trio's own functions do not work in run: use anyio.sleep, anyio.create_task_group and so on, or a step"

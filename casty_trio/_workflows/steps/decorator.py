@@ -15,6 +15,7 @@ import anyio
 import msgspec
 
 from casty_trio._base.env import default_env
+from casty_trio._base.failure_guards import fail_on_exit
 from casty_trio._base.restart_strategies import Backoff
 from casty_trio._base.validation import (
     check_callable,
@@ -246,7 +247,7 @@ def call_directly(
 ) -> Coroutine[Any, Any, Any]:
     """Call the function of a step without its options, and without a journal. A plain ``def`` runs in a thread."""
     call = partial(function, *args, **kwargs)
-    return call() if is_async(function) else default_env.get()().run_sync(call)
+    return call() if is_async(function) else default_env.get()().run_sync(fail_on_exit()(call))
 
 
 def call_nested(step: StepDefinition, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Any:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Final, NamedTuple
 
-from casty_trio._base.failures import describe_error, leaf_errors
+from casty_trio._base.failures import describe_error, error_message, leaf_errors
 from casty_trio._workflows.records import FAILING_AFTER, StepFailure, WorkflowState, short_text
 from casty_trio._workflows.replay.execution import PauseReason
 from casty_trio._workflows.steps.attempts import Attempt, Failed
@@ -60,7 +60,7 @@ class StepRetries(NamedTuple):
             return StepFailedError(attempt.title, attempt.attempt, cause, type(error).__name__)
         else:
             last = f"attempt {attempt.attempt} of the step {attempt.title} has failed, and was the last one: {cause}"
-            reason = str(error) if failed.is_mistake else f"{last.removesuffix('.')}. {STEP_REMEDY}"
+            reason = error_message(error) if failed.is_mistake else f"{last.removesuffix('.')}. {STEP_REMEDY}"
             self._pause(failure, attempt.title, PauseReason(reason, error), attempt.sentry)
         return None
 

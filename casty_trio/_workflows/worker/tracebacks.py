@@ -6,11 +6,11 @@ original exception. A checksum of the stored error connects the two, also on ano
 
 from __future__ import annotations
 
-import traceback
 import zlib
 from types import TracebackType
 from typing import Final, NamedTuple
 
+from casty_trio._base.failures import format_traceback
 from casty_trio._durable.entities.messages import Raised, Returned
 from casty_trio._stores.runs.records import RunRow
 from casty_trio._wire.serialization.types.secret_values import masked_repr
@@ -46,7 +46,7 @@ def keep_traceback(state: WorkflowState, error: BaseException) -> None:
 
 
 def traceback_of(error: BaseException) -> str:
-    parts = traceback.format_exception(*without_callers(error))
+    parts = format_traceback(error, without_callers(error)[2])
     encoded = "\n".join(short_text(masked_repr(part.removesuffix("\n"))) for part in parts).encode()
     if len(encoded) > MAX_TRACEBACK:
         half = MAX_TRACEBACK // 2

@@ -46,6 +46,8 @@ def fail(how: str = "raise") -> object:
         raise ValueError("\0\udcff")
     if how == "exit":
         sys.exit(3)
+    if how == "interrupt":
+        raise KeyboardInterrupt
     if how == "query":
         Group.objects.create(name=None)
     if how == "later":

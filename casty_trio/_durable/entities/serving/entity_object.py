@@ -50,8 +50,10 @@ class ObjectFactory:
         instance.ctx = ctx
         try:
             self._construct(instance)
-        except SystemExit as error:
-            raise replace_exit(error) from error
+        except BaseException as error:  # as in `fail_on_exit`, which would slow each call down
+            if (failure := replace_exit(error)) is error:
+                raise
+            raise failure from error
         return instance
 
     def check_constructor(self, old: object, new: object, log: logging.LoggerAdapter[logging.Logger]) -> None:

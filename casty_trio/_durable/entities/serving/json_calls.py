@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from casty_trio._actors.asks.idempotency_keys import request_fingerprint
+from casty_trio._base.failures import error_message
 from casty_trio._durable.entities.application_errors import ErrorCodec, fields_of
 from casty_trio._durable.entities.entity_type import EntityType
 from casty_trio._durable.entities.messages import Raised, Refused, Returned
@@ -69,4 +70,6 @@ async def format_reply(entity_type: EntityType, errors: ErrorCodec, entity_id: s
 
 
 def error_to_json(error: Exception) -> str:
-    return to_json({"error": type(error).__name__, "text": str(error), "args": error.args, "fields": fields_of(error)})
+    return to_json(
+        {"error": type(error).__name__, "text": error_message(error), "args": error.args, "fields": fields_of(error)}
+    )

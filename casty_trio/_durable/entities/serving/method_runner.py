@@ -25,7 +25,7 @@ from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._base.errors import HandlerTimeoutError, UnknownTypeNameError
 from casty_trio._base.event_loop import WrappedCoroutine, new_isolated_task
 from casty_trio._base.failure_guards import replace_exit
-from casty_trio._base.failures import describe_error, escaped
+from casty_trio._base.failures import describe_error, error_message, escaped
 from casty_trio._base.held_calls import HeldMethodCalls, method_calls, start_holding, stop_holding
 from casty_trio._base.interfaces.context import ActorContext, Behavior
 from casty_trio._base.restart_strategies import Directive, OneForOneStrategy
@@ -453,7 +453,7 @@ def _encode_result(method: Method, result: object) -> bytes:
 
 def _mentions(error: ApplicationError, values: list[object]) -> bool:
     """Whether the `str` or `repr` of one of the values occurs in the message, arguments or attributes of an error."""
-    shown = f"{error} {error.args!r} {fields_of(error)!r}"
+    shown = f"{error_message(error)} {error.args!r} {fields_of(error)!r}"
     return any(str(value) in shown or repr(value) in shown for value in values)
 
 
