@@ -502,13 +502,13 @@ def test_leaving_node_replies_to_the_asks_that_it_handles() -> None:
             async def leave_later() -> None:
                 await trio.sleep(0.5)
                 leave()
-                await trio.sleep(4.5)
+                await trio.sleep(9.5)  # the node first waits one grace period for its service
                 assert "n2" not in [member.node_id for member in client.members]
 
             nursery.start_soon(leave_later)
             assert await client.ask(service, Where, timeout=20) == "n2"
 
-    with_leaving_node(program, delay=6)
+    with_leaving_node(program, delay=11)
 
 
 def test_asks_of_services_do_not_wait_while_a_node_leaves() -> None:
