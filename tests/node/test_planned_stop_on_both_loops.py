@@ -149,7 +149,8 @@ async def test_later_messages_do_not_prolong_the_stop(autojump_clock: MockClock,
     assert anyio.current_time() - started < 0.5
 
 
-async def test_a_service_gets_the_results_that_it_pipes_to_itself(autojump_clock: MockClock) -> None:
+@pytest.mark.parametrize("place", PLACES)
+async def test_an_actor_gets_the_results_that_it_pipes_to_itself(autojump_clock: MockClock, place: str) -> None:
     got: list[int] = []
 
     def receive(ctx: ActorContext[int], number: int) -> None:
@@ -158,8 +159,21 @@ async def test_a_service_gets_the_results_that_it_pipes_to_itself(autojump_clock
             ctx.pipe_to_self(anyio.sleep(1), lambda _: 1)
 
     async with ClusteredActorSystem("shop", "127.0.0.1", 0) as system:
-        await fill(system, spawn_at(system, "service", Behaviors.receive(receive)), 1)
+        await fill(system, spawn_at(system, place, Behaviors.receive(receive)), 1)
     assert got == [0, 1]
+
+
+@pytest.mark.parametrize("place", PLACES)
+async def test_an_endless_chain_of_pipes_ends_with_a_warning(
+    autojump_clock: MockClock, place: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    def receive(ctx: ActorContext[int], number: int) -> None:
+        ctx.pipe_to_self(anyio.sleep(1), lambda _: number)
+
+    async with ClusteredActorSystem("shop", "127.0.0.1", 0) as system:
+        await fill(system, spawn_at(system, place, Behaviors.receive(receive)), 1)
+    [warning] = warnings_in(caplog)
+    assert ("background tasks: 1" if place == "entity" else "1 unhandled messages, for /pay") in warning
 
 
 async def test_a_cancellation_waits_for_no_mailbox(autojump_clock: MockClock) -> None:

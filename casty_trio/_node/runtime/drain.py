@@ -15,6 +15,7 @@ import anyio
 from anyio.lowlevel import checkpoint_if_cancelled
 
 from casty_trio._actors.cell import ActorCell
+from casty_trio._actors.mailbox.items import PipedResult
 from casty_trio._base.event_loop import current_time
 from casty_trio._cluster.pubsub.topic_subscribers import is_forwarding_ref
 from casty_trio._cluster.receptionist.replication import RegistryService
@@ -59,7 +60,9 @@ class MailboxDrain:
         await checkpoint_if_cancelled()  # a cancellation is no planned stop
         cells = [*self._registered(self._services), *self._registered(self._topics), *self._shards.staying_entities()]
         while cells:
-            self._accepted.update({cell: _count_handled(cell) + cell.queued for cell in cells if cell.queued})
+            self._accepted.update(
+                {cell: _count_handled(cell) + count for cell in cells if (count := _count_unhandled(cell))}
+            )
             cells = _children_of(cells)
 
     async def warn_about_rest(self) -> None:
@@ -89,12 +92,13 @@ async def _wait_for_work(cells: list[Cell]) -> None:
     """Wait for the queued messages of actors, and for the work that they pass to children and to ``pipe_to_self``."""
     await _wait_for_mailboxes(cells)
     parents = [cell for cell in cells if cell.children is not None]
+    if not parents:
+        return
     now = current_time()
-    await _wait_for_each(parents, lambda cell: not _awaits_result(cell, now))
-    below = parents
-    while below := _children_of(below):
-        await _wait_for_mailboxes(below)
-    await _wait_for_mailboxes(parents)  # for the results
+    await _wait_for_each(parents, lambda cell: not _count_pipes(cell, now))
+    await _wait_for_mailboxes(parents)  # they may pass the results on to their children
+    await _wait_for_work(_children_of(parents))
+    await _wait_for_mailboxes(parents)  # for the replies of the children
 
 
 async def _wait_for_mailboxes(cells: list[Cell]) -> None:
@@ -108,16 +112,22 @@ async def _wait_for_each(cells: list[Cell], is_done: Callable[[Cell], bool]) -> 
             await wait_until(partial(is_done, cell), math.inf)
 
 
-def _awaits_result(cell: Cell, before: float) -> bool:
-    """Whether a task of ``pipe_to_self`` runs that has started by the time ``before``. Other tasks may never end."""
+def _count_pipes(cell: Cell, before: float = math.inf) -> int:
+    """The number of running tasks of ``pipe_to_self`` that have started by the time ``before``."""
     tasks = [] if cell.children is None else cell.children.open_work()
-    return any(task.patience == math.inf and task.started_at <= before for task in tasks)
+    return sum(task.patience == math.inf and task.started_at <= before for task in tasks)
 
 
 def _children_of(cells: Iterable[Cell]) -> list[Cell]:
     return [child for cell in cells if cell.children is not None for child in cell.children.cells.values()]
 
 
+def _count_unhandled(cell: Cell) -> int:
+    """The number of messages that an actor would lose by stopping now, including the results of ``pipe_to_self``."""
+    running = 0 if cell.policy.is_hosted else _count_pipes(cell)  # an entity has its own warning about cancelled tasks
+    return cell.queued + running + sum(type(item) is PipedResult for item in cell.mailbox.items)
+
+
 def _count_handled(cell: Cell) -> int:
-    """The number of messages from senders that an actor has handled."""
+    """The number of messages from senders and from ``pipe_to_self`` that an actor has handled."""
     return cell.handled - cell.dispatcher.own_messages
