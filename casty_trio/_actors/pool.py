@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from casty_trio._actors.cell import ActorCell
 
 START_BACKOFF: Final = Backoff(0.1, 10.0)
-"""The delays before a worker is replaced that has ended before its first message, for example in its setup."""
+"""The delays before a worker is replaced that has handled no message, for example because it could not connect."""
 
 
 class PoolWorker(ActorPolicy):
@@ -35,21 +35,23 @@ class PoolWorker(ActorPolicy):
 
     Attributes:
         cell: the cell of the worker.
-        starts: the number of workers in a row, up to this one, that were started and got no message from the pool.
+        starts: the number of workers in a row, up to this one, that were started since one has handled a message.
+        received: the number of messages that it has got from the pool.
         unhandled: the queued and stashed messages that the worker has left.
     """
 
-    __slots__ = ("_on_ended", "cell", "starts", "unhandled")
+    __slots__ = ("_on_ended", "cell", "received", "starts", "unhandled")
 
     def __init__(self, spawn: Spawn, on_ended: Callable[[PoolWorker], None], starts: int) -> None:
         self._on_ended = on_ended
         self.starts: int = starts
+        self.received: int = 0
         self.unhandled: list[object] = []
         self.cell: ActorCell[Any] = spawn(self)
 
     def takes_over(self, item: object, failure: Exception | None) -> bool:
         message = item.message if type(item) is AskedMessage else item
-        if self.starts or type(message) is AdaptedMessage:  # it cannot have come from the pool
+        if not self.received or type(message) is AdaptedMessage:  # it cannot have come from the pool
             return False
         self.cell.mailbox.sent -= 1  # the pool counts it again
         self.unhandled.append(item)
@@ -154,7 +156,7 @@ class PoolRun:
             slot.held_by = worker.cell.ref
             item = AskedMessage(item, slot)
         del self._idle[worker]
-        worker.starts = 0
+        worker.received += 1
         worker.cell.mailbox.accept(item)
         worker.cell.meter.inherit_arrival(cell.meter)
         return None
@@ -177,7 +179,7 @@ class PoolRun:
         cell.ref.put_next(worker.unhandled)
         if cell.stopping:
             return
-        if worker.starts:
+        if worker.received <= len(worker.unhandled):  # no progress: the next one would probably end in the same way
             delay = START_BACKOFF.delay(worker.starts, cell.runtime.env.rng)
             cell.runtime.call_later(delay, partial(self._add_vacancy, worker.starts + 1))
         else:

@@ -5,13 +5,26 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, nullcontext, suppress
 from typing import Any
 
 import anyio
 import pytest
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, OneForOneStrategy, Workflow, job, step
+from casty_trio import (
+    ActorContext,
+    ActorRef,
+    ActorSystem,
+    Behavior,
+    Behaviors,
+    Entity,
+    OneForOneStrategy,
+    Workflow,
+    add_middleware,
+    job,
+    resource,
+    step,
+)
 from casty_trio.errors import ActorFailedError, StepFailedError
 from casty_trio.testing import TestSystem
 from tests.event_loops import only_on_trio
@@ -99,6 +112,25 @@ ACTORS: dict[str, Callable[[Code], Behavior[Any]]] = {
 }
 
 
+async def run_in_resource(system: TestSystem, code: Code) -> None:
+    class Holder(Entity[None]):
+        @resource
+        async def leaking(self) -> AsyncGenerator[None]:
+            await code()
+            yield
+
+        @resource
+        async def broken(self) -> AsyncGenerator[None]:  # so that the first one is closed
+            await fail()
+            yield
+
+        async def use(self) -> None: ...
+
+    system.serve(Holder)
+    with pytest.raises(ActorFailedError):
+        await system.entity(Holder, "a").use()
+
+
 async def run_in(place: str, system: TestSystem, code: Code) -> None:
     @job(attempts=1)
     async def work() -> None:
@@ -121,6 +153,8 @@ async def run_in(place: str, system: TestSystem, code: Code) -> None:
         await system.workflow(Flow, "a").start(0)
         with pytest.raises(StepFailedError):
             await system.workflow(Flow, "a").result()
+    elif place == "resource":
+        await run_in_resource(system, code)
     elif place == "shutdown hook":
         system.on_shutdown("before-leave", code)
     else:
@@ -132,7 +166,7 @@ async def run_in(place: str, system: TestSystem, code: Code) -> None:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("kind", ["scope", "expired_scope", "group", "failing_group", "groups_and_failure"])
-@pytest.mark.parametrize("place", [*ACTORS, "shutdown hook", "step", "job"])
+@pytest.mark.parametrize("place", [*ACTORS, "shutdown hook", "step", "job", "resource"])
 async def test_open_scope_fails_only_its_owner(place: str, kind: str, caplog: pytest.LogCaptureFixture) -> None:
     """L20."""
     mistake = Mistake()
@@ -166,6 +200,17 @@ async def test_time_limit_that_a_plain_setup_leaves_open_fails_only_its_actor(ca
         assert await ask(system, system.spawn(echo())) == "alive"
     assert ADVICE in caplog.text
     assert "Behaviors.task" in caplog.text
+
+
+@pytest.mark.parametrize("limit", [0.1, 100])
+async def test_time_limit_that_middleware_leaves_open_fails_only_its_attempt(
+    limit: float, caplog: pytest.LogCaptureFixture, request: pytest.FixtureRequest
+) -> None:
+    request.addfinalizer(add_middleware(lambda _: nullcontext(anyio.move_on_after(limit).__enter__())))
+    async with TestSystem() as system:
+        await run_in("job", system, lambda: anyio.sleep(1))
+        assert await ask(system, system.spawn(echo())) == "alive"
+    assert ADVICE in caplog.text
 
 
 async def test_group_may_span_two_messages(caplog: pytest.LogCaptureFixture) -> None:

@@ -93,6 +93,24 @@ async def test_worker_that_cannot_start_is_replaced_with_a_back_off() -> None:
         assert len(failures) <= 10
 
 
+async def test_worker_that_only_stashes_before_it_fails_is_replaced_with_a_back_off() -> None:
+    async def connect() -> None:
+        await anyio.sleep(0.01)
+        raise ConnectionError
+
+    def connecting(ctx: Ctx) -> Behavior[Any]:
+        ctx.pipe_to_self(connect())
+        return Behaviors.receive(lambda ctx, message: ctx.stash.add(message))
+
+    async with checked_system() as system:
+        failures = collect_events(system, ActorFailed)
+        pool = system.spawn(Behaviors.pool(Behaviors.setup(connecting), 1))
+        pool.tell("waits")
+        await anyio.sleep(1)
+        await system.stop(pool)
+    assert 2 <= len(failures) <= 6
+
+
 async def test_escalation_restarts_a_supervised_pool_with_its_mailbox() -> None:
     log: list[Any] = []
     escalating = Behaviors.supervise(worker(log), OneForOneStrategy(decider=lambda _: Directive.escalate))

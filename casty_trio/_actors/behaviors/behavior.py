@@ -461,7 +461,7 @@ class Behaviors:
         work as for one actor. Messages may finish in any order: for an order by key, use `sharded`.
 
         A worker that fails loses only its current message. Its own strategy decides first, if it has one. The pool replaces
-        each worker that ends, with a back-off of up to 10 seconds if it has ended before its first message.
+        each worker that ends, with a back-off of up to 10 seconds if it has got no message, or has stashed them all.
 
         Parameters:
             worker: the behaviour of each worker. Use `setup` or `task` to give each one its own state or connection.

@@ -16,6 +16,7 @@ from typing import Any, Generic, Self, TypeVar, overload
 import anyio
 
 from casty_trio._base.event_loop import IsolatedTask, current_time, new_isolated_task, open_nursery
+from casty_trio._base.event_loop.open_scopes import close_open_scopes
 from casty_trio._base.failure_guards import replace_exit, split_failure
 from casty_trio._base.failures import ends_program, leaf_errors
 from casty_trio.errors import UsageError
@@ -215,6 +216,7 @@ class OpenResources:
                         break
                     # A scope for each resource, so that those before one that hangs can still await their clean-up.
                     opening.entering = blocks.enter_context(anyio.CancelScope())
+                    await blocks.enter_async_context(close_open_scopes())
                     blocks.callback(attributes.pop, name, None)
                     attributes[name] = await blocks.enter_async_context(each.open(instance))
                 opening.entering = None
