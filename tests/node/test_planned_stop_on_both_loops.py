@@ -243,3 +243,17 @@ async def test_messages_on_a_real_connection_are_handled(place: str) -> None:
                 await sender_for(place, other)(number)
             await leaving.leave()
             assert shop.booked == list(range(20))
+
+
+@pytest.mark.parametrize("place", ["child of a service", "pool"])
+async def test_a_planned_stop_waits_for_the_piped_results_of_children(autojump_clock: MockClock, place: str) -> None:
+    handled: list[int] = []
+
+    def receive(ctx: ActorContext[int], number: int) -> None:
+        handled.append(number)
+        if number == 0:
+            ctx.pipe_to_self(anyio.sleep(1), lambda _: 1)
+
+    async with ClusteredActorSystem("shop", "127.0.0.1", 0) as system:
+        await fill(system, spawn_at(system, place, Behaviors.receive(receive)), 1)
+    assert handled == [0, 1]
