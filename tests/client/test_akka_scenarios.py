@@ -593,7 +593,7 @@ def test_goodbye_to_a_crashed_contact_is_not_sent_to_the_next() -> None:
         async with client.events(Connected) as connections, trio.open_nursery() as nursery:
             await anext(connections)
             nursery.start_soon(nodes.systems[old_contact].leave)
-            await trio.sleep(0.5)
+            await trio.sleep(LinkSettings().close_timeout + 0.5)  # the node first waits for the reply to its withdrawal
             assert client._parts.contact.link is not None
             assert client._parts.contact.link.statistics().queued > 50_000
             nodes.sim.host(old_contact).crash()
