@@ -1055,6 +1055,12 @@ MUTANTS = [
         ("MemberLifeCycle._drain_mailboxes", "self._drain.wait()", "checkpoint()"),
     ),
     _mutant(
+        "C8-rolling",
+        "senders keep choosing the services and group members of a leaving node",
+        "cluster/rolling/test_rolling_restart.py::test_rolling_restart_of_simulated_nodes_loses_nothing[0]",
+        ("MemberLifeCycle._drain_mailboxes", "self._withdrawal.withdraw()", "checkpoint()"),
+    ),
+    _mutant(
         "V2-flag",
         "a flag that is switched on and off at the same time is off",
         "durable/shared_data/test_replica.py::test_concurrent_changes_are_merged_by_the_rules_of_each_type",

@@ -42,7 +42,8 @@ def test_tests_of_mutants_exist_and_name_their_guarantee() -> None:
     for mutant in MUTANTS:
         path, _, name = mutant.test.partition("::")
         text = (ROOT / path).read_text()
-        _, found, rest = text.partition(f"def {name}(")
+        function = name.partition("[")[0]  # a mutant may name one case of a long test
+        _, found, rest = text.partition(f"def {function}(")
         assert found, mutant
         docstring = rest.split('"""')[1]
         assert mutant.guarantee in re.findall(r"\w+", docstring), mutant

@@ -48,6 +48,7 @@ class Node:
         listening_at: the time at which it started to listen.
         stopped_at: the time at which its actors stopped.
         output: all lines that its processes have written.
+        handled: the labels of the messages that its processes have reported as handled.
     """
 
     def __init__(self, name: str, port: int) -> None:
@@ -62,6 +63,7 @@ class Node:
         self.how: str = ""
         self.why: str = ""
         self.output: list[dict[str, Any]] = []
+        self.handled: list[str] = []
 
     @property
     def uid(self) -> int:
@@ -83,6 +85,8 @@ class Node:
                 self.listening_at = line["at"]
             case "stopped":
                 self.stopped_at = line["at"]
+            case "handled":
+                self.handled.append(line["label"])
             case "ended":
                 self.how, self.why, self.state = line["how"], line["why"], {}
             case _:

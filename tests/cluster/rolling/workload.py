@@ -1,0 +1,131 @@
+"""A client keeps a service, a pool, a group of subscribers, a singleton and entities busy, with default settings."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable, Iterable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+from random import Random
+
+import anyio
+
+from casty_trio import (
+    ActorContext,
+    ActorRef,
+    AskError,
+    Behavior,
+    Behaviors,
+    ClusterClient,
+    ClusteredActorSystem,
+    ServiceKey,
+    Topic,
+)
+
+WORK_SECONDS = 0.05
+CALLERS = 3
+"""The concurrent callers of each target. With more than one, messages are queued when a node leaves."""
+
+
+@dataclass(frozen=True)
+class Work:
+    """A request with a unique label, such as ``pool 17``."""
+
+    label: str
+    reply_to: ActorRef[str] | None = None
+
+
+SERVICE: ServiceKey[Work] = ServiceKey("service")
+POOL: ServiceKey[Work] = ServiceKey("pool")
+TOPIC: Topic[Work] = Topic("work")
+
+
+def spawn_actors(system: ClusteredActorSystem, record: Callable[[str], None]) -> None:
+    """Spawn the actors of one node. They call ``record`` with the label of each message that they have handled."""
+
+    async def work(ctx: ActorContext[Work], message: Work) -> None:
+        await anyio.sleep(WORK_SECONDS)
+        record(message.label)
+        if message.reply_to is not None:
+            message.reply_to.tell(message.label)
+
+    async def serve(ctx: ActorContext[Work], message: Work) -> None:
+        account: ActorRef[Work] = system.entity_ref("account", message.label[-1])
+        await system.ask(account, partial(Work, f"booking of {message.label}"))
+        await work(ctx, message)
+
+    def entity(entity_id: str) -> Behavior[Work]:
+        return Behaviors.receive(work)
+
+    worker = Behaviors.receive(work)
+    clients = system.client_receptionist()
+    system.spawn(Behaviors.sharded(entity), "account")
+    system.spawn(Behaviors.discoverable(Behaviors.pool(worker, 2), key=POOL), "pool")
+    clients.register_service(system.spawn(Behaviors.discoverable(Behaviors.receive(serve), key=SERVICE), "service"))
+    clients.register_service(system.spawn(Behaviors.singleton(worker), "singleton"))
+    clients.register_subscriber(TOPIC, system.spawn(worker, "subscriber"), group="workers")
+
+
+class Load:
+    """Sends tells and asks through a client, and compares them with the messages that the nodes have handled.
+
+    Attributes:
+        expected: the labels that the nodes have to record.
+    """
+
+    def __init__(self, client: ClusterClient, rng: Random) -> None:
+        self.expected: set[str] = set()
+        self._client = client
+        self._rng = rng
+        self._failed_asks: list[str] = []
+        self._is_stopping = False
+
+    @asynccontextmanager
+    async def running(self) -> AsyncGenerator[None]:
+        """Send messages during the block. Its end waits for the open asks."""
+        client = self._client
+        targets: dict[str, Callable[[], ActorRef[Work]]] = {
+            "service": lambda: self._rng.choice(client.lookup(SERVICE).instances).ref,
+            "service by path": lambda: client.service_ref("/service"),
+            "pool": lambda: self._rng.choice(client.lookup(POOL).instances).ref,
+            "singleton": lambda: client.service_ref("/singleton"),
+            "entity": lambda: client.entity_ref("account", str(self._rng.randrange(20))),
+        }
+        async with anyio.create_task_group() as tasks:
+            for _ in range(CALLERS):
+                tasks.start_soon(self._publish)
+                for target, find in targets.items():
+                    tasks.start_soon(self._call, target, find)
+            yield
+            self._is_stopping = True
+
+    def problems(self, handled: Iterable[str]) -> list[str]:
+        """Describe each failed ask, and each message that was not handled exactly once."""
+        counts = Counter(handled)
+        wrong = [f"{label} was handled {counts[label]} times" for label in sorted(self.expected) if counts[label] != 1]
+        return self._failed_asks + wrong
+
+    async def _call(self, target: str, find: Callable[[], ActorRef[Work]]) -> None:
+        while not self._is_stopping:
+            ref = find()
+            ref.tell(Work(self._next_label(target)))
+            label = self._next_label(target)
+            try:
+                assert await self._client.ask(ref, partial(Work, label)) == label
+            except AskError as error:
+                self._failed_asks.append(f"{label} failed: {error!r}")
+                return
+
+    async def _publish(self) -> None:
+        while not self._is_stopping:
+            self._client.publish(TOPIC, Work(self._next_label("group")))
+            # On average, this keeps two subscribers fully busy. No reply slows a publisher down.
+            await anyio.sleep(self._rng.uniform(0, CALLERS * WORK_SECONDS))
+
+    def _next_label(self, target: str) -> str:
+        label = f"{target} {len(self.expected)}"
+        self.expected.add(label)
+        if target.startswith("service"):
+            self.expected.add(f"booking of {label}")
+        return label
