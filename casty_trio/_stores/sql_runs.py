@@ -28,7 +28,7 @@ from casty_trio._stores.runs.records import (
     Take,
     WorkerRow,
 )
-from casty_trio._stores.runs.tables import HAS_KEY, HAS_TIMER, IN_LANE, IN_LINE, IS_QUEUED, IS_TROUBLED, LANE, LIMITS
+from casty_trio._stores.runs.tables import FIFO, HAS_KEY, HAS_TIMER, IN_FIFO, IN_LINE, IS_QUEUED, IS_TROUBLED, LIMITS
 from casty_trio._stores.sql_store import SqlStore, channel_of, literal
 
 MAX_PAGE_BYTES: Final = 4 * 1024 * 1024
@@ -109,7 +109,7 @@ NOT is_hidden OR coalesce((SELECT 1 {OF_QUEUE} AND {IS_QUEUED} LIMIT 1), (SELECT
 
 BLOCKING_KEYS: Final = f"""
 SELECT key FROM casty_run r WHERE queue = ? AND {{condition}} AND (
-    SELECT 1 FROM casty_run WHERE {IN_LANE} AND queue = r.queue AND key = r.key AND {LANE} > 'n'
+    SELECT 1 FROM casty_run WHERE {IN_FIFO} AND queue = r.queue AND key = r.key AND {FIFO} > 'n'
         AND number <> r.number LIMIT 1
 ) IS NOT NULL LIMIT {MAX_BLOCKED_KEYS}
 """
@@ -118,13 +118,13 @@ ADD_QUEUE: Final = (
     "INSERT INTO casty_queue (name, total, per_key) VALUES (%(name)s, %(total)s, %(per_key)s) ON CONFLICT (name)"
 )
 
-REVIEW_ALL_KEYS: Final = f"""
+PROMOTE_ALL_KEYS: Final = f"""
 UPDATE casty_run SET stage = CASE stage WHEN 'behind' THEN 'first' WHEN 'blocked' THEN 'returning' ELSE stage END
 WHERE number IN (
     SELECT number FROM (
-        SELECT number, stage, row_number() OVER (PARTITION BY key, {LANE} ORDER BY arrival, number) AS position
-        FROM casty_run WHERE {IN_LANE} AND queue = %(name)s
-    ) AS lanes WHERE position = 1 AND stage IN ('behind', 'blocked')
+        SELECT number, stage, row_number() OVER (PARTITION BY key, {FIFO} ORDER BY arrival, number) AS position
+        FROM casty_run WHERE {IN_FIFO} AND queue = %(name)s
+    ) AS fifos WHERE position = 1 AND stage IN ('behind', 'blocked')
 )
 """
 
@@ -203,7 +203,7 @@ class SqlRuns(RunStore):
             worker.is_stopping,
         )
         for name, limits in queues.items():
-            await self._execute_script(f"{self._LOCK_QUEUE}; {declare}; {REVIEW_ALL_KEYS}", **_queue_values(name, limits))
+            await self._execute_script(f"{self._LOCK_QUEUE}; {declare}; {PROMOTE_ALL_KEYS}", **_queue_values(name, limits))
 
     async def workers(self) -> list[WorkerRow]:
         rows = await self._execute(
@@ -360,7 +360,7 @@ class SqlRuns(RunStore):
             script.append(f"{ADD_QUEUE} DO NOTHING")
         script += [f"UPDATE casty_queue SET {column} = %({column})s WHERE name = %(name)s" for column in values]
         if "per_key_override" in values:
-            script.append(REVIEW_ALL_KEYS)
+            script.append(PROMOTE_ALL_KEYS)
         script.append("SELECT 1 FROM casty_queue WHERE name = %(name)s")
         values |= _queue_values(change.name, change.default or QueueLimits())
         return bool(await self._execute_script(";".join(script), **values))

@@ -1689,7 +1689,7 @@ MUTANTS += [
         "J1-lock",
         "a take does not lock its queue",
         "stores/runs/test_races.py::test_take_under_way_keeps_other_workers_out_of_its_queue_but_no_start",
-        ("GATES", "pg_try_advisory_xact_lock({QUEUE_LOCKS}, hashtext(_name))", "true"),
+        ("QUOTAS", "pg_try_advisory_xact_lock({QUEUE_LOCKS}, hashtext(_name))", "true"),
     ),
     _mutant(
         "J4-key",

@@ -54,7 +54,7 @@ CREATE TYPE casty_trio.casty_commit AS (
 	is_hung boolean,
 	tried_by text
 );
-CREATE TYPE casty_trio.casty_gate AS (
+CREATE TYPE casty_trio.casty_quota AS (
 	name text,
 	room bigint,
 	per_key bigint,
@@ -100,7 +100,7 @@ BEGIN
     IF _run.stage IN ('sleeping', 'ready', 'returning', 'blocked') THEN
         UPDATE "casty_trio".casty_run SET stage = 'woken', rank = 0, turn = date_part('epoch', now()) WHERE number = _number;
     END IF;
-    IF _run.stage IN ('returning', 'blocked') THEN PERFORM "casty_trio".casty_review_keys(_run.queue, ARRAY[_run.key]); END IF;
+    IF _run.stage IN ('returning', 'blocked') THEN PERFORM "casty_trio".casty_promote_keys(_run.queue, ARRAY[_run.key]); END IF;
     RETURN ARRAY[_run.owner];
 END $$;
 CREATE FUNCTION casty_trio.casty_add_queues(_names text[]) RETURNS void
@@ -134,7 +134,7 @@ BEGIN
         coalesce(due, arrival), CASE WHEN queue = '' OR key = '' THEN arrival ELSE number END,
         CASE WHEN due IS NOT NULL THEN 'delayed' WHEN queue = '' OR key = '' THEN 'new'
             WHEN row_number() OVER (PARTITION BY queue, key, kind, due ORDER BY number) > 1 THEN 'behind'
-            WHEN "casty_trio".casty_pin_lane(queue, key, kind, arrival, number) THEN 'behind' ELSE 'first' END
+            WHEN "casty_trio".casty_pin_fifo(queue, key, kind, arrival, number) THEN 'behind' ELSE 'first' END
     FROM new ORDER BY kind, id;
 END $$;
 CREATE FUNCTION casty_trio.casty_add_tokens(_commands casty_trio.casty_command[], _verdict text) RETURNS void
@@ -216,7 +216,7 @@ BEGIN
     unique_value = NULL, status = 'cancelled', reason = '', changed = date_part('epoch', now()), expires = date_part('epoch', now()) + retention,
         outcome = CASE WHEN _run.has_state THEN decode('80', 'hex') END
     WHERE number = _number;
-    PERFORM "casty_trio".casty_review_keys(_run.queue, ARRAY[_run.key]);
+    PERFORM "casty_trio".casty_promote_keys(_run.queue, ARRAY[_run.key]);
     _notified := "casty_trio".casty_notify_waiters(ARRAY[_number], 'ended');
 END $$;
 CREATE FUNCTION casty_trio.casty_change(_command casty_trio.casty_command, OUT _verdict text, OUT _owner bigint, OUT _absorbed_by text, OUT _notified bigint[]) RETURNS record
@@ -248,7 +248,7 @@ BEGIN
         _verdict := 'unknown';
     ELSIF _action = 'delete' THEN
         PERFORM "casty_trio".casty_remove_runs(ARRAY[_run.number]);
-        PERFORM "casty_trio".casty_review_keys(_run.queue, ARRAY[_run.key]);
+        PERFORM "casty_trio".casty_promote_keys(_run.queue, ARRAY[_run.key]);
         _notified := "casty_trio".casty_notify_waiters(ARRAY[_run.number], 'unknown');
     ELSIF _action = 'retry' THEN
         _verdict := "casty_trio".casty_retry(_command, _run.number);
@@ -283,40 +283,29 @@ BEGIN
         ORDER BY place, number
     ) INTO _lost, _taken;
 END $$;
-CREATE FUNCTION casty_trio.casty_choose(_fronts casty_trio.casty_waiting[], _served text[], _queues text[], _gates casty_trio.casty_gate[]) RETURNS casty_trio.casty_waiting
+CREATE FUNCTION casty_trio.casty_choose(_heads casty_trio.casty_waiting[], _served text[], _queues text[], _quotas casty_trio.casty_quota[]) RETURNS casty_trio.casty_waiting
     LANGUAGE plpgsql
     AS $$
 DECLARE _best "casty_trio".casty_waiting; _run "casty_trio".casty_waiting;
 BEGIN
-    IF cardinality(_fronts) = 1 THEN RETURN _fronts[1]; END IF;
-    SELECT * INTO _best FROM unnest(_fronts) ORDER BY array_position('{woken,ready,returning}', stage),
+    IF cardinality(_heads) = 1 THEN RETURN _heads[1]; END IF;
+    SELECT * INTO _best FROM unnest(_heads) ORDER BY array_position('{woken,ready,returning}', stage),
         CASE stage WHEN 'ready' THEN rank END,
         CASE WHEN stage <> 'woken' THEN array_position(_served, source) END NULLS FIRST, rank,
-        CASE stage WHEN 'new' THEN greatest(number, (_gates[array_position(_queues, queue)]).keyless_turn) ELSE turn END,
+        CASE stage WHEN 'new' THEN greatest(number, (_quotas[array_position(_queues, queue)]).keyless_turn) ELSE turn END,
         number
     LIMIT 1;
-    IF _best.stage = 'returning' AND mod((_gates[array_position(_queues, _best.queue)]).admitted + 1, 10) = 0 THEN
-        _fronts := ARRAY(SELECT f FROM unnest(_fronts) AS f WHERE queue = _best.queue AND stage IN ('new', 'first'));
-        IF cardinality(_fronts) > 0 THEN RETURN "casty_trio".casty_choose(_fronts, _served, _queues, _gates); END IF;
+    IF _best.stage = 'returning' AND mod((_quotas[array_position(_queues, _best.queue)]).admitted + 1, 10) = 0 THEN
+        _heads := ARRAY(SELECT f FROM unnest(_heads) AS f WHERE queue = _best.queue AND stage IN ('new', 'first'));
+        IF cardinality(_heads) > 0 THEN RETURN "casty_trio".casty_choose(_heads, _served, _queues, _quotas); END IF;
     END IF;
     IF _best.stage <> 'new' THEN RETURN _best; END IF;
-    FOREACH _run IN ARRAY _fronts LOOP -- it is the turn of the runs without a key: their arrivals decide between their types
+    FOREACH _run IN ARRAY _heads LOOP -- it is the turn of the runs without a key: their arrivals decide between their types
         IF (_run.stage, _run.source, _run.rank) = (_best.stage, _best.source, _best.rank)
             AND (_run.turn, _run.number) < (_best.turn, _best.number)
         THEN _best := _run; END IF;
     END LOOP;
     RETURN _best;
-END $$;
-CREATE FUNCTION casty_trio.casty_close_gates(_gates casty_trio.casty_gate[]) RETURNS void
-    LANGUAGE plpgsql
-    AS $$
-DECLARE _gate "casty_trio".casty_gate;
-BEGIN
-    FOREACH _gate IN ARRAY _gates LOOP
-        UPDATE "casty_trio".casty_queue SET admitted = _gate.admitted, last_admitted = date_part('epoch', now()), first_place = _gate.first_place,
-            keyless_turn = _gate.keyless_turn
-        WHERE name = _gate.name AND admitted < _gate.admitted;
-    END LOOP;
 END $$;
 CREATE FUNCTION casty_trio.casty_commit_runs(_uid bigint, _commits casty_trio.casty_commit[], OUT _verdicts text[], OUT _stored bigint[], OUT _notified bigint[]) RETURNS record
     LANGUAGE plpgsql
@@ -355,7 +344,7 @@ BEGIN
     IF _stored IS NOT NULL THEN _notified := "casty_trio".casty_store_commits(_accepted, _stored); END IF;
     IF _ended IS NOT NULL THEN _notified := _notified || "casty_trio".casty_notify_waiters(_ended, 'ended'); END IF;
     IF _keys IS NOT NULL THEN
-        PERFORM "casty_trio".casty_review_keys(queue, array_agg(key ORDER BY n))
+        PERFORM "casty_trio".casty_promote_keys(queue, array_agg(key ORDER BY n))
         FROM unnest(_queues, _keys) WITH ORDINALITY AS w(queue, key, n) GROUP BY queue;
     END IF;
 END $$;
@@ -487,6 +476,24 @@ BEGIN
         )
     ));
 END $$;
+CREATE FUNCTION casty_trio.casty_fifo_heads(_queue text, _key text, _fifo text DEFAULT ''::text, _arrival double precision DEFAULT 0, _number bigint DEFAULT 0, _until text DEFAULT 'z'::text) RETURNS casty_trio.casty_waiting[]
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _head record; _heads "casty_trio".casty_waiting[] := '{}';
+BEGIN
+    LOOP
+        SELECT (CASE stage WHEN 'delayed' THEN 'd' WHEN 'blocked' THEN 'b' ELSE 'n' END || kind) AS fifo, (stage, queue, kind, needs, rank, turn, number, key, arrival,
+    CASE stage WHEN 'ready' THEN 's' || needs || ' ' ELSE '' END
+        || CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END)::"casty_trio".casty_waiting AS run INTO _head FROM "casty_trio".casty_run
+        WHERE key <> '' AND stage IN ('delayed', 'first', 'behind', 'blocked') AND queue = _queue AND key = _key
+            AND ((CASE stage WHEN 'delayed' THEN 'd' WHEN 'blocked' THEN 'b' ELSE 'n' END || kind), arrival, number) > (_fifo, _arrival, _number) AND (CASE stage WHEN 'delayed' THEN 'd' WHEN 'blocked' THEN 'b' ELSE 'n' END || kind) < _until
+        ORDER BY (CASE stage WHEN 'delayed' THEN 'd' WHEN 'blocked' THEN 'b' ELSE 'n' END || kind), arrival, number LIMIT 1;
+        IF NOT FOUND THEN RETURN _heads; END IF;
+        _fifo := _head.fifo;
+        _arrival := 'NaN'; -- greater than all times
+        _heads := _heads || _head.run;
+    END LOOP;
+END $$;
 CREATE FUNCTION casty_trio.casty_first_timer() RETURNS double precision
     LANGUAGE plpgsql
     AS $$
@@ -524,41 +531,6 @@ BEGIN
         due = date_part('epoch', now()), turn = date_part('epoch', now()), arrival = date_part('epoch', now()), rank = CASE WHEN place > 0 THEN -priority ELSE 0 END
     WHERE stage = 'held' AND owner = _uid;
 END $$;
-CREATE FUNCTION casty_trio.casty_fronts(_kinds text[]) RETURNS casty_trio.casty_waiting[]
-    LANGUAGE plpgsql
-    AS $$
-DECLARE _run "casty_trio".casty_waiting; _fronts "casty_trio".casty_waiting[] := '{}';
-BEGIN
-    SELECT stage, queue, kind, needs, rank, turn, number, key, arrival,
-    CASE stage WHEN 'ready' THEN 's' || needs || ' ' ELSE '' END
-        || CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END INTO _run FROM "casty_trio".casty_run WHERE stage IN ('woken', 'ready', 'returning', 'new', 'first') ORDER BY stage, queue, kind, needs, rank, turn, number LIMIT 1;
-    WHILE FOUND LOOP
-        IF _run.kind = ANY(_kinds) THEN _fronts := _fronts || _run; END IF;
-        SELECT stage, queue, kind, needs, rank, turn, number, key, arrival,
-    CASE stage WHEN 'ready' THEN 's' || needs || ' ' ELSE '' END
-        || CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END INTO _run FROM "casty_trio".casty_run
-        WHERE stage IN ('woken', 'ready', 'returning', 'new', 'first') AND (stage, queue, kind, needs) > (_run.stage, _run.queue, _run.kind, _run.needs) ORDER BY stage, queue, kind, needs, rank, turn, number LIMIT 1;
-    END LOOP;
-    RETURN _fronts;
-END $$;
-CREATE FUNCTION casty_trio.casty_heads(_queue text, _key text, _lane text DEFAULT ''::text, _arrival double precision DEFAULT 0, _number bigint DEFAULT 0, _until text DEFAULT 'z'::text) RETURNS casty_trio.casty_waiting[]
-    LANGUAGE plpgsql
-    AS $$
-DECLARE _head record; _heads "casty_trio".casty_waiting[] := '{}';
-BEGIN
-    LOOP
-        SELECT (CASE stage WHEN 'delayed' THEN 'd' WHEN 'blocked' THEN 'b' ELSE 'n' END || kind) AS lane, (stage, queue, kind, needs, rank, turn, number, key, arrival,
-    CASE stage WHEN 'ready' THEN 's' || needs || ' ' ELSE '' END
-        || CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END)::"casty_trio".casty_waiting AS run INTO _head FROM "casty_trio".casty_run
-        WHERE key <> '' AND stage IN ('delayed', 'first', 'behind', 'blocked') AND queue = _queue AND key = _key
-            AND ((CASE stage WHEN 'delayed' THEN 'd' WHEN 'blocked' THEN 'b' ELSE 'n' END || kind), arrival, number) > (_lane, _arrival, _number) AND (CASE stage WHEN 'delayed' THEN 'd' WHEN 'blocked' THEN 'b' ELSE 'n' END || kind) < _until
-        ORDER BY (CASE stage WHEN 'delayed' THEN 'd' WHEN 'blocked' THEN 'b' ELSE 'n' END || kind), arrival, number LIMIT 1;
-        IF NOT FOUND THEN RETURN _heads; END IF;
-        _lane := _head.lane;
-        _arrival := 'NaN'; -- greater than all times
-        _heads := _heads || _head.run;
-    END LOOP;
-END $$;
 CREATE FUNCTION casty_trio.casty_hold(_uid bigint, _numbers bigint[], _places bigint[]) RETURNS void
     LANGUAGE plpgsql
     AS $$
@@ -577,31 +549,48 @@ BEGIN
     RETURN _count + count(*) >= 1000 OR _size + coalesce(sum(length(body)), 0) > 2097152
     FROM "casty_trio".casty_run_event WHERE run = _number AND action = 'send';
 END $$;
-CREATE FUNCTION casty_trio.casty_key_admits(_gate casty_trio.casty_gate, _run casty_trio.casty_waiting, _kinds text[]) RETURNS boolean
+CREATE FUNCTION casty_trio.casty_key_admits(_quota casty_trio.casty_quota, _run casty_trio.casty_waiting, _kinds text[]) RETURNS boolean
     LANGUAGE plpgsql
     AS $$
 DECLARE _head "casty_trio".casty_waiting; _now float8 := date_part('epoch', clock_timestamp()); -- the run may be newer than now()
 BEGIN
-    IF NOT "casty_trio".casty_key_has_room(_gate, _run.key, _run.stage = 'first') THEN RETURN false; END IF;
+    IF NOT "casty_trio".casty_key_has_room(_quota, _run.key, _run.stage = 'first') THEN RETURN false; END IF;
     IF _run.stage = 'returning' THEN RETURN true; END IF;
-    FOREACH _head IN ARRAY "casty_trio".casty_heads(_run.queue, _run.key) LOOP
+    FOREACH _head IN ARRAY "casty_trio".casty_fifo_heads(_run.queue, _run.key) LOOP
         CONTINUE WHEN _head.stage = 'blocked' OR (_head.stage = 'delayed' AND _head.arrival > _now);
-        IF (_head.arrival, _head.number) < (_run.arrival, _run.number) AND (_gate.per_key = 1 OR _head.kind = ANY(_kinds))
+        IF (_head.arrival, _head.number) < (_run.arrival, _run.number) AND (_quota.per_key = 1 OR _head.kind = ANY(_kinds))
         THEN RETURN false; END IF;
     END LOOP;
     RETURN true;
 END $$;
-CREATE FUNCTION casty_trio.casty_key_has_room(_gate casty_trio.casty_gate, _key text, _is_new boolean) RETURNS boolean
+CREATE FUNCTION casty_trio.casty_key_has_room(_quota casty_trio.casty_quota, _key text, _is_new boolean) RETURNS boolean
     LANGUAGE plpgsql
     AS $$
 BEGIN
-    IF _gate.per_key IS NULL THEN RETURN true; END IF;
-    PERFORM FROM "casty_trio".casty_run WHERE key <> '' AND queue = _gate.name AND key = _key AND place >= _gate.first_place
-    OFFSET _gate.per_key - 1 LIMIT 1;
-    IF NOT FOUND AND _is_new AND _gate.per_key = 1 THEN
-        PERFORM FROM "casty_trio".casty_run WHERE key <> '' AND queue = _gate.name AND key = _key AND place = 0 LIMIT 1;
+    IF _quota.per_key IS NULL THEN RETURN true; END IF;
+    PERFORM FROM "casty_trio".casty_run WHERE key <> '' AND queue = _quota.name AND key = _key AND place >= _quota.first_place
+    OFFSET _quota.per_key - 1 LIMIT 1;
+    IF NOT FOUND AND _is_new AND _quota.per_key = 1 THEN
+        PERFORM FROM "casty_trio".casty_run WHERE key <> '' AND queue = _quota.name AND key = _key AND place = 0 LIMIT 1;
     END IF;
     RETURN NOT FOUND;
+END $$;
+CREATE FUNCTION casty_trio.casty_line_heads(_kinds text[]) RETURNS casty_trio.casty_waiting[]
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _run "casty_trio".casty_waiting; _heads "casty_trio".casty_waiting[] := '{}';
+BEGIN
+    SELECT stage, queue, kind, needs, rank, turn, number, key, arrival,
+    CASE stage WHEN 'ready' THEN 's' || needs || ' ' ELSE '' END
+        || CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END INTO _run FROM "casty_trio".casty_run WHERE stage IN ('woken', 'ready', 'returning', 'new', 'first') ORDER BY stage, queue, kind, needs, rank, turn, number LIMIT 1;
+    WHILE FOUND LOOP
+        IF _run.kind = ANY(_kinds) THEN _heads := _heads || _run; END IF;
+        SELECT stage, queue, kind, needs, rank, turn, number, key, arrival,
+    CASE stage WHEN 'ready' THEN 's' || needs || ' ' ELSE '' END
+        || CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END INTO _run FROM "casty_trio".casty_run
+        WHERE stage IN ('woken', 'ready', 'returning', 'new', 'first') AND (stage, queue, kind, needs) > (_run.stage, _run.queue, _run.kind, _run.needs) ORDER BY stage, queue, kind, needs, rank, turn, number LIMIT 1;
+    END LOOP;
+    RETURN _heads;
 END $$;
 CREATE FUNCTION casty_trio.casty_lock(_commits casty_trio.casty_commit[], _commands casty_trio.casty_command[], _lost bigint[]) RETURNS void
     LANGUAGE plpgsql
@@ -626,6 +615,15 @@ BEGIN
         ) AS queues;
     END IF;
     PERFORM FROM "casty_trio".casty_run WHERE number = ANY(_runs) ORDER BY number FOR UPDATE;
+END $$;
+CREATE FUNCTION casty_trio.casty_lock_quota(_name text) RETURNS casty_trio.casty_quota
+    LANGUAGE plpgsql
+    AS $$
+DECLARE
+    _is_locked boolean := pg_try_advisory_xact_lock('"casty_trio".casty_queue'::regclass::int, hashtext(_name));
+    _quota "casty_trio".casty_quota := "casty_trio".casty_read_quota(_name);
+BEGIN
+    RETURN CASE WHEN _is_locked OR _quota.room = 0 THEN _quota END;
 END $$;
 CREATE FUNCTION casty_trio.casty_lock_waiting(_run casty_trio.casty_waiting) RETURNS text
     LANGUAGE plpgsql
@@ -676,16 +674,7 @@ BEGIN
         _notified := _notified || "casty_trio".casty_add_event(_each.waiter, 'reply', _each.outcome, _each.call_id, _verdict);
     END LOOP;
 END $$;
-CREATE FUNCTION casty_trio.casty_open_gate(_name text) RETURNS casty_trio.casty_gate
-    LANGUAGE plpgsql
-    AS $$
-DECLARE
-    _is_locked boolean := pg_try_advisory_xact_lock('"casty_trio".casty_queue'::regclass::int, hashtext(_name));
-    _gate "casty_trio".casty_gate := "casty_trio".casty_read_gate(_name);
-BEGIN
-    RETURN CASE WHEN _is_locked OR _gate.room = 0 THEN _gate END;
-END $$;
-CREATE FUNCTION casty_trio.casty_pin_lane(_queue text, _key text, _kind text, _arrival double precision, _number bigint) RETURNS boolean
+CREATE FUNCTION casty_trio.casty_pin_fifo(_queue text, _key text, _kind text, _arrival double precision, _number bigint) RETURNS boolean
     LANGUAGE plpgsql
     AS $$
 BEGIN
@@ -694,13 +683,41 @@ BEGIN
     ORDER BY arrival DESC, number DESC LIMIT 1 FOR SHARE SKIP LOCKED;
     RETURN FOUND;
 END $$;
-CREATE FUNCTION casty_trio.casty_read_gate(_name text) RETURNS casty_trio.casty_gate
+CREATE FUNCTION casty_trio.casty_promote(_quota casty_trio.casty_quota, _key text, _taken casty_trio.casty_waiting) RETURNS casty_trio.casty_waiting[]
     LANGUAGE plpgsql
     AS $$
-DECLARE _gate "casty_trio".casty_gate;
+DECLARE _head "casty_trio".casty_waiting; _moved "casty_trio".casty_waiting[] := '{}'; _ends_turn boolean := (_taken.stage = 'first') IS true;
+BEGIN
+    FOREACH _head IN ARRAY CASE WHEN NOT _ends_turn THEN "casty_trio".casty_fifo_heads(_quota.name, _key) ELSE
+        "casty_trio".casty_fifo_heads(_quota.name, _key, _until => 'n' || _taken.kind) -- skips the index entries of earlier taken runs
+        || "casty_trio".casty_fifo_heads(_quota.name, _key, 'n' || _taken.kind, _taken.arrival, _taken.number)
+    END LOOP
+        CONTINUE WHEN NOT CASE _head.stage WHEN 'delayed' THEN false WHEN 'first' THEN _ends_turn
+            ELSE "casty_trio".casty_key_has_room(_quota, _key, _head.stage = 'behind') END;
+        UPDATE "casty_trio".casty_run SET stage = CASE stage WHEN 'blocked' THEN 'returning' ELSE 'first' END,
+            turn = CASE stage WHEN 'blocked' THEN turn ELSE nextval('"casty_trio".casty_run_number_seq') END
+        WHERE number = _head.number AND stage = _head.stage RETURNING stage, turn INTO _head.stage, _head.turn;
+        IF FOUND THEN _moved := _moved || _head; END IF;
+    END LOOP;
+    RETURN _moved;
+END $$;
+CREATE FUNCTION casty_trio.casty_promote_keys(_queue text, _keys text[]) RETURNS void
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _quota "casty_trio".casty_quota;
+BEGIN
+    IF _queue = '' OR _keys = ARRAY[''] THEN RETURN; END IF;
+    PERFORM pg_advisory_xact_lock('"casty_trio".casty_queue'::regclass::int, hashtext(_queue));
+    SELECT name, nullif(coalesce(total_override, total), 0), nullif(coalesce(per_key_override, per_key), 0), admitted, first_place INTO _quota FROM "casty_trio".casty_queue WHERE name = _queue;
+    PERFORM "casty_trio".casty_promote(_quota, key, NULL) FROM unnest(_keys) AS key;
+END $$;
+CREATE FUNCTION casty_trio.casty_read_quota(_name text) RETURNS casty_trio.casty_quota
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _quota "casty_trio".casty_quota;
 BEGIN
     SELECT _name, CASE WHEN is_paused THEN 0 ELSE total - used END, per_key, admitted, coalesce(low, admitted + 1),
-        keyless_turn INTO _gate
+        keyless_turn INTO _quota
     FROM (
         SELECT nullif(coalesce(total_override, total), 0), nullif(coalesce(per_key_override, per_key), 0), is_paused, admitted, first_place, keyless_turn FROM "casty_trio".casty_queue WHERE name = _name
     ) AS q(total, per_key), LATERAL (
@@ -709,7 +726,7 @@ BEGIN
             ORDER BY place LIMIT coalesce(total, 1)
         ) AS places
     ) AS counted;
-    RETURN _gate;
+    RETURN _quota;
 END $$;
 CREATE FUNCTION casty_trio.casty_remove_runs(_numbers bigint[]) RETURNS integer
     LANGUAGE plpgsql
@@ -736,33 +753,16 @@ BEGIN
     PERFORM "casty_trio".casty_add_runs(ARRAY[_start]);
     RETURN 'done';
 END $$;
-CREATE FUNCTION casty_trio.casty_review(_gate casty_trio.casty_gate, _key text, _taken casty_trio.casty_waiting) RETURNS casty_trio.casty_waiting[]
+CREATE FUNCTION casty_trio.casty_save_quotas(_quotas casty_trio.casty_quota[]) RETURNS void
     LANGUAGE plpgsql
     AS $$
-DECLARE _head "casty_trio".casty_waiting; _moved "casty_trio".casty_waiting[] := '{}'; _ends_turn boolean := (_taken.stage = 'first') IS true;
+DECLARE _quota "casty_trio".casty_quota;
 BEGIN
-    FOREACH _head IN ARRAY CASE WHEN NOT _ends_turn THEN "casty_trio".casty_heads(_gate.name, _key) ELSE
-        "casty_trio".casty_heads(_gate.name, _key, _until => 'n' || _taken.kind) -- skips the index entries of earlier taken runs
-        || "casty_trio".casty_heads(_gate.name, _key, 'n' || _taken.kind, _taken.arrival, _taken.number)
-    END LOOP
-        CONTINUE WHEN NOT CASE _head.stage WHEN 'delayed' THEN false WHEN 'first' THEN _ends_turn
-            ELSE "casty_trio".casty_key_has_room(_gate, _key, _head.stage = 'behind') END;
-        UPDATE "casty_trio".casty_run SET stage = CASE stage WHEN 'blocked' THEN 'returning' ELSE 'first' END,
-            turn = CASE stage WHEN 'blocked' THEN turn ELSE nextval('"casty_trio".casty_run_number_seq') END
-        WHERE number = _head.number AND stage = _head.stage RETURNING stage, turn INTO _head.stage, _head.turn;
-        IF FOUND THEN _moved := _moved || _head; END IF;
+    FOREACH _quota IN ARRAY _quotas LOOP
+        UPDATE "casty_trio".casty_queue SET admitted = _quota.admitted, last_admitted = date_part('epoch', now()), first_place = _quota.first_place,
+            keyless_turn = _quota.keyless_turn
+        WHERE name = _quota.name AND admitted < _quota.admitted;
     END LOOP;
-    RETURN _moved;
-END $$;
-CREATE FUNCTION casty_trio.casty_review_keys(_queue text, _keys text[]) RETURNS void
-    LANGUAGE plpgsql
-    AS $$
-DECLARE _gate "casty_trio".casty_gate;
-BEGIN
-    IF _queue = '' OR _keys = ARRAY[''] THEN RETURN; END IF;
-    PERFORM pg_advisory_xact_lock('"casty_trio".casty_queue'::regclass::int, hashtext(_queue));
-    SELECT name, nullif(coalesce(total_override, total), 0), nullif(coalesce(per_key_override, per_key), 0), admitted, first_place INTO _gate FROM "casty_trio".casty_queue WHERE name = _queue;
-    PERFORM "casty_trio".casty_review(_gate, key, NULL) FROM unnest(_keys) AS key;
 END $$;
 CREATE FUNCTION casty_trio.casty_send(_commands casty_trio.casty_command[], OUT _notified bigint[]) RETURNS bigint[]
     LANGUAGE plpgsql
@@ -816,80 +816,80 @@ CREATE FUNCTION casty_trio.casty_take(_uid bigint, _take jsonb, _has_due_timers 
     AS $$
 DECLARE
     _kinds text[] := ARRAY(SELECT jsonb_object_keys(_take->'kinds'));
-    _fronts "casty_trio".casty_waiting[] := "casty_trio".casty_fronts(_kinds);
+    _heads "casty_trio".casty_waiting[] := "casty_trio".casty_line_heads(_kinds);
     _room bigint := _take->'limit';
     _used text[] := '{}'; -- for each taken run, the limit that it counts towards
     _queues text[] := '{}';
-    _gates "casty_trio".casty_gate[] := '{}';
+    _quotas "casty_trio".casty_quota[] := '{}';
     _places bigint[] := '{}';
     _passed_over integer := 0;
-    _run "casty_trio".casty_waiting; _gate "casty_trio".casty_gate; _use text; _limit bigint; _is_gated boolean; _lock text;
+    _run "casty_trio".casty_waiting; _quota "casty_trio".casty_quota; _use text; _limit bigint; _needs_place boolean; _lock text;
 BEGIN
     _taken := '{}';
-    WHILE cardinality(_fronts) > 0 AND _passed_over < 1000 LOOP
-        _run := "casty_trio".casty_choose(_fronts, _served, _queues, _gates);
+    WHILE cardinality(_heads) > 0 AND _passed_over < 1000 LOOP
+        _run := "casty_trio".casty_choose(_heads, _served, _queues, _quotas);
         EXIT WHEN _room <= 0 AND _run.stage <> 'woken';
-        _is_gated := _run.queue <> '' AND _run.stage NOT IN ('woken', 'ready');
-        IF _is_gated AND _run.queue <> ALL(_queues) THEN
-            _gate := "casty_trio".casty_open_gate(_run.queue);
-            IF _gate.name IS NULL THEN _has_rest := true; _gate.room := 0; END IF;
+        _needs_place := _run.queue <> '' AND _run.stage NOT IN ('woken', 'ready');
+        IF _needs_place AND _run.queue <> ALL(_queues) THEN
+            _quota := "casty_trio".casty_lock_quota(_run.queue);
+            IF _quota.name IS NULL THEN _has_rest := true; _quota.room := 0; END IF;
             _queues := _queues || _run.queue;
-            _gates := _gates || _gate;
-            CONTINUE; -- the gate has a say in the choice
+            _quotas := _quotas || _quota;
+            CONTINUE; -- the quota has a say in the choice
         END IF;
-        _gate := _gates[array_position(_queues, _run.queue)];
-        IF _has_due_timers AND _is_gated AND _run.stage = 'new' THEN
+        _quota := _quotas[array_position(_queues, _run.queue)];
+        IF _has_due_timers AND _needs_place AND _run.stage = 'new' THEN
             IF (
 SELECT count(*) = 1000 OR count(*) FILTER (WHERE stage = 'delayed' AND queue = _run.queue) > 0 FROM (
     SELECT stage, queue FROM "casty_trio".casty_run WHERE stage IN ('delayed', 'sleeping') AND due IS NOT NULL AND due <= date_part('epoch', now()) AND due < _run.arrival
     ORDER BY due LIMIT 1000
 ) AS late
-) THEN _gate.room := 0; END IF;
+) THEN _quota.room := 0; END IF;
         END IF;
-        IF _is_gated AND _gate.room <= 0 THEN
-            _fronts := ARRAY(SELECT f FROM unnest(_fronts) AS f WHERE queue <> _run.queue);
+        IF _needs_place AND _quota.room <= 0 THEN
+            _heads := ARRAY(SELECT f FROM unnest(_heads) AS f WHERE queue <> _run.queue);
             CONTINUE;
         END IF;
-        _fronts := array_remove(_fronts, _run);
+        _heads := array_remove(_heads, _run);
         IF _run.stage = 'woken' THEN _use := 'events'; _limit := 100;
         ELSIF _run.stage IN ('new', 'first') THEN _use := 'kind ' || _run.kind; _limit := _take->'kinds'->_run.kind;
         ELSE _use := 'slot ' || _run.needs; _limit := _take->'slots'->_run.needs;
         END IF;
         CONTINUE WHEN _run.kind <> ALL(_kinds) OR cardinality(array_positions(_used, _use)) >= _limit;
-        _fronts := _fronts || "casty_trio".casty_follower(_run);
+        _heads := _heads || "casty_trio".casty_follower(_run);
         CONTINUE WHEN _run.number = ANY(_taken);
         _lock := "casty_trio".casty_lock_waiting(_run);
         IF _lock = 'busy' THEN
             _has_rest := true;
             _passed_over := _passed_over + 1;
-            IF _run.stage <> 'first' THEN _gate.room := 0; END IF; -- no run of its queue may overtake it
+            IF _run.stage <> 'first' THEN _quota.room := 0; END IF; -- no run of its queue may overtake it
         ELSIF _lock = 'gone' THEN
             CONTINUE;
-        ELSIF _is_gated AND _run.key <> '' AND NOT "casty_trio".casty_key_admits(_gate, _run, _kinds) THEN
+        ELSIF _needs_place AND _run.key <> '' AND NOT "casty_trio".casty_key_admits(_quota, _run, _kinds) THEN
             UPDATE "casty_trio".casty_run SET stage = CASE stage WHEN 'first' THEN 'behind' ELSE 'blocked' END WHERE number = _run.number;
             _passed_over := _passed_over + 1;
         ELSE
             _taken := _taken || _run.number;
-            _places := _places || CASE WHEN _is_gated THEN _gate.admitted + 1 WHEN _run.queue = '' THEN 1 END;
+            _places := _places || CASE WHEN _needs_place THEN _quota.admitted + 1 WHEN _run.queue = '' THEN 1 END;
             _used := _used || _use;
             _room := _room - (_run.stage <> 'woken')::int;
             CONTINUE WHEN _run.stage = 'woken';
             _served := array_remove(_served, _run.source) || _run.source;
-            CONTINUE WHEN NOT _is_gated;
-            _gate.room := _gate.room - 1;
-            _gate.admitted := _gate.admitted + 1;
+            CONTINUE WHEN NOT _needs_place;
+            _quota.room := _quota.room - 1;
+            _quota.admitted := _quota.admitted + 1;
             IF _run.key <> '' THEN
-                PERFORM "casty_trio".casty_hold(_uid, ARRAY[_run.number], ARRAY[_gate.admitted]); -- the review has to count it
-                _fronts := _fronts || "casty_trio".casty_review(_gate, _run.key, _run);
+                PERFORM "casty_trio".casty_hold(_uid, ARRAY[_run.number], ARRAY[_quota.admitted]); -- the promotion has to count it
+                _heads := _heads || "casty_trio".casty_promote(_quota, _run.key, _run);
             ELSIF _run.stage = 'new' THEN
-                _gate.keyless_turn := nextval('"casty_trio".casty_run_number_seq');
+                _quota.keyless_turn := nextval('"casty_trio".casty_run_number_seq');
             END IF;
         END IF;
-        IF _is_gated THEN _gates[array_position(_queues, _run.queue)] := _gate; END IF;
+        IF _needs_place THEN _quotas[array_position(_queues, _run.queue)] := _quota; END IF;
     END LOOP;
     _has_rest := _has_rest OR _passed_over = 1000;
     IF (_take->'paused')::boolean AND _room > 0 THEN _taken := _taken || "casty_trio".casty_untried(_uid, _kinds, _room); END IF;
-    PERFORM "casty_trio".casty_hold(_uid, _taken, _places), "casty_trio".casty_close_gates(_gates);
+    PERFORM "casty_trio".casty_hold(_uid, _taken, _places), "casty_trio".casty_save_quotas(_quotas);
 END $$;
 CREATE FUNCTION casty_trio.casty_untried(_uid bigint, _kinds text[], _room bigint) RETURNS bigint[]
     LANGUAGE plpgsql
@@ -1160,92 +1160,92 @@ ALTER TABLE ONLY casty_trio.casty_deletion ALTER COLUMN "position" SET DEFAULT n
 ALTER TABLE ONLY casty_trio.casty_message ALTER COLUMN "position" SET DEFAULT nextval('casty_trio.casty_message_position_seq'::regclass);
 ALTER TABLE ONLY casty_trio.casty_run ALTER COLUMN number SET DEFAULT nextval('casty_trio.casty_run_number_seq'::regclass);
 INSERT INTO casty_trio.casty_age VALUES (1, 14);
-INSERT INTO casty_trio.casty_cluster VALUES ('shop', 2, 3168172384863, 'sRxoxf32rMzp_BRq-l3GY_iU6z1xK-0Gq0mEo0UyVAA', true);
-INSERT INTO casty_trio.casty_entity VALUES ('', 'ledger', 0, 0, 0, 0, 1, 8905361048285601305, NULL, 0, false, 0, NULL, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '000', 0, 0, 0, 1035342925145083485, 0, 0, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '001', 0, 0, 0, 1035342925145083485, 0, 0, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '002', 0, 0, 0, 1035342925145083485, 0, 0, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '005', 0, 0, 0, 1035342925145083485, 1, 0, '\x93aa536861726564446174610196040005919292cf00008448980447ff0196a473616c65a0a4666c6167c40000c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('', 'total', 0, 0, 0, 0, 1, 6737346360134775611, '\x93a3696e740128', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'bob', 3168172384863, 10000000001, 3, 0, 0, 6166760088213623157, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ann', 3168172384863, 10000000001, 4, 0, 2, 2801780774275095453, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7478a6737461747573a46f70656ea56e6f74657390', 2, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '259', 0, 0, 0, 1035342925145083485, 1, 0, '\x93aa5368617265644461746101960400cd0103919292cf00008448980447ff0396a56d6f74746fa0a87265676973746572c41293a373747201ab74656120666f7220616c6ccf000001726d2d8c5dc2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '350', 0, 0, 0, 1035342925145083485, 1, 0, '\x93aa5368617265644461746101960400cd015e919292cf00008448980447ff0596a673636f726573a3616e6ea7636f756e746572c4010400c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '438', 0, 0, 0, 1035342925145083485, 1, 0, '\x93aa5368617265644461746101960400cd01b6919292cf00008448980447ff0496a662616e6e6564a0a3736574c40a93a373747201a365766500c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '490', 0, 0, 0, 1035342925145083485, 1, 0, '\x93aa5368617265644461746101960400cd01ea919292cf00008448980447ff0296a6766973697473a0a7636f756e746572c4010300c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '512', 0, 0, 0, 1035342925145083485, 1, 0, '\x93aa5368617265644461746101960400cd02009081cf00008448980447ff0590', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('casty_trio.Schedule', 'yearly', 3168172384863, 10000000001, 109, 0, 1, 3953315803744631655, '\x93b863617374795f7472696f2e5363686564756c6553746174650188aa646566696e6974696f6e85a8776f726b666c6f77a75061636b696e67a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea8617267756d656e74c405a467696674a36b6579c0a87072696f7269747900ab69735f6465636c61726564c2a969735f706175736564c2a86e6578745f72756ecb41d7fbb5a0000000a472756e7390a77374617274656400a7736b697070656400ac6465636c61726174696f6e73c0', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'child', 3168172384863, 10000000001, 4, 0, 1, 76340453042970593, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'waiting', 3168172384863, 10000000001, 3, 0, 1, 6052002131169597883, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'sleeping', 3168172384863, 10000000001, 3, 0, 1, 7219877088673590845, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ended', 3168172384863, 10000000001, 4, 0, 1, 7219877088673590845, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'paused', 3168172384863, 10000000001, 4, 0, 1, 7219877088673590845, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'parent', 3168172384863, 10000000001, 4, 0, 1, 4655170913194564457, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_event VALUES (1590969601093506, 'Account', 'ann', 1, 1590969601.0870512, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7464');
-INSERT INTO casty_trio.casty_event VALUES (1590969601098844, 'Account', 'ann', 2, 1590969601.096471, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7414');
-INSERT INTO casty_trio.casty_event VALUES (1590969601114973, '', 'ledger', 1, 1590969601.1132185, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7432');
-INSERT INTO casty_trio.casty_event VALUES (1590969601193747, 'Account', 'waiting', 1, 1590969601.1882436, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969601197427, 'Account', 'parent', 1, 1590969601.1952946, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969601207633, 'Account', 'sleeping', 1, 1590969601.1976676, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969601207634, 'Account', 'ended', 1, 1590969601.1976676, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969601207635, 'Account', 'paused', 1, 1590969601.1976676, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969601227290, 'Account', 'child', 1, 1590969601.2261212, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_cluster VALUES ('shop', 2, 147971985493995, 'swGH1UNotrDOvHEdn8e9zE0eMwOCauIc56QO6eQtjEs', true);
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ann', 147971985493995, 10000000001, 4, 0, 2, 8411586904688360415, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7478a6737461747573a46f70656ea56e6f74657390', 2, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '000', 0, 0, 0, 2206011031097586945, 0, 0, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '001', 0, 0, 0, 2206011031097586945, 0, 0, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '002', 0, 0, 0, 2206011031097586945, 0, 0, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '005', 0, 0, 0, 2206011031097586945, 1, 0, '\x93aa536861726564446174610196040005919292cf0000c9628698bcd90196a473616c65a0a4666c6167c40000c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'bob', 147971985493995, 10000000001, 3, 0, 0, 5894994505382941943, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('', 'total', 0, 0, 0, 0, 1, 5248641173865368671, '\x93a3696e740128', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('', 'ledger', 0, 0, 0, 0, 1, 93388195210992595, NULL, 0, false, 0, NULL, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '259', 0, 0, 0, 2206011031097586945, 1, 0, '\x93aa5368617265644461746101960400cd0103919292cf0000c9628698bcd90396a56d6f74746fa0a87265676973746572c41293a373747201ab74656120666f7220616c6ccf000001726d2d8dacc2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '350', 0, 0, 0, 2206011031097586945, 1, 0, '\x93aa5368617265644461746101960400cd015e919292cf0000c9628698bcd90596a673636f726573a3616e6ea7636f756e746572c4010400c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '438', 0, 0, 0, 2206011031097586945, 1, 0, '\x93aa5368617265644461746101960400cd01b6919292cf0000c9628698bcd90496a662616e6e6564a0a3736574c40a93a373747201a365766500c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '490', 0, 0, 0, 2206011031097586945, 1, 0, '\x93aa5368617265644461746101960400cd01ea919292cf0000c9628698bcd90296a6766973697473a0a7636f756e746572c4010300c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '512', 0, 0, 0, 2206011031097586945, 1, 0, '\x93aa5368617265644461746101960400cd02009081cf0000c9628698bcd90590', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('casty_trio.Schedule', 'yearly', 147971985493995, 10000000001, 109, 0, 1, 7448971229661668873, '\x93b863617374795f7472696f2e5363686564756c6553746174650188aa646566696e6974696f6e85a8776f726b666c6f77a75061636b696e67a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea8617267756d656e74c405a467696674a36b6579c0a87072696f7269747900ab69735f6465636c61726564c2a969735f706175736564c2a86e6578745f72756ecb41d7fbb5a0000000a472756e7390a77374617274656400a7736b697070656400ac6465636c61726174696f6e73c0', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'paused', 147971985493995, 10000000001, 4, 0, 1, 283851850427334877, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ended', 147971985493995, 10000000001, 4, 0, 1, 1659642205104606943, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'waiting', 147971985493995, 10000000001, 3, 0, 1, 2210856970861311, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'sleeping', 147971985493995, 10000000001, 3, 0, 1, 3707904387228614743, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'parent', 147971985493995, 10000000001, 4, 0, 1, 1910460844185062141, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'child', 147971985493995, 10000000001, 4, 0, 1, 718179240132053577, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_event VALUES (1590969601420948, 'Account', 'ann', 1, 1590969601.4115403, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7464');
+INSERT INTO casty_trio.casty_event VALUES (1590969601426572, 'Account', 'ann', 2, 1590969601.4242396, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7414');
+INSERT INTO casty_trio.casty_event VALUES (1590969601444484, '', 'ledger', 1, 1590969601.442847, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7432');
+INSERT INTO casty_trio.casty_event VALUES (1590969601560220, 'Account', 'paused', 1, 1590969601.553602, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969601566956, 'Account', 'ended', 1, 1590969601.5613446, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969601579363, 'Account', 'waiting', 1, 1590969601.5777113, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969601583456, 'Account', 'sleeping', 1, 1590969601.5796452, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969601590883, 'Account', 'parent', 1, 1590969601.5886352, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969601615954, 'Account', 'child', 1, 1590969601.6150749, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
 INSERT INTO casty_trio.casty_head VALUES (true);
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'ann', 'status:1', '\x0f24c48453be62a750af64375d19d346616e6e');
-INSERT INTO casty_trio.casty_index VALUES ('Account', 'waiting', 'status:1', '\x0f24c48453be62a750af64375d19d34677616974696e67');
-INSERT INTO casty_trio.casty_index VALUES ('Account', 'parent', 'status:1', '\x0f24c48453be62a750af64375d19d346706172656e74');
-INSERT INTO casty_trio.casty_index VALUES ('Account', 'sleeping', 'status:1', '\x0f24c48453be62a750af64375d19d346736c656570696e67');
-INSERT INTO casty_trio.casty_index VALUES ('Account', 'ended', 'status:1', '\x0f24c48453be62a750af64375d19d346656e646564');
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'paused', 'status:1', '\x0f24c48453be62a750af64375d19d346706175736564');
+INSERT INTO casty_trio.casty_index VALUES ('Account', 'ended', 'status:1', '\x0f24c48453be62a750af64375d19d346656e646564');
+INSERT INTO casty_trio.casty_index VALUES ('Account', 'waiting', 'status:1', '\x0f24c48453be62a750af64375d19d34677616974696e67');
+INSERT INTO casty_trio.casty_index VALUES ('Account', 'sleeping', 'status:1', '\x0f24c48453be62a750af64375d19d346736c656570696e67');
+INSERT INTO casty_trio.casty_index VALUES ('Account', 'parent', 'status:1', '\x0f24c48453be62a750af64375d19d346706172656e74');
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'child', 'status:1', '\x0f24c48453be62a750af64375d19d3466368696c64');
-INSERT INTO casty_trio.casty_journal VALUES (1, 1, '\x91c468de0004a46b696e64a57374617274a26174cb41d7b5114048ace8a576616c7565c406a5656e646564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (2, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b51140489f72a576616c7565c407a6706175736564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (3, 1, '\x91c46bde0004a46b696e64a57374617274a26174cb41d7b51140492430a576616c7565c409a8736c656570696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (4, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b51140492bc8a576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (5, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b511404a0e5ea576616c7565c407a6706172656e74a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (6, 1, '\x91c45ede0004a46b696e64a57374617274a26174cb41d7b5114049e970a576616c7565c408a772756e6e696e67a66f70656e65649183a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616c');
-INSERT INTO casty_trio.casty_journal VALUES (1, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b511404a340da66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f656e6465642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (2, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b511404a3894a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f7061757365642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (3, 2, '\x91c49fde0006a46b696e64a26f6ba26174cb41d7b511404a2f20a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b84163636f756e742f736c656570696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (4, 2, '\x91c49ede0006a46b696e64a26f6ba26174cb41d7b511404a28afa66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b74163636f756e742f77616974696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (5, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b511404af8aea66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f706172656e742e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (10, 1, '\x91c451de0004a46b696e64a57374617274a26174cb41d7b511404b6907a576616c7565c40b81a86f726465725f69640da66f70656e65649183a66e756d62657201a46b696e64a473746570a46e616d65a36a6f62');
-INSERT INTO casty_trio.casty_journal VALUES (11, 1, '\x91c451de0004a46b696e64a57374617274a26174cb41d7b511404bfb90a576616c7565c40b81a86f726465725f696413a66f70656e65649183a66e756d62657201a46b696e64a473746570a46e616d65a36a6f62');
-INSERT INTO casty_trio.casty_journal VALUES (10, 2, '\x91c501a4de0005a46b696e64a56572726f72a26174cb41d7b511404c9782a66e756d62657201a46e616d65a36a6f62a56572726f7284a7636c617373657392d92163617374795f7472696f2e6572726f72733a537465704661696c65644572726f72d92263617374795f7472696f2e6572726f72733a4170706c69636174696f6e4572726f72a474657874d94e617474656d70742031206f662073656e645f696e766f69636520686173206661696c65643a20436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea461726773c44f92a57475706c659392a3737472ac73656e645f696e766f69636592a3696e740192a3737472d928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea66669656c647384a473746570c40dac73656e645f696e766f696365a8617474656d707473c40101a56361757365c42ad928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776eaa63617573655f74797065c410af436f6e6e656374696f6e4572726f72');
-INSERT INTO casty_trio.casty_journal VALUES (1, 3, '\x91c489de0006a46b696e64a26f6ba26174cb41d7b511404d8397a66e756d62657202a46e616d65b54163636f756e742f656e6465642e6465706f736974a576616c7565c40105a66f70656e65649185a66e756d62657203a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40e81a47461736ba773686970706564a5616674657202');
-INSERT INTO casty_trio.casty_journal VALUES (2, 3, '\x91c44cde0006a46b696e64a26f6ba26174cb41d7b511404d89e3a66e756d62657202a46e616d65b64163636f756e742f7061757365642e6465706f736974a576616c7565c40105a674696d657273ff');
-INSERT INTO casty_trio.casty_journal VALUES (3, 3, '\x91c469de0007a46b696e64a26f6ba26174cb41d7b511404d930fa66e756d62657202a46e616d65b84163636f756e742f736c656570696e672e6465706f736974a576616c7565c40105a674696d65727301a577616974739193cb41d7b511404d930fcb41d7b565a04d930fc2');
-INSERT INTO casty_trio.casty_journal VALUES (4, 3, '\x91c4a3de0008a46b696e64a26f6ba26174cb41d7b511404cfba5a66e756d62657202a46e616d65b74163636f756e742f77616974696e672e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b511404cfba5cb42102ab36c04cfbac3');
-INSERT INTO casty_trio.casty_journal VALUES (5, 3, '\x91c5012ede0008a46b696e64a26f6ba26174cb41d7b511404d9940a66e756d62657202a46e616d65b64163636f756e742f706172656e742e6465706f736974a576616c7565c40105a66f70656e65649383a66e756d62657203a46b696e64a57061746368a46e616d65a86368696c6472656e85a66e756d62657204a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40d81a47461736ba67061636b6564a561667465720286a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a9617267756d656e7473c40e81a46b696e64a777616974696e67a5616674657202a674617267657492a8436865636b6f7574a56368696c64a674696d65727301a577616974739193cb41d7b511404d9940cb42102ab36c04d994c3');
-INSERT INTO casty_trio.casty_journal VALUES (11, 2, '\x91c453de0005a46b696e64a26f6ba26174cb41d7b511404d114aa66e756d62657201a46e616d65a36a6f62a576616c7565c423d921696e766f69636520313920696e20656e2077697468205b5d20666f722061636d65');
-INSERT INTO casty_trio.casty_journal VALUES (1, 4, '\x91c449de0005a46b696e64a26f6ba26174cb41d7b511404df409a66e756d62657203a46e616d65a4776f726ba576616c7565c418b77368697070656420627920746865207265636f72646572');
-INSERT INTO casty_trio.casty_journal VALUES (5, 4, '\x91c450de0006a46b696e64a26f6ba26174cb41d7b511404df6bda66e756d62657204a46e616d65a4776f726ba576616c7565c417b67061636b656420627920746865207265636f72646572a674696d65727301');
-INSERT INTO casty_trio.casty_journal VALUES (12, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b511404dd809a576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (12, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b511404e3937a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f6368696c642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (12, 3, '\x91c4a1de0008a46b696e64a26f6ba26174cb41d7b511404ea4d4a66e756d62657202a46e616d65b54163636f756e742f6368696c642e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b511404ea4d4cb42102ab36c04ea4dc3');
-INSERT INTO casty_trio.casty_message VALUES (1, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c40107a26964d9206363343263653836623033643032333636653339303033653063643333373131', 'soon', '2020-06-02 00:00:01.102297+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (2, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c403cd03e8a26964d9203535633331386334646161333863653465616439303261656265376361643439', 'far', '2520-02-01 00:00:01.102297+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (3, 'Bonus', 'cy', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a56772616e74a9617267756d656e747381a6616d6f756e74c40103a26964d9203162666332613331666638306630633131343361316132363539666463373732', '', '2020-06-01 00:00:01.104968+00', 0, 0, NULL, 3613377649526052470, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (4, 'casty_trio.Schedule', 'yearly', '\x93af63617374795f7472696f2e5469636b0186a46e616d65a466697265a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea3647565cb41d7fbb5a0000000a463616c6c82a66d6574686f64a466697265a9617267756d656e747380a870726576696f7573cb0000000000000000ab69735f7363686564756c65c3', 'fire (recurring)', '2021-01-01 08:00:00.000002+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_queue VALUES ('Packing', 1, 1, NULL, NULL, false, false, 1, 1590969601.154245, 1, 0);
+INSERT INTO casty_trio.casty_journal VALUES (1, 1, '\x91c468de0004a46b696e64a57374617274a26174cb41d7b51140603448a576616c7565c406a5656e646564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (2, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b51140604877a576616c7565c407a6706175736564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (1, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b511406102d6a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f656e6465642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (2, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b5114060fc72a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f7061757365642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (3, 1, '\x91c46bde0004a46b696e64a57374617274a26174cb41d7b5114060e4a3a576616c7565c409a8736c656570696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (4, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b5114060dcfaa576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (3, 2, '\x91c49fde0006a46b696e64a26f6ba26174cb41d7b511406244daa66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b84163636f756e742f736c656570696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (4, 2, '\x91c49ede0006a46b696e64a26f6ba26174cb41d7b51140623f6fa66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b74163636f756e742f77616974696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (5, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b5114062299ba576616c7565c407a6706172656e74a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (6, 1, '\x91c45ede0004a46b696e64a57374617274a26174cb41d7b51140621bc2a576616c7565c408a772756e6e696e67a66f70656e65649183a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616c');
+INSERT INTO casty_trio.casty_journal VALUES (5, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b51140643d0da66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f706172656e742e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (10, 1, '\x91c451de0004a46b696e64a57374617274a26174cb41d7b5114064265ba576616c7565c40b81a86f726465725f69640da66f70656e65649183a66e756d62657201a46b696e64a473746570a46e616d65a36a6f62');
+INSERT INTO casty_trio.casty_journal VALUES (2, 3, '\x91c44cde0006a46b696e64a26f6ba26174cb41d7b5114064d31da66e756d62657202a46e616d65b64163636f756e742f7061757365642e6465706f736974a576616c7565c40105a674696d657273ff');
+INSERT INTO casty_trio.casty_journal VALUES (11, 1, '\x91c451de0004a46b696e64a57374617274a26174cb41d7b5114064e0c9a576616c7565c40b81a86f726465725f696413a66f70656e65649183a66e756d62657201a46b696e64a473746570a46e616d65a36a6f62');
+INSERT INTO casty_trio.casty_journal VALUES (1, 3, '\x91c489de0006a46b696e64a26f6ba26174cb41d7b51140656126a66e756d62657202a46e616d65b54163636f756e742f656e6465642e6465706f736974a576616c7565c40105a66f70656e65649185a66e756d62657203a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40e81a47461736ba773686970706564a5616674657202');
+INSERT INTO casty_trio.casty_journal VALUES (4, 3, '\x91c4a3de0008a46b696e64a26f6ba26174cb41d7b5114065b0a5a66e756d62657202a46e616d65b74163636f756e742f77616974696e672e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b5114065b0a5cb42102ab36c065b0ac3');
+INSERT INTO casty_trio.casty_journal VALUES (1, 4, '\x91c449de0005a46b696e64a26f6ba26174cb41d7b5114065c087a66e756d62657203a46e616d65a4776f726ba576616c7565c418b77368697070656420627920746865207265636f72646572');
+INSERT INTO casty_trio.casty_journal VALUES (3, 3, '\x91c469de0007a46b696e64a26f6ba26174cb41d7b51140665b45a66e756d62657202a46e616d65b84163636f756e742f736c656570696e672e6465706f736974a576616c7565c40105a674696d65727301a577616974739193cb41d7b51140665b45cb41d7b565a0665b45c2');
+INSERT INTO casty_trio.casty_journal VALUES (10, 2, '\x91c501a4de0005a46b696e64a56572726f72a26174cb41d7b51140660e04a66e756d62657201a46e616d65a36a6f62a56572726f7284a7636c617373657392d92163617374795f7472696f2e6572726f72733a537465704661696c65644572726f72d92263617374795f7472696f2e6572726f72733a4170706c69636174696f6e4572726f72a474657874d94e617474656d70742031206f662073656e645f696e766f69636520686173206661696c65643a20436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea461726773c44f92a57475706c659392a3737472ac73656e645f696e766f69636592a3696e740192a3737472d928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea66669656c647384a473746570c40dac73656e645f696e766f696365a8617474656d707473c40101a56361757365c42ad928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776eaa63617573655f74797065c410af436f6e6e656374696f6e4572726f72');
+INSERT INTO casty_trio.casty_journal VALUES (11, 2, '\x91c453de0005a46b696e64a26f6ba26174cb41d7b51140669327a66e756d62657201a46e616d65a36a6f62a576616c7565c423d921696e766f69636520313920696e20656e2077697468205b5d20666f722061636d65');
+INSERT INTO casty_trio.casty_journal VALUES (5, 3, '\x91c5012ede0008a46b696e64a26f6ba26174cb41d7b51140669b93a66e756d62657202a46e616d65b64163636f756e742f706172656e742e6465706f736974a576616c7565c40105a66f70656e65649383a66e756d62657203a46b696e64a57061746368a46e616d65a86368696c6472656e85a66e756d62657204a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40d81a47461736ba67061636b6564a561667465720286a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a9617267756d656e7473c40e81a46b696e64a777616974696e67a5616674657202a674617267657492a8436865636b6f7574a56368696c64a674696d65727301a577616974739193cb41d7b51140669b93cb42102ab36c0669b9c3');
+INSERT INTO casty_trio.casty_journal VALUES (5, 4, '\x91c450de0006a46b696e64a26f6ba26174cb41d7b5114066f7b8a66e756d62657204a46e616d65a4776f726ba576616c7565c417b67061636b656420627920746865207265636f72646572a674696d65727301');
+INSERT INTO casty_trio.casty_journal VALUES (12, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b5114066ef0aa576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (12, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b511406728dba66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f6368696c642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (12, 3, '\x91c4a1de0008a46b696e64a26f6ba26174cb41d7b5114067855da66e756d62657202a46e616d65b54163636f756e742f6368696c642e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b5114067855dcb42102ab36c067856c3');
+INSERT INTO casty_trio.casty_message VALUES (1, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c40107a26964d9203636373465373163613261643732316239613363386337326233373639633261', 'soon', '2020-06-02 00:00:01.430662+00', 0, 0, NULL, NULL, '', 0);
+INSERT INTO casty_trio.casty_message VALUES (2, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c403cd03e8a26964d9203166393665393862376365643234323939373238376537373533663535613031', 'far', '2520-02-01 00:00:01.430662+00', 0, 0, NULL, NULL, '', 0);
+INSERT INTO casty_trio.casty_message VALUES (3, 'Bonus', 'cy', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a56772616e74a9617267756d656e747381a6616d6f756e74c40103a26964d9203130343264396439613137383765656137343865643534333332306137346439', '', '2020-06-01 00:00:01.433738+00', 0, 0, NULL, 3613377649526052470, '', 0);
+INSERT INTO casty_trio.casty_message VALUES (6, 'casty_trio.Schedule', 'yearly', '\x93af63617374795f7472696f2e5469636b0186a46e616d65a466697265a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea3647565cb41d7fbb5a0000000a463616c6c82a66d6574686f64a466697265a9617267756d656e747380a870726576696f7573cb0000000000000000ab69735f7363686564756c65c3', 'fire (recurring)', '2021-01-01 08:00:00.000002+00', 0, 0, NULL, NULL, '', 0);
+INSERT INTO casty_trio.casty_queue VALUES ('Packing', 1, 1, NULL, NULL, false, false, 1, 1590969601.529713, 1, 0);
 INSERT INTO casty_trio.casty_reply VALUES ('b8ea486c51942843.27fc56557a593653.28780b10666eb074', '\x93c41031d82f2bf85bb42cb0e2ccff008dc43bc42c93b363617374795f7472696f2e52657475726e65640182a576616c7565c40178aa6861735f656666656374c3c0', 86400, 0);
-INSERT INTO casty_trio.casty_run VALUES (2, 0, 3971468545865672611, 0, 0, 1590969601.216119, 1590969601.216119, 1590969601.133809, 1590969601.216119, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'paused', '8a80a3ece5d6746ff2ba5344a376a00e', 'paused', '', '', '', 1, NULL, NULL, NULL, NULL, NULL, NULL, ' 145447322929151 ', 'run has raised RuntimeError: a bug', '\x81a8617267756d656e74c407a6706175736564', '\xde0008a57068617365a6706175736564a57061757365d92272756e20686173207261697365642052756e74696d654572726f723a206120627567a76368616e676564cb41d7b511404d89e3a574696d6572cb0000000000000000a874726965645f627991cf00008448980447ffa8617474656d70747301a46e6f6465a36f6e65a974726163656261636bd99854726163656261636b20286d6f737420726563656e742063616c6c206c617374293a0a202046696c6520222e2e2e2e2e2e2e2e2e2e2f74657374732f636f6d7061746962696c6974792f73686f702e7079222c206c696e65203131392c20696e2072756e0a2020202072616973652052756e74696d654572726f722822612062756722290a52756e74696d654572726f723a206120627567', NULL);
-INSERT INTO casty_trio.casty_run VALUES (3, 0, 4616774703100408473, 0, 0, 1591056001.2121007, 1591056001.2121007, 1590969601.139105, 1590969601.216119, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'sleeping', '926bc3f43c5619de530eb71aa219dbdd', 'running', '', '', '', 1, 1591056001.2121007, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c409a8736c656570696e67', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b511404d930fa574696d6572cb41d7b565a04d930fa8617474656d70747301a46e6f6465a36f6e65', NULL);
-INSERT INTO casty_trio.casty_run VALUES (7, 0, 0, 0, 0, 7, 1590969601.150417, 1590969601.150417, 1590969601.150417, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'first', 'Packing', 'queued', '6b28938a04e4f0b41a89dd02b1ad4f84', 'queued', 'Packing', 'ann', '', NULL, NULL, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6717565756564', NULL, NULL);
-INSERT INTO casty_trio.casty_run VALUES (1, 0, 8190727663973646959, 0, 0, 1590969601.127486, 1590969601.127486, 1590969601.127486, 1590969601.221823, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'ended', 'Checkout', 'ended', 'a1699f83d0663bb20c18d2ebf3f281e9', 'completed', '', '', '', NULL, NULL, 17358969601.221825, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c406a5656e646564', '\xde0004a57068617365a5656e646564a76368616e676564cb41d7b511404df409a8617474656d70747302a46e6f6465a36f6e65', '\x81a6726573756c7481a576616c7565c447d945726573657276656420627920746865207265636f726465722c2062616c616e636520352c20696e20323032302c207368697070656420627920746865207265636f72646572');
-INSERT INTO casty_trio.casty_run VALUES (6, 0, 6520995646162205547, 0, 0, 1590969606.159434, 1590969606.159434, 1590969601.146056, 1590969606.159434, 15768000000, 1, 0, 0, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Packing', 'running', '62afc109c229a086aa8805e6b519d08f', 'running', 'Packing', 'ann', '', 1, NULL, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a772756e6e696e67', '\xde0006a57068617365a777616974696e67a76368616e676564cb41d7b5114049e970a46f70656e9184a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b5114049e970aa6f70656e5f636f756e7401a574696d6572cb0000000000000000a46e6f6465a36f6e65', NULL);
-INSERT INTO casty_trio.casty_run VALUES (4, 0, 7954717391052007159, 0, 0, 17358969601.202858, 17358969601.202858, 1590969601.142151, 1590969606.207765, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'waiting', '80b67acbeb303a522dac28abd36b2d29', 'running', '', '', '', 1, 17358969601.202858, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a777616974696e67', '\xde0007a57068617365a777616974696e67a76368616e676564cb41d7b511404cfba5a46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b511404cfba5aa6f70656e5f636f756e7401a574696d6572cb42102ab36c04cfbaa8617474656d70747301a46e6f6465a36f6e65', NULL);
-INSERT INTO casty_trio.casty_run VALUES (5, 0, 3806011960141454269, 0, 0, 17358969601.21248, 17358969601.21248, 1590969601.143126, 1590969606.220523, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'parent', '13bed8442b3fddb4c0d6eed1c601d612', 'running', '', '', '', 1, 17358969601.21248, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6706172656e74', '\xde0007a57068617365a777616974696e67a76368616e676564cb41d7b511404df6bda46f70656e9184a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a773746172746564cb41d7b511404d9940aa6f70656e5f636f756e7401a574696d6572cb42102ab36c04d994a8617474656d70747302a46e6f6465a36f6e65', NULL);
-INSERT INTO casty_trio.casty_run VALUES (8, 0, 0, 0, 0, 1590969601.173185, 1591056001.173185, 1590969601.173185, 1590969601.173185, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'delayed', 'send_invoice', 'delayed', 'b2d679d984fa0cfdcf3490b21c01d606', 'queued', '', '', '', NULL, 1591056001.173185, NULL, NULL, NULL, NULL, NULL, '', '', '\x82a8617267756d656e74c42583a86f726465725f696411a56e6f74657391a67468616e6b73a86c616e6775616765a26465a76361727269656481a674656e616e74a461636d65', NULL, NULL);
-INSERT INTO casty_trio.casty_run VALUES (9, 0, 0, 0, 0, 1590969601.175005, 17358969601.175003, 1590969601.175005, 1590969601.175005, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'delayed', 'send_invoice', 'unique', 'befdc271f2fb2b7a720c1a188300b597', 'queued', '', '', '', NULL, 17358969601.175003, NULL, NULL, NULL, 'ann', NULL, '', '', '\x82a8617267756d656e74c40b81a86f726465725f696412a76361727269656481a674656e616e74a461636d65', NULL, NULL);
-INSERT INTO casty_trio.casty_run VALUES (12, 0, 241397083498481441, 0, 0, 17358969601.22881, 17358969601.22881, 1590969601.216119, 1590969606.231173, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'child', '661260f132eaf0f25c717008cb3d8684', 'running', '', '', '', 1, 17358969601.22881, NULL, NULL, NULL, NULL, 5, '', '', '\x82a8617267756d656e74c408a777616974696e67a6706172656e7482a9747970655f6e616d65a8436865636b6f7574ab776f726b666c6f775f6964a6706172656e74', '\xde0007a57068617365a777616974696e67a76368616e676564cb41d7b511404ea4d4a46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b511404ea4d4aa6f70656e5f636f756e7401a574696d6572cb42102ab36c04ea4da8617474656d70747301a46e6f6465a36f6e65', NULL);
-INSERT INTO casty_trio.casty_run VALUES (10, 0, 392048159361629119, 0, 0, 1590969601.177576, 1590969601.177576, 1590969601.177576, 1590969601.211023, 15768000000, 2, 0, 0, 0, 0, 0, 0, 0, false, false, 'ended', 'send_invoice', 'failed', '19f4bdfdc18222af0f6ac401f6875a94', 'failed', '', '', '', NULL, NULL, 17358969601.21102, NULL, NULL, NULL, NULL, '', 'casty_trio.errors.StepFailedError: attempt 1 of send_invoice has failed: ConnectionError: the mail server is down', '\x82a8617267756d656e74c40b81a86f726465725f69640da76361727269656481a674656e616e74a461636d65', '\xde0005a57068617365a5656e646564a76368616e676564cb41d7b511404c9782a8617474656d70747301a46e6f6465a36f6e65a974726163656261636bd9cb54726163656261636b20286d6f737420726563656e742063616c6c206c617374293a0a202046696c6520222e2e2e2e2e2e2e2e2e2e2f74657374732f636f6d7061746962696c6974792f73686f702e7079222c206c696e65203134332c20696e2073656e645f696e766f6963650a20202020726169736520436f6e6e656374696f6e4572726f722822746865206d61696c2073657276657220697320646f776e22290a436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776e', '\x81a56572726f7284a7636c617373657392d92163617374795f7472696f2e6572726f72733a537465704661696c65644572726f72d92263617374795f7472696f2e6572726f72733a4170706c69636174696f6e4572726f72a474657874d94e617474656d70742031206f662073656e645f696e766f69636520686173206661696c65643a20436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea461726773c44f92a57475706c659392a3737472ac73656e645f696e766f69636592a3696e740192a3737472d928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea66669656c647384a473746570c40dac73656e645f696e766f696365a8617474656d707473c40101a56361757365c42ad928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776eaa63617573655f74797065c410af436f6e6e656374696f6e4572726f72');
-INSERT INTO casty_trio.casty_run VALUES (11, 0, 1655833659125118963, 0, 0, 1590969601.180667, 1590969601.180667, 1590969601.180667, 1590969601.216119, 15768000000, 2, 0, 0, 0, 0, 0, 0, 0, false, false, 'ended', 'send_invoice', 'ended', '5a0744d244fd8a8f652b11486f398c84', 'completed', '', '', '', NULL, NULL, 17358969601.216118, NULL, NULL, NULL, NULL, '', '', '\x82a8617267756d656e74c40b81a86f726465725f696413a76361727269656481a674656e616e74a461636d65', '\xde0004a57068617365a5656e646564a76368616e676564cb41d7b511404d114aa8617474656d70747301a46e6f6465a36f6e65', '\x81a6726573756c7481a576616c7565c423d921696e766f69636520313920696e20656e2077697468205b5d20666f722061636d65');
-INSERT INTO casty_trio.casty_store VALUES (true, '77054cd61ba6d093c2f7e468ce5bfc7e', 1);
-INSERT INTO casty_trio.casty_waiter VALUES (12, 5, '661260f132eaf0f25c717008cb3d8684');
-INSERT INTO casty_trio.casty_worker VALUES (145447322929151, '["Checkout","Packing","send_invoice"]', true);
+INSERT INTO casty_trio.casty_run VALUES (7, 0, 0, 0, 0, 7, 1590969601.525082, 1590969601.525082, 1590969601.525082, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'first', 'Packing', 'queued', '4ef27c0309fcf2151babc26a106e8402', 'queued', 'Packing', 'ann', '', NULL, NULL, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6717565756564', NULL, NULL);
+INSERT INTO casty_trio.casty_run VALUES (6, 0, 4089828105026144325, 0, 0, 1590969606.540198, 1590969606.540198, 1590969601.516339, 1590969606.540198, 15768000000, 1, 0, 0, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Packing', 'running', 'aac7c6fd9e70f92202b29d718daaf412', 'running', 'Packing', 'ann', '', 1, NULL, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a772756e6e696e67', '\xde0006a57068617365a777616974696e67a76368616e676564cb41d7b51140621bc2a46f70656e9184a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b51140621bc2aa6f70656e5f636f756e7401a574696d6572cb0000000000000000a46e6f6465a36f6e65', NULL);
+INSERT INTO casty_trio.casty_run VALUES (2, 0, 6576964202245611201, 0, 0, 1590969601.583782, 1590969601.583782, 1590969601.50211, 1590969601.583782, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'paused', '2d9b0388a4ca34ce049f7eb204afaf89', 'paused', '', '', '', 1, NULL, NULL, NULL, NULL, NULL, NULL, ' 221425002134745 ', 'run has raised RuntimeError: a bug', '\x81a8617267756d656e74c407a6706175736564', '\xde0008a57068617365a6706175736564a57061757365d92272756e20686173207261697365642052756e74696d654572726f723a206120627567a76368616e676564cb41d7b5114064d31da574696d6572cb0000000000000000a874726965645f627991cf0000c9628698bcd9a8617474656d70747301a46e6f6465a36f6e65a974726163656261636bd99b54726163656261636b20286d6f737420726563656e742063616c6c206c617374293a0a202046696c6520222e2e2e2e2e2e2e2e2e2e2e2e2e2f74657374732f636f6d7061746962696c6974792f73686f702e7079222c206c696e65203131392c20696e2072756e0a2020202072616973652052756e74696d654572726f722822612062756722290a52756e74696d654572726f723a206120627567', NULL);
+INSERT INTO casty_trio.casty_run VALUES (1, 0, 6583614332148331907, 0, 0, 1590969601.500667, 1590969601.500667, 1590969601.500667, 1590969601.60231, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'ended', 'Checkout', 'ended', '6a42af6c2956ddd661ea7621750b5cdf', 'completed', '', '', '', NULL, NULL, 17358969601.60231, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c406a5656e646564', '\xde0004a57068617365a5656e646564a76368616e676564cb41d7b5114065c087a8617474656d70747302a46e6f6465a36f6e65', '\x81a6726573756c7481a576616c7565c447d945726573657276656420627920746865207265636f726465722c2062616c616e636520352c20696e20323032302c207368697070656420627920746865207265636f72646572');
+INSERT INTO casty_trio.casty_run VALUES (3, 0, 2003006357727259927, 0, 0, 1591056001.5993207, 1591056001.5993207, 1590969601.505481, 1590969601.60231, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'sleeping', '9b396b90faba3d271a53d77b04347e7d', 'running', '', '', '', 1, 1591056001.5993207, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c409a8736c656570696e67', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b51140665b45a574696d6572cb41d7b565a0665b45a8617474656d70747301a46e6f6465a36f6e65', NULL);
+INSERT INTO casty_trio.casty_run VALUES (4, 0, 5443290256649730181, 0, 0, 17358969601.588905, 17358969601.588905, 1590969601.507179, 1590969606.592535, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'waiting', '5c4f9e01e8e2f4e8cd9be442f006ddea', 'running', '', '', '', 1, 17358969601.588905, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a777616974696e67', '\xde0007a57068617365a777616974696e67a76368616e676564cb41d7b5114065b0a5a46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b5114065b0a5aa6f70656e5f636f756e7401a574696d6572cb42102ab36c065b0aa8617474656d70747301a46e6f6465a36f6e65', NULL);
+INSERT INTO casty_trio.casty_run VALUES (5, 0, 1648803499813776937, 0, 0, 17358969601.603245, 17358969601.603245, 1590969601.513941, 1590969606.610428, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'parent', 'f96ad0e5a69363788364b4b3079db391', 'running', '', '', '', 1, 17358969601.603245, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6706172656e74', '\xde0007a57068617365a777616974696e67a76368616e676564cb41d7b5114066f7b8a46f70656e9184a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a773746172746564cb41d7b51140669b93aa6f70656e5f636f756e7401a574696d6572cb42102ab36c0669b9a8617474656d70747302a46e6f6465a36f6e65', NULL);
+INSERT INTO casty_trio.casty_run VALUES (8, 0, 0, 0, 0, 1590969601.549848, 1591056001.549848, 1590969601.549848, 1590969601.549848, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'delayed', 'send_invoice', 'delayed', 'cfd1f9c9527e4a14d97f6f267dcac428', 'queued', '', '', '', NULL, 1591056001.549848, NULL, NULL, NULL, NULL, NULL, '', '', '\x82a8617267756d656e74c42583a86f726465725f696411a56e6f74657391a67468616e6b73a86c616e6775616765a26465a76361727269656481a674656e616e74a461636d65', NULL, NULL);
+INSERT INTO casty_trio.casty_run VALUES (9, 0, 0, 0, 0, 1590969601.553884, 17358969601.553883, 1590969601.553884, 1590969601.553884, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'delayed', 'send_invoice', 'unique', '9d89b002a692b2c9b290dd0d938def4d', 'queued', '', '', '', NULL, 17358969601.553883, NULL, NULL, NULL, 'ann', NULL, '', '', '\x82a8617267756d656e74c40b81a86f726465725f696412a76361727269656481a674656e616e74a461636d65', NULL, NULL);
+INSERT INTO casty_trio.casty_run VALUES (12, 0, 3277706880197299909, 0, 0, 17358969601.617516, 17358969601.617516, 1590969601.608127, 1590969606.619092, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'child', '0aedb33a95c12287297773031fd38238', 'running', '', '', '', 1, 17358969601.617516, NULL, NULL, NULL, NULL, 5, '', '', '\x82a8617267756d656e74c408a777616974696e67a6706172656e7482a9747970655f6e616d65a8436865636b6f7574ab776f726b666c6f775f6964a6706172656e74', '\xde0007a57068617365a777616974696e67a76368616e676564cb41d7b5114067855da46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b5114067855daa6f70656e5f636f756e7401a574696d6572cb42102ab36c067856a8617474656d70747301a46e6f6465a36f6e65', NULL);
+INSERT INTO casty_trio.casty_run VALUES (10, 0, 7069313299906431763, 0, 0, 1590969601.561478, 1590969601.561478, 1590969601.561478, 1590969601.60231, 15768000000, 2, 0, 0, 0, 0, 0, 0, 0, false, false, 'ended', 'send_invoice', 'failed', '0ac2674629626845872fabd41e3c2506', 'failed', '', '', '', NULL, NULL, 17358969601.60231, NULL, NULL, NULL, NULL, '', 'casty_trio.errors.StepFailedError: attempt 1 of send_invoice has failed: ConnectionError: the mail server is down', '\x82a8617267756d656e74c40b81a86f726465725f69640da76361727269656481a674656e616e74a461636d65', '\xde0005a57068617365a5656e646564a76368616e676564cb41d7b51140660e04a8617474656d70747301a46e6f6465a36f6e65a974726163656261636bd9ce54726163656261636b20286d6f737420726563656e742063616c6c206c617374293a0a202046696c6520222e2e2e2e2e2e2e2e2e2e2e2e2e2f74657374732f636f6d7061746962696c6974792f73686f702e7079222c206c696e65203134332c20696e2073656e645f696e766f6963650a20202020726169736520436f6e6e656374696f6e4572726f722822746865206d61696c2073657276657220697320646f776e22290a436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776e', '\x81a56572726f7284a7636c617373657392d92163617374795f7472696f2e6572726f72733a537465704661696c65644572726f72d92263617374795f7472696f2e6572726f72733a4170706c69636174696f6e4572726f72a474657874d94e617474656d70742031206f662073656e645f696e766f69636520686173206661696c65643a20436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea461726773c44f92a57475706c659392a3737472ac73656e645f696e766f69636592a3696e740192a3737472d928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea66669656c647384a473746570c40dac73656e645f696e766f696365a8617474656d707473c40101a56361757365c42ad928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776eaa63617573655f74797065c410af436f6e6e656374696f6e4572726f72');
+INSERT INTO casty_trio.casty_run VALUES (11, 0, 4563145722911393693, 0, 0, 1590969601.567301, 1590969601.567301, 1590969601.567301, 1590969601.606648, 15768000000, 2, 0, 0, 0, 0, 0, 0, 0, false, false, 'ended', 'send_invoice', 'ended', 'a3bfca1e6769e1fdb8fc1a351c58cbbc', 'completed', '', '', '', NULL, NULL, 17358969601.606647, NULL, NULL, NULL, NULL, '', '', '\x82a8617267756d656e74c40b81a86f726465725f696413a76361727269656481a674656e616e74a461636d65', '\xde0004a57068617365a5656e646564a76368616e676564cb41d7b51140669327a8617474656d70747301a46e6f6465a36f6e65', '\x81a6726573756c7481a576616c7565c423d921696e766f69636520313920696e20656e2077697468205b5d20666f722061636d65');
+INSERT INTO casty_trio.casty_store VALUES (true, 'df4d172aec166b694c1294dbc2172ace', 1);
+INSERT INTO casty_trio.casty_waiter VALUES (12, 5, '0aedb33a95c12287297773031fd38238');
+INSERT INTO casty_trio.casty_worker VALUES (221425002134745, '["Checkout","Packing","send_invoice"]', true);
 SELECT pg_catalog.setval('casty_trio.casty_deletion_position_seq', 1, false);
-SELECT pg_catalog.setval('casty_trio.casty_event_position', 1590969601227290, true);
+SELECT pg_catalog.setval('casty_trio.casty_event_position', 1590969601615954, true);
 SELECT pg_catalog.setval('casty_trio.casty_message_position_seq', 10, true);
 SELECT pg_catalog.setval('casty_trio.casty_outbox_position_seq', 6, true);
 SELECT pg_catalog.setval('casty_trio.casty_run_number_seq', 12, true);
@@ -1316,13 +1316,13 @@ CREATE INDEX casty_outbox_commands ON casty_trio.casty_outbox USING btree ("posi
 CREATE INDEX casty_outbox_recipient ON casty_trio.casty_outbox USING btree (kind, id);
 CREATE INDEX casty_reply_at ON casty_trio.casty_reply USING btree (at);
 CREATE INDEX casty_run_expires ON casty_trio.casty_run USING btree (expires) WHERE (expires IS NOT NULL);
-CREATE INDEX casty_run_key ON casty_trio.casty_run USING btree (queue, key, place) WHERE ((key <> ''::text) AND (place IS NOT NULL));
-CREATE INDEX casty_run_lane ON casty_trio.casty_run USING btree (queue, key, ((
+CREATE INDEX casty_run_fifo ON casty_trio.casty_run USING btree (queue, key, ((
 CASE stage
     WHEN 'delayed'::text THEN 'd'::text
     WHEN 'blocked'::text THEN 'b'::text
     ELSE 'n'::text
 END || kind)), arrival, number) WHERE ((key <> ''::text) AND (stage = ANY (ARRAY['delayed'::text, 'first'::text, 'behind'::text, 'blocked'::text])));
+CREATE INDEX casty_run_key ON casty_trio.casty_run USING btree (queue, key, place) WHERE ((key <> ''::text) AND (place IS NOT NULL));
 CREATE INDEX casty_run_line ON casty_trio.casty_run USING btree (stage, queue, kind, needs, rank, turn, number) WHERE (stage = ANY (ARRAY['woken'::text, 'ready'::text, 'returning'::text, 'new'::text, 'first'::text]));
 CREATE INDEX casty_run_needs ON casty_trio.casty_run USING btree (needs_until) WHERE (needs_until IS NOT NULL);
 CREATE INDEX casty_run_owner ON casty_trio.casty_run USING btree (owner) WHERE (stage = 'held'::text);
