@@ -100,7 +100,7 @@ from casty_trio._workflows.handles.queues import Queues
 from casty_trio._workflows.handles.search import FoundWorkflows
 from casty_trio._workflows.jobs.job import Job, job
 from casty_trio._workflows.loop.saga import Saga
-from casty_trio._workflows.queues.queue_options import Queue
+from casty_trio._workflows.queue_options import Queue
 from casty_trio._workflows.schedules.access import Schedules
 from casty_trio._workflows.steps.decorator import StepKeywords, step
 from casty_trio._workflows.steps.middleware import StepAttempt, add_middleware

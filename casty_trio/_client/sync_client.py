@@ -48,8 +48,8 @@ from casty_trio._wire.tls import Config
 from casty_trio._wire.transport.authentication import Secrets
 from casty_trio._workflows.handles.requests import MAX_BATCH
 from casty_trio._workflows.handles.search import FoundWorkflows
-from casty_trio._workflows.job_starter import check_job
-from casty_trio._workflows.queues.queue_options import QueueInfo
+from casty_trio._workflows.jobs.starter import check_job
+from casty_trio._workflows.queue_options import QueueInfo
 from casty_trio._workflows.schedules.access import NO_ARGUMENT
 from casty_trio._workflows.schedules.schedule_info import ScheduleInfo
 from casty_trio._workflows.workflow import is_workflow, workflow_class

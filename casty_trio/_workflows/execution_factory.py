@@ -11,7 +11,7 @@ from casty_trio._base.interfaces.context import System
 from casty_trio._base.interfaces.workflow_handle import WorkflowHandle
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._workflows.context import ContextDependencies, WorkflowContext
-from casty_trio._workflows.job_starter import RunStarter
+from casty_trio._workflows.jobs.starter import RunStarter
 from casty_trio._workflows.journal import Journal
 from casty_trio._workflows.loop.blocking_detection import refuse_blocking_io
 from casty_trio._workflows.replay.execution import Execution

@@ -14,12 +14,12 @@ from casty_trio._cluster.membership.service import ClusterService
 from casty_trio._durable.engine.store_calls import StoreCalls
 from casty_trio._durable.entities.serving.service import EntityService, constructor_of
 from casty_trio._stores.runs.records import QueueLimits
+from casty_trio._workflows.determinism_lint import find_nondeterministic_calls
 from casty_trio._workflows.execution_factory import ExecutionFactory
 from casty_trio._workflows.hints import RunHints
 from casty_trio._workflows.loop.blocking_detection import EndlessCodeDetector
 from casty_trio._workflows.loop.startup_check import check_loop
 from casty_trio._workflows.processes.pool import ProcessPool, check_libraries, refuse_in_child
-from casty_trio._workflows.replay.nondeterminism import find_nondeterministic_calls
 from casty_trio._workflows.steps.limits import NodeLimits
 from casty_trio._workflows.steps.rate_waiters import NodeRates
 from casty_trio._workflows.worker.served_type import ServedType

@@ -7,7 +7,7 @@ import msgspec
 from casty_trio._base.recurrence import Cron, Every, check_recurrence
 from casty_trio._base.refs.address import check_name
 from casty_trio._base.validation import check_count, check_instance, check_role, check_seconds, check_text, refuse
-from casty_trio._workflows.queues.queue_options import Queue
+from casty_trio._workflows.queue_options import Queue
 
 
 class WorkflowOptions(msgspec.Struct, frozen=True):

@@ -13,7 +13,7 @@ from msgspec.structs import asdict
 
 from casty_trio._base.env import RealEnv
 from casty_trio._stores.state_store import is_storable
-from casty_trio._workflows.job_ids import new_job_id
+from casty_trio._workflows.run_ids import new_job_id
 from casty_trio.django._database import APP, connection, outbox, store
 from casty_trio.django._framework import BaseTaskBackend, apps, checks, task_errors, task_signals
 from casty_trio.django._lookup import find_runs

@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 
 from casty_trio._base.restart_strategies import Backoff
 from casty_trio._base.validation import check_count, check_given, check_seconds
-from casty_trio._workflows.queues.queue_options import Queue
+from casty_trio._workflows.queue_options import Queue
 from casty_trio._workflows.records import MAX_HISTORY
 from casty_trio._workflows.steps.decorator import FOR_A_DAY, as_seconds
 from casty_trio._workflows.workflow_options import WorkflowOptions

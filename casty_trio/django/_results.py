@@ -13,8 +13,8 @@ import msgspec
 from casty_trio._base.refs.address import quote_name
 from casty_trio._durable.entities.messages import Returned
 from casty_trio._stores.runs.records import RunRow
-from casty_trio._workflows.arguments import orm_advice
 from casty_trio._workflows.records import AttemptRecord, RunStart, WorkflowState, decode_outcome, decode_record
+from casty_trio._workflows.steps.arguments import orm_advice
 from casty_trio.django._framework import InvalidTask, conf, module_loading, normalize_json, task_base
 
 PREFIX: Final = "task:"

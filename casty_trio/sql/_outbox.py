@@ -42,8 +42,8 @@ from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
 from casty_trio._workflows.handles.handle import offline_handle
 from casty_trio._workflows.handles.many_starts import start_commands
-from casty_trio._workflows.job_ids import new_job_id
-from casty_trio._workflows.job_starter import JobBatch, check_job
+from casty_trio._workflows.jobs.starter import JobBatch, check_job
+from casty_trio._workflows.run_ids import new_job_id
 from casty_trio.errors import SettingsError, UsageError
 from casty_trio.sql._drivers import Driver, async_driver, run_to_end, sync_driver
 from casty_trio.sql._outbox_table import OutboxTable, PostgresOutbox, ProcessLock, RunBlocking, SqliteOutbox

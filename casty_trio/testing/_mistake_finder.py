@@ -17,9 +17,9 @@ from functools import partial
 from types import FrameType
 from typing import Final, NamedTuple, cast
 
+from casty_trio._workflows.determinism_lint import REPLACEMENTS, describe_call
 from casty_trio._workflows.loop.blocking_detection import is_exempt
 from casty_trio._workflows.replay.execution import Execution
-from casty_trio._workflows.replay.nondeterminism import REPLACEMENTS, describe_call
 
 LIBRARY_FOLDERS: Final = (sysconfig.get_path("stdlib"), site.getusersitepackages(), *site.getsitepackages())
 

@@ -35,7 +35,7 @@ from casty_trio._node.monitoring.workflow_filters import (
     query_of,
 )
 from casty_trio._stores.state_store import MAX_KEY_BYTES, is_storable
-from casty_trio._workflows.queues.queue_options import check_limit
+from casty_trio._workflows.queue_options import check_limit
 from casty_trio._workflows.records import Order
 from casty_trio.errors import AskError, SettingsError
 

@@ -25,7 +25,7 @@ from casty_trio._workflows.handles.many_starts import start_all
 from casty_trio._workflows.handles.queues import Queues
 from casty_trio._workflows.handles.requests import RunGateway
 from casty_trio._workflows.handles.search import FoundWorkflows, query_of
-from casty_trio._workflows.job_starter import RunStarter
+from casty_trio._workflows.jobs.starter import RunStarter
 from casty_trio._workflows.workflow import is_workflow, options_of
 
 A = TypeVar("A")

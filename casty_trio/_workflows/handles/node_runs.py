@@ -34,7 +34,7 @@ from casty_trio._workflows.handles.requests import (
 )
 from casty_trio._workflows.handles.stored_runs import StoreCall, StoredRuns
 from casty_trio._workflows.hints import RunHints
-from casty_trio._workflows.queues.queue_options import check_limit
+from casty_trio._workflows.queue_options import check_limit
 from casty_trio._workflows.records import Order, RunStart, decode_record
 from casty_trio._workflows.steps.decorator import check_size
 from casty_trio._workflows.steps.middleware import check_carried

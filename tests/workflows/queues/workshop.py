@@ -12,7 +12,7 @@ import anyio
 
 from casty_trio import ApplicationError, MemoryStore, Queue, Workflow, WorkflowHandle, step
 from casty_trio._base.interfaces.workflow_handle import StartKeywords
-from casty_trio._workflows.queues.queue_options import QueueInfo
+from casty_trio._workflows.queue_options import QueueInfo
 from casty_trio.testing import TestSystem
 
 

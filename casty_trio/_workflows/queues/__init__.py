@@ -1,1 +1,0 @@
-"""`Queue` and `QueueInfo`. The store applies the limits and the order; see `_stores.runs.contract`."""
