@@ -27,7 +27,7 @@ from casty_trio._workflows.records import (
     short_text,
 )
 from casty_trio._workflows.replay.execution import ENDED, RUNNING, Execution, PauseReason, Request
-from casty_trio._workflows.steps.attempts import Attempt, StepAttempts, StepWork
+from casty_trio._workflows.steps.attempts import Attempt, AttemptState, StepAttempts, StepWork
 from casty_trio._workflows.steps.usage import Usage, UsageRecorder, add_usage
 from casty_trio._workflows.worker.attempt_history import record_end, record_start
 from casty_trio._workflows.worker.failure_reports import WorkflowFailureReporter
@@ -296,7 +296,7 @@ class WorkflowTransaction:
             self.messenger.cancel_child(journal.operations[number], journal.call_id(number))
         elif request.kind == "call" or (request.kind == "step" and self._is_shielded(request)):
             return
-        elif (attempt := self.attempts.active.get(number)) is not None and attempt.started:
+        elif (attempt := self.attempts.active.get(number)) is not None and attempt.state is not AttemptState.PLANNED:
             self.defer(attempt.cancel)  # when it has ended, `_recheck_step` repeats the cancellation
         else:
             self.attempts.active.pop(number, None)
