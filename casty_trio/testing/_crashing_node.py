@@ -38,6 +38,7 @@ from casty_trio.testing._event_loops import wait_all_tasks_blocked
 from casty_trio.testing._mistake_finder import MistakeFinder
 from casty_trio.testing._step_order import SLOW_AFTER, RunningAttempts, StepOrder, TrackedAttempt
 from casty_trio.testing._system import OfflineEnv, TestSystem
+from casty_trio.testing._worker_control import next_run_due, release_idle_runs
 
 T = TypeVar("T")
 
@@ -230,7 +231,7 @@ class CrashingNode(TestSystem):
     def serve(self, cls: Any, /, *args: Any, **kwargs: Any) -> None:
         super().serve(cls, *args, **kwargs)
         if self._worker is not None:
-            self._worker.standing_clock = self._standing_clock.wall_time
+            self._worker.clock.standing_clock = self._standing_clock.wall_time
         for served in self._cluster.workflows.served.values():
             served.type.run_step = self._run_step
             served.type.observer = self._record.finder
@@ -315,7 +316,7 @@ class CrashingNode(TestSystem):
     def next_timer(self) -> float:
         """The time of the store at which the next message or workflow is due; infinity without one."""
         [(due,)] = self._database.execute(NEXT_TIMER)
-        next_run = math.inf if self._worker is None else self._worker.next_due - self._record.plan.started
+        next_run = math.inf if self._worker is None else next_run_due(self._worker) - self._record.plan.started
         return next_run if due is None else min(float(due), next_run)
 
     async def move_towards(self, end: float) -> None:
@@ -325,7 +326,7 @@ class CrashingNode(TestSystem):
         during this wait ends the call, and the clock stays unchanged.
         """
         if self.has_running_steps and self._worker is not None:
-            await self._worker.release_idle()  # otherwise, the clock would stop at their releases, which a crash changes
+            await release_idle_runs(self._worker)  # otherwise, the clock would stop at their releases, which a crash changes
             await self._poll_runs()
         moment = min(end, self.next_timer())
         if self.has_running_steps:
@@ -392,7 +393,7 @@ class CrashingNode(TestSystem):
         names = list[str]()
         waits = False
         for commit in commits:
-            run = self._worker.runs.get(commit.number)
+            run = self._worker.runs.held.get(commit.number)
             if run is None or commit.state is None or (commit.state == run.row.state and not commit.entries):
                 continue  # a mere release
             name = f"{run.row.kind}/{run.row.id}"
@@ -410,7 +411,7 @@ class CrashingNode(TestSystem):
 
     async def _run_step(self, step: Attempt, perform: Callable[[], Awaitable[None]]) -> None:
         assert self._worker is not None  # it runs the step
-        rows = (run.row for run in self._worker.runs.values() if run.attempts.active.get(step.number) is step)
+        rows = (run.row for run in self._worker.runs.held.values() if run.attempts.active.get(step.number) is step)
         name = next((f"{row.kind}/{row.id}" for row in rows), "")
         await self._pass(f"before the step {step.title}")
         self._record.attempts[step.title, step.call_id] += 1

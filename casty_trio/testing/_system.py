@@ -47,6 +47,7 @@ from casty_trio.errors import DecodeError, UnknownActorError, WaitTimeoutError
 from casty_trio.sql._outbox import Outbox, take_rows
 from casty_trio.testing._event_loops import is_on_real_time
 from casty_trio.testing._failures import LivelockError
+from casty_trio.testing._worker_control import next_run_due, poll_store, release_idle_runs
 
 A = TypeVar("A")
 P = ParamSpec("P")
@@ -319,7 +320,7 @@ class TestSystem(ClusteredActorSystem):
         """Stop all durable entities and workflows after `settle`. The next call or timer starts them from the store."""
         await self.settle()
         if self._worker is not None:
-            await self._worker.release_idle()
+            await release_idle_runs(self._worker)
         cells = self._persistence.running_entities()
         for cell in cells:
             cell.stop(self._runtime.settings.grace)
@@ -341,7 +342,7 @@ class TestSystem(ClusteredActorSystem):
         with anyio.move_on_after(STALL_TIMEOUT):
             await self._cluster.outbox.deliver()
             if self._worker is not None:
-                await self._worker.poll()
+                await poll_store(self._worker)
             return
         raise WaitTimeoutError(f"the store has not replied for {STALL_TIMEOUT:g} s")
 
@@ -352,8 +353,8 @@ class TestSystem(ClusteredActorSystem):
         """
         [(delay,)] = self._database.execute(NEXT_DUE, (self._settled_at,))
         delays = [line.due - self._rate_time() for line in self._rate_lines] + ([] if delay is None else [delay])
-        if self._worker is not None and self._worker.next_due < math.inf:
-            delays.append(self._worker.next_due - self._clock.wall_time())
+        if self._worker is not None and next_run_due(self._worker) < math.inf:
+            delays.append(next_run_due(self._worker) - self._clock.wall_time())
         return max(0.0, min(delays)) if delays else None
 
     def _rate_time(self) -> float:
@@ -412,7 +413,7 @@ class TestSystem(ClusteredActorSystem):
         return self._has_busy_steps() or any(line.is_busy for line in self._rate_lines)
 
     def _has_busy_steps(self) -> bool:
-        runs = () if self._worker is None else self._worker.tasks.values()
+        runs = () if self._worker is None else self._worker.runs.tasks.values()
         return any(self._is_busy(attempt) for run in runs for attempt in run.attempts.active.values())
 
     def _is_busy(self, attempt: Attempt) -> bool:

@@ -327,7 +327,7 @@ MUTANTS = [
         "F13-start",
         "a node that leaves starts new steps",
         "workflows/test_clusters.py::test_workflow_continues_on_the_next_node",
-        ("Worker.__init__", "lambda: self._is_stopping", "lambda: False"),
+        ("Worker._run_node", "lambda: self.stop.has_started", "lambda: False"),
     ),
     _mutant(
         "F6-stored",
@@ -1639,7 +1639,7 @@ MUTANTS += [
         "F13",
         "a stopping node cancels its steps after 20 s",
         "workflows/worker/test_stopping.py::test_stopping_node_finishes_its_step_and_starts_no_other",
-        ("Worker.wait_stopped", "self._runtime.all_settings.workflows.stop_timeout", "20"),
+        ("WorkerStop.wait", "self._runtime.all_settings.workflows.stop_timeout", "20"),
     ),
     _mutant(
         "F13-entities",
@@ -1653,8 +1653,8 @@ MUTANTS += [
         "workflows/worker/test_stopping.py::test_stops_count_neither_as_crashes_nor_as_attempts",
         (
             "Worker._register",
-            "WorkerRow(self._runtime.uid, tuple(self._types), self._is_stopping)",
-            "WorkerRow(self._runtime.uid, tuple(self._types))",
+            "WorkerRow(self._cluster.runtime.uid, tuple(self.takes.types), self.stop.has_started)",
+            "WorkerRow(self._cluster.runtime.uid, tuple(self.takes.types))",
         ),
     ),
     _mutant(
@@ -1679,7 +1679,7 @@ MUTANTS += [
         "F16",
         "a worker uses its own wall clock",
         "workflows/worker/test_lost_nodes.py::test_wrong_clock_changes_neither_a_delay_nor_a_back_off",
-        ("Worker.now", "current_time() + self._clock_offset", "self._runtime.env.wall_time()"),
+        ("Worker._try_exchange", "result.now", "self._cluster.runtime.env.wall_time()"),
     ),
 ]
 MUTANTS += QUEUE_MUTANTS

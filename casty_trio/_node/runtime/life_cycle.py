@@ -37,7 +37,7 @@ from casty_trio._node.runtime.drain import MailboxDrain
 from casty_trio._node.runtime.polling import wait_until
 from casty_trio._node.runtime.withdrawal import WithdrawalService
 from casty_trio._workflows.service import WorkflowService
-from casty_trio._workflows.worker.worker import Worker
+from casty_trio._workflows.worker.stopping import WorkerStop
 from casty_trio.errors import (
     NodeDownedError,
     SystemClosedError,
@@ -285,24 +285,24 @@ class MemberLifeCycle:
         if worker is None or self._has_stopped_workflows:  # after a second Ctrl-C, the next phase must not wait again
             return
         self._has_stopped_workflows = True
-        worker.start_stopping()
+        worker.stop.start()
         # The shards move meanwhile, because the process may be killed before the steps have ended.
         self._sharding.leaving.stop_hosting(current_time() + self._runtime.all_settings.sharding.leave_timeout)
         async with open_nursery() as nursery:
             nursery.start_soon(self._sharding.leaving.keep_types_available)
-            await worker.wait_stopped()
-            await self._outlive_threads(worker)
+            await worker.stop.wait()
+            await self._outlive_threads(worker.stop)
             nursery.cancel_scope.cancel()
 
-    async def _outlive_threads(self, worker: Worker) -> None:
+    async def _outlive_threads(self, stop: WorkerStop) -> None:
         """Stay a member while threads of steps run, or until the shutdown. Otherwise, another node would run them, too."""
         shutdown = self._runtime.shutdown
-        if worker.busy_workflows and not shutdown.has_started:
+        if stop.busy_workflows and not shutdown.has_started:
             text = "this node stays a member until it is stopped, or until the threads of %.200s have ended"
-            self._node.cluster_log.warning(text, ", ".join(worker.busy_workflows))
-            await wait_until(lambda: not worker.busy_workflows or shutdown.has_started, math.inf)
-            if not worker.busy_workflows:
-                await worker.wait_stopped()  # stores their results
+            self._node.cluster_log.warning(text, ", ".join(stop.busy_workflows))
+            await wait_until(lambda: not stop.busy_workflows or shutdown.has_started, math.inf)
+            if not stop.busy_workflows:
+                await stop.wait()  # stores their results
 
     def down(self, node: Member | str) -> None:
         """Declare a member down; see `ClusteredActorSystem.down`."""

@@ -13,7 +13,7 @@ import pytest
 
 from casty_trio import Backoff, ClusteredActorSystem, Every, Queue, Workflow, WorkflowContext, step
 from casty_trio._workflows.steps import limits
-from casty_trio._workflows.worker import worker
+from casty_trio._workflows.worker import stopping
 from casty_trio.settings import WorkflowSettings
 from casty_trio.testing import TestSystem
 from tests.workflows.worker.chores import eventually
@@ -162,7 +162,7 @@ async def test_drained_node_keeps_a_workflow_until_its_thread_has_ended(
     async with downloads.served_by(node):
         await downloads.run(node, "a", "slow")
         with monkeypatch.context() as patch:
-            patch.setattr(worker, "RELEASE_TIMEOUT", SHORT)
+            patch.setattr(stopping, "RELEASE_TIMEOUT", SHORT)
             with anyio.move_on_after(0):
                 await node.leave()
             await eventually(lambda: "stays a member" in caplog.text and downloads.cancelled)

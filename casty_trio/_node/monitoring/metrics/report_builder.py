@@ -69,7 +69,7 @@ def report_node(node: ClusterRuntime, counts: JobCounts) -> NodeReport:
         name = region.cell.meter.type.name
         types[name] = _add_region(types[name], region)
     worker = node.workflows.worker
-    running = Counter[str]() if worker is None else Counter(run.row.kind for run in worker.runs.values())
+    running = Counter[str]() if worker is None else Counter(run.row.kind for run in worker.runs.held.values())
     for name, served in node.workflows.served.items():
         own = types.get(name) or TypeReport(name=name, kind="workflow", running=running[name])
         types[name] = replace(own, workflows=_report_workflows(name, served.meter, counts))

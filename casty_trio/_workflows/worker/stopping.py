@@ -1,0 +1,71 @@
+"""Stops a worker gracefully (F13).
+
+1. The node takes no more runs, and starts no more steps.
+2. The running steps get ``stop_timeout`` to finish. Then they are interrupted.
+3. The runs get `RELEASE_TIMEOUT` for their last commits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from typing import Final
+
+import anyio
+
+from casty_trio._actors.base_runtime import BaseRuntime
+from casty_trio._workflows.worker.run_table import RunTable
+
+QUIET_STOP: Final = 5.0
+"""Seconds after which a stopping node logs that it waits for steps."""
+
+RELEASE_TIMEOUT: Final = 5.0
+"""Seconds for which a stopping node waits for its last commits. Its removal frees the remaining runs."""
+
+
+class WorkerStop:
+    """Leads the runs of a node through its stop.
+
+    Parameters:
+        wake: starts an exchange.
+        is_settled: returns whether no exchange and no transaction is under way.
+    """
+
+    def __init__(
+        self, runtime: BaseRuntime, runs: RunTable, wake: Callable[[], None], is_settled: Callable[[], bool]
+    ) -> None:
+        self.has_started = False
+        self._runtime = runtime
+        self._runs = runs
+        self._wake = wake
+        self._is_settled = is_settled
+
+    def start(self) -> None:
+        """Record that the loss of this node is no crash. From now on, it takes no run, and starts no step."""
+        if not self.has_started:
+            self.has_started = True
+            self._wake()  # the next exchange stores that this node stops
+            for run in self._runs.held.values():
+                run.notify()
+
+    async def wait(self) -> None:
+        """Wait for the running steps. After ``stop_timeout``, cancel them. A run whose thread lives is not released."""
+        self.start()
+        timeout = self._runtime.all_settings.workflows.stop_timeout
+        with anyio.move_on_after(timeout), closing(self._runtime.call_later(QUIET_STOP, partial(self._log_wait, timeout))):
+            await self._runs.wait_until(lambda: not any(run.attempts.expects_result for run in self._runs.held.values()))
+        for run in self._runs.held.values():
+            run.interrupt()
+        with anyio.move_on_after(RELEASE_TIMEOUT):
+            await self._runs.wait_until(lambda: not self._runs.held and self._is_settled())
+
+    @property
+    def busy_workflows(self) -> list[str]:
+        """The types and ids of the workflows whose steps or threads have not ended."""
+        return [f"{run.row.kind}/{run.row.id}" for run in self._runs.held.values() if run.attempts.active]
+
+    def _log_wait(self, timeout: float) -> None:
+        # A warning, because a program without a log handler would seem to hang.
+        text = "stopping: waiting up to %g s (WorkflowSettings.stop_timeout) for the steps of %.200s"
+        self._runtime.log.warning(text, timeout, ", ".join(self.busy_workflows))
