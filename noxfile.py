@@ -345,10 +345,12 @@ def bench(session: nox.Session) -> None:
 
 @nox.session(python=newest(), default=False)
 def peers(session: nox.Session) -> None:
-    """Compare entities and workflows with other frameworks. `-- --update-docs` writes the documented tables."""
+    """Compare entities, workflows and jobs with other frameworks. `-- --update-docs` writes the documented tables."""
     install(session, "peers", "bench")
     npm = ["npm", "install", "--ignore-scripts", "--prefix", session.virtualenv.location]
     session.run_install(*npm, "@restatedev/restate-server@1", external=True, silent=True)
-    micromamba = ["micromamba", "create", "--yes", "--prefix", str(Path(session.virtualenv.location, "temporal").resolve())]
-    session.run_install(*micromamba, "--channel", "conda-forge", "temporalio-cli", external=True, silent=True)
+    micromamba = ["micromamba", "create", "--yes", "--prefix", str(Path(session.virtualenv.location, "servers").resolve())]
+    session.run_install(
+        *micromamba, "--channel", "conda-forge", "temporalio-cli", "redis-server", external=True, silent=True
+    )
     session.run("python", "-m", "tests.bench", "--rows", "peers*", "--rounds", "3", *session.posargs)

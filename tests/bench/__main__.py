@@ -18,7 +18,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from tests.bench.catalog import OPTIONAL_PACKAGES, Row, programs_of, select, with_baseline
-from tests.bench.report import PAGE, as_text, update_page
+from tests.bench.report import PAGE, as_text, update_page, update_readme
 from tests.bench.results import Results, collect, load, save, store_run, stored_runs
 from tests.bench.runner import PACKAGE, Runner
 
@@ -71,6 +71,8 @@ def publish(runs: Sequence[Results]) -> None:
     """Store the runs, one for each Python version, and update the parts of the page that contain them."""
     for part in dict.fromkeys(part for run in runs for part in store_run(run)):
         update_page(PAGE, stored_runs(part), part)
+        if part == "queues":
+            update_readme(stored_runs(part)[0])
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -35,6 +35,7 @@ __all__ = [
     "MONITORING_ROWS",
     "OPTIONAL_PACKAGES",
     "PROGRAMS",
+    "QUEUE_ROWS",
     "ROWS",
     "SOURCES",
     "UNEVEN_ROWS",
@@ -65,10 +66,13 @@ Source = Literal[
     "dbos",
     "temporal",
     "ray",
+    "celery",
+    "procrastinate",
+    "pgqueuer",
 ]
 """``casty_trio`` runs on Trio, and so do `COMMITS` and ``baseline``, another checkout. `LOOPS` run on those loops."""
 
-Unit = Literal["/s", "KiB", "MiB", "s", "ms", "B/s"]
+Unit = Literal["/s", "KiB", "MiB", "s", "ms", "B/s", "times"]
 SOURCES: tuple[Source, ...] = get_args(Source)
 LOOPS: tuple[Source, ...] = ("asyncio", "uvloop")
 COMMITS: tuple[Source, ...] = ("63433097", "f167fcea", "6493cd84")
@@ -82,6 +86,9 @@ OPTIONAL_PACKAGES: dict[Source, str] = {
     "dbos": "dbos",
     "temporal": "temporalio",
     "ray": "ray",
+    "celery": "celery",
+    "procrastinate": "procrastinate",
+    "pgqueuer": "pgqueuer",
 }
 """The programs of these sources run only if the package is installed."""
 
@@ -185,7 +192,16 @@ OURS_BACKLOGS = {keys: Program("casty_trio", "backlog", (keys,)) for keys in ("o
 OURS_SNAPSHOT = Program("casty_trio", "hard_loads", ("snapshot", "50000"))
 EARLIER_SNAPSHOT = Program("6493cd84", "hard_loads", ("snapshot", "5000"))  # all jobs would take too long
 OURS_ROUNDS = Program("casty_trio", "hard_loads", ("rounds",))
-OURS_UNEVEN = Program("casty_trio", "hard_loads", ("uneven",))
+
+
+def queue_programs(load: str, *sources: Source) -> dict[Source, Program]:
+    return {source: Program(source, "queues", (source, load)) for source in sources}
+
+
+TUNED_QUEUES = queue_programs("tuned", "casty_trio", "celery", "procrastinate", "pgqueuer", "dbos")
+DEFAULT_QUEUES = queue_programs("default", "casty_trio", "celery", "procrastinate")
+UNEVEN_QUEUES = queue_programs("uneven", "casty_trio", "celery")
+OURS_UNEVEN = UNEVEN_QUEUES["casty_trio"]
 
 # Programs that are compared run one after the other, so that a slow minute of the machine affects both.
 PROGRAMS = (
@@ -244,7 +260,9 @@ PROGRAMS = (
     *OURS_BACKLOGS.values(),
     OURS_SNAPSHOT,
     OURS_ROUNDS,
-    OURS_UNEVEN,
+    *TUNED_QUEUES.values(),
+    *DEFAULT_QUEUES.values(),
+    *UNEVEN_QUEUES.values(),
     OURS_MONITORED_CALLS,
 )
 
@@ -266,7 +284,7 @@ BACKLOG_GOAL = 1.5
 def row(name: str, title: str, goal: float | None, **figures: tuple[Program, str]) -> Row:
     """Create a row. The keywords are sources, each with a program and the key of the figure in its output."""
     [(_, key), *_] = figures.values()
-    endings: dict[str, Unit] = {"per_s": "/s", "kib_per_actor": "KiB", "_ms": "ms"}
+    endings: dict[str, Unit] = {"per_s": "/s", "kib_per_actor": "KiB", "_ms": "ms", "_times": "times"}
     endings |= {"kib_per_client": "KiB", "_kib": "KiB", "_mib": "MiB", "_bytes": "B/s", "_s": "s"}
     unit = next(unit for ending, unit in endings.items() if key.endswith(ending))
     return Row(name, title, unit, goal, {source: Figure(*figures[source]) for source in SOURCES if source in figures})
@@ -563,6 +581,22 @@ JOB_ROWS = tuple(
 )
 """Jobs of one step in a queue, on PostgreSQL."""
 
+QUEUE_ROWS = tuple(
+    row(f"peers_jobs_{name}", title, None, **{str(source): (program, key) for source, program in programs.items()})
+    for name, title, programs, key in (
+        ("tuned", "jobs", TUNED_QUEUES, "jobs_per_s"),
+        ("default", "plain `def` jobs with default settings", DEFAULT_QUEUES, "jobs_per_s"),
+        ("starts", "single starts", TUNED_QUEUES, "starts_per_s"),
+        ("bulk_starts", "starts in bulk", TUNED_QUEUES, "bulk_starts_per_s"),
+        ("cpu", "CPU time of all processes for a job and its start", TUNED_QUEUES, "cpu_ms"),
+        ("default_cpu", "the same for a plain `def` job with default settings", DEFAULT_QUEUES, "cpu_ms"),
+        ("latency", "from a start to its job in an idle queue", TUNED_QUEUES, "latency_ms"),
+        ("uneven", "uneven jobs, against the ideal time", UNEVEN_QUEUES, "uneven_times"),
+        ("joining", "the same if three workers join late", UNEVEN_QUEUES, "joining_times"),
+    )
+)
+"""The same jobs on other job queues. Celery uses Redis, and the others use PostgreSQL."""
+
 BACKLOG_ROWS = tuple(
     row(
         f"backlog_{keys}_{name}",
@@ -698,6 +732,7 @@ ROWS = (
     *UNEVEN_ROWS,
     *COST_ROWS,
     *JOB_ROWS,
+    *QUEUE_ROWS,
     *BACKLOG_ROWS,
     *MONITORING_ROWS,
 )

@@ -13,6 +13,7 @@ from pathlib import Path
 PACKAGES = (
     *("casty-trio", "trio", "anyio", "msgspec", "uvloop"),
     *("pykka", "xoscar", "casty", "restate-sdk", "dbos", "temporalio", "ray"),
+    *("celery", "procrastinate", "pgqueuer"),
 )
 
 

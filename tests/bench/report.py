@@ -1,4 +1,4 @@
-"""Tables of the results: as text, and in Markdown for docs/reference/performance.md."""
+"""Tables of the results: as text, and in Markdown for docs/reference/performance.md and the README."""
 
 from collections.abc import Sequence
 from itertools import chain
@@ -19,14 +19,18 @@ __all__ = [
     "DURABLE_START",
     "END",
     "PAGE",
+    "README",
     "START",
     "as_markdown",
     "as_text",
     "between",
+    "readme_table",
     "update_page",
+    "update_readme",
 ]
 
 PAGE = ROOT / "docs" / "reference/performance.md"
+README = ROOT / "README.md"
 START = "<!-- figures: written by python -m tests.bench --update-docs, not by hand -->"
 END = "<!-- end of figures -->"
 CLUSTER_START = "<!-- cluster figures: written by python -m tests.bench --update-docs, not by hand -->"
@@ -47,6 +51,8 @@ COSTS_START = "<!-- costs of workflows: written by python -m tests.bench --updat
 COSTS_END = "<!-- end of costs of workflows -->"
 JOBS_START = "<!-- figures of queues: written by python -m tests.bench --update-docs, not by hand -->"
 JOBS_END = "<!-- end of figures of queues -->"
+QUEUES_START = "<!-- figures of job queues: written by python -m tests.bench --update-docs, not by hand -->"
+QUEUES_END = "<!-- end of figures of job queues -->"
 BACKLOG_START = "<!-- costs of a backlog: written by python -m tests.bench --update-docs, not by hand -->"
 BACKLOG_END = "<!-- end of costs of a backlog -->"
 MONITORING_START = "<!-- figures of monitoring: written by python -m tests.bench --update-docs, not by hand -->"
@@ -62,12 +68,22 @@ PEERS: dict[Source, str] = {
     "temporal": "Temporal",
     "ray": "Ray, not durable",
 }
+QUEUES: dict[Source, str] = {"celery": "Celery with Redis", "procrastinate": "Procrastinate", "pgqueuer": "PgQueuer"}
+README_TITLES = {
+    "peers_jobs_tuned": "Jobs per second",
+    "peers_jobs_default": "... plain `def` jobs with default settings",
+    "peers_jobs_starts": "Single starts per second",
+    "peers_jobs_bulk_starts": "Starts in bulk per second",
+    "peers_jobs_uneven": "Uneven jobs, times the ideal",
+    "peers_jobs_joining": "... if three workers join late",
+}
 HEADINGS = (
     *("", "casty_trio", "limit", "of the limit", "promised", "to pykka", "to xoscar", "to casty"),
     *("asyncio", "of Trio", "uvloop", "of Trio", "baseline", "of the baseline"),
     *PEERS.values(),
     *("to Restate", "to DBOS", "to Temporal"),
     *("compared with", "its rate", "ratio", "reached"),
+    *QUEUES.values(),
 )
 NOTHING = "-"
 
@@ -84,6 +100,7 @@ COLUMNS: dict[Part, tuple[int, ...]] = {
     "uneven": (0, 1, 2, 3, 4),
     "costs": (0, 1, 2, 3, 4),
     "jobs": (0, 1, 16, 20),
+    "queues": (0, 1, 26, 27, 28, 16),
     "backlog": (0, 1, 2, 3, 4),
     "monitoring": (0, 1, 2, 3, 4),
 }
@@ -102,6 +119,7 @@ COMMENTS: dict[Part, tuple[str, str]] = {
     "uneven": (UNEVEN_START, UNEVEN_END),
     "costs": (COSTS_START, COSTS_END),
     "jobs": (JOBS_START, JOBS_END),
+    "queues": (QUEUES_START, QUEUES_END),
     "backlog": (BACKLOG_START, BACKLOG_END),
     "monitoring": (MONITORING_START, MONITORING_END),
 }
@@ -174,6 +192,7 @@ def cells(row: RowResult) -> tuple[str, ...]:
         to_peer(row, "dbos"),
         to_peer(row, "temporal"),
         *to_base(row),
+        *(with_spread(row.spread(queue), row.unit) for queue in QUEUES),
     )
 
 
@@ -230,3 +249,27 @@ def update_page(page: Path, runs: Sequence[Results], part: Part = "python") -> N
     """
     start, end = COMMENTS[part]
     write_between(page, start, end, "\n\n".join(as_markdown(run, part) for run in runs))
+
+
+def readme_cells(row: RowResult) -> list[str]:
+    """The median of each queue. The best one is bold."""
+    sources: tuple[Source, ...] = ("casty_trio", *QUEUES)
+    medians = {source: spread.median for source in sources if (spread := row.spread(source))}
+    best = max(medians.values()) if row.unit == "/s" else min(medians.values())
+    texts = dict.fromkeys(sources, "not measured")
+    for source, median in medians.items():
+        text = f"{median:_.0f}".replace("_", " ") if row.unit == "/s" else f"{median:.2f}"
+        texts[source] = f"**{text}**" if median == best else text
+    return list(texts.values())
+
+
+def readme_table(results: Results) -> str:
+    """The short table of jobs for the README."""
+    headings = [f"Jobs, median of {results.rounds} runs", "casty_trio", *QUEUES.values()]
+    rows = [row for row in results.rows if row.name in README_TITLES and row.series.get("casty_trio")]
+    lines = [headings, ["---"] * len(headings), *([README_TITLES[row.name], *readme_cells(row)] for row in rows)]
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
+def update_readme(results: Results) -> None:
+    write_between(README, QUEUES_START, QUEUES_END, readme_table(results))

@@ -17,6 +17,7 @@ from tests.bench.catalog import (
     JOB_ROWS,
     LOOP_ROWS,
     MONITORING_ROWS,
+    QUEUE_ROWS,
     UNEVEN_ROWS,
     WORKFLOW_GOAL_ROWS,
     WORKFLOW_ROWS,
@@ -42,6 +43,7 @@ Part = Literal[
     "goals",
     "costs",
     "jobs",
+    "queues",
     "workflow_goals",
     "uneven",
     "backlog",
@@ -144,6 +146,7 @@ def store_run(run: Results) -> list[Part]:
     parts.update(dict.fromkeys((row.name for row in GOAL_ROWS), "goals"))
     parts.update(dict.fromkeys((row.name for row in COST_ROWS), "costs"))
     parts.update(dict.fromkeys((row.name for row in JOB_ROWS), "jobs"))
+    parts.update(dict.fromkeys((row.name for row in QUEUE_ROWS), "queues"))
     parts.update(dict.fromkeys((row.name for row in BACKLOG_ROWS), "backlog"))
     parts.update(dict.fromkeys((row.name for row in MONITORING_ROWS), "monitoring"))
     parts.update(dict.fromkeys((row.name for row in WORKFLOW_GOAL_ROWS), "workflow_goals"))

@@ -15,10 +15,12 @@ from tests.bench.report import (
     CROWD_START,
     END,
     PAGE,
+    README,
     START,
     as_markdown,
     as_text,
     between,
+    readme_table,
     update_page,
 )
 from tests.bench.results import Part, Results, RowResult, collect, load, save, stored_runs
@@ -111,6 +113,27 @@ def test_table_of_workflows_has_the_ratios_to_the_other_frameworks(results: Resu
     table = as_markdown(dataclasses.replace(results, rows=[row]), "workflows")
     assert "| Restate | to Restate | DBOS | to DBOS |" in table
     assert "| - | - | 200/s (200..200) | 1.50 " in table
+
+
+def test_table_of_queues_has_a_column_for_each_queue(results: Results) -> None:
+    row = RowResult("peers_jobs_tuned", "jobs", "/s", None, {"casty_trio": [300.0], "celery": [200.0]}, {})
+    table = as_markdown(dataclasses.replace(results, rows=[row]), "queues")
+    assert "| casty_trio | Celery with Redis | Procrastinate | PgQueuer | DBOS |" in table
+    assert table.endswith("| 300/s (300..300) | 200/s (200..200) | - | - | - |")
+
+
+def test_readme_marks_the_highest_rate_and_the_shortest_time(results: Results) -> None:
+    rates = RowResult("peers_jobs_tuned", "", "/s", None, {"casty_trio": [1.0, 1200.0, 1300.0], "celery": [900.0] * 3}, {})
+    times = RowResult("peers_jobs_uneven", "", "times", None, {"casty_trio": [1.1] * 3, "celery": [1.0] * 3}, {})
+    assert readme_table(dataclasses.replace(results, rows=[rates, times])).splitlines()[2:] == [
+        "| Jobs per second | **1 200** | 900 | not measured | not measured |",
+        "| Uneven jobs, times the ideal | 1.10 | **1.00** | not measured | not measured |",
+    ]
+
+
+def test_readme_contains_the_newest_stored_run_of_the_queues() -> None:
+    for run in stored_runs("queues")[:1]:
+        assert readme_table(run) in README.read_text(encoding="utf-8")
 
 
 def test_table_of_goals_has_the_ratio_to_the_base_of_each_row(results: Results) -> None:

@@ -102,7 +102,7 @@ async def measure(port: int, *, workflows: bool) -> Result:
 
 
 def main() -> None:
-    program = Path(sys.prefix, "temporal", "bin", "temporal")
+    program = Path(sys.prefix, "servers", "bin", "temporal")
     if not program.exists():
         sys.exit("the server of Temporal is missing: use nox -s peers")
     [port] = free_ports(1)
