@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextvars import Context
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -14,8 +15,10 @@ from casty_trio._workflows.context import ContextDependencies, WorkflowContext
 from casty_trio._workflows.jobs.starter import RunStarter
 from casty_trio._workflows.journal import Journal
 from casty_trio._workflows.loop.blocking_detection import refuse_blocking_io
-from casty_trio._workflows.replay.execution import Execution
-from casty_trio._workflows.steps.decorator import encode_result
+from casty_trio._workflows.replay.execution import Execution, Request
+from casty_trio._workflows.replay.job_execution import JobExecution
+from casty_trio._workflows.steps.attempts import StepWork
+from casty_trio._workflows.steps.decorator import StepDefinition, encode_result, is_async
 from casty_trio._workflows.workflow import Workflow
 from casty_trio._workflows.workflow_type import WorkflowType
 from casty_trio.errors import CastyError
@@ -43,12 +46,30 @@ class ExecutionFactory(NamedTuple):
         node = ContextDependencies(
             options.name, workflow_id, self.gateway, self.type.steps, log, system, self.handle, starter
         )
+        main = partial(self._run, node)
+        if self.type.job_step is not None and self.type.observer is None:
+            # Its ``run`` is ours, so it needs no audit hook, which would slow down the whole process.
+            request_step = partial(self._request_step, self.type.job_step, node)
+            return JobExecution(journal, main, self.gateway.errors, options.retired, request_step)
         if self.gateway.runtime.all_settings.workflows.audit_hook:
             refuse_blocking_io()
-        execution = Execution(journal, partial(self._run, node), self.gateway.errors, options.retired)
+        execution = Execution(journal, main, self.gateway.errors, options.retired)
         if self.type.observer is not None:
             self.type.observer.on_execution(execution)
         return execution
+
+    def _request_step(
+        self, step: StepDefinition, node: ContextDependencies, execution: Execution, encoded: bytes
+    ) -> Request:
+        """Return the request that the ``run`` of a job makes through `WorkflowContext`."""
+        method = self.type.steps.method_of(step)
+        arguments = method.encode_arguments(self.type.argument.decode(encoded, stored=True))
+        context = Context()
+        context.run(WorkflowContext, execution, node)  # it sets the variables that the attempt inherits
+        work = StepWork(
+            method.title, step.function, is_async(step.function), step.options, method.result, context, method, arguments
+        )
+        return Request("step", step.name, work=work)
 
     async def _run(self, node: ContextDependencies, execution: Execution, encoded: bytes) -> bytes:
         cls = self.type.cls

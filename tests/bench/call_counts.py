@@ -1,4 +1,4 @@
-"""Counts the Python calls and the round trips to the store of five operations, and records them in call_counts.json.
+"""Counts the Python calls and the round trips to the store of six operations, and records them in call_counts.json.
 
 python -m tests.bench.call_counts
 
@@ -22,7 +22,7 @@ from pathlib import Path
 from types import FrameType
 from typing import TypeVar
 
-from casty_trio import ActorRef, Behaviors, ClusterClient, ClusteredActorSystem, Queue, Workflow, step
+from casty_trio import ActorRef, Behaviors, ClusterClient, ClusteredActorSystem, Queue, Workflow, job, step
 from casty_trio._stores.sqlite.store import Database
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
@@ -61,6 +61,11 @@ class Job(Workflow[int, int], queue=Queue(limit=10)):
         return await self.increment(number)
 
 
+@job
+async def increment(number: int) -> int:
+    return number + 1
+
+
 def local_ask(node: ClusteredActorSystem, client: ClusterClient) -> Operation:
     ref = node.spawn(counting.counter("local"))
     return lambda _: node.ask(ref, counting.Get)
@@ -84,12 +89,23 @@ def workflow(cls: type[Workflow[int, int]], steps: int, node: ClusteredActorSyst
     return run
 
 
+def function_job(node: ClusteredActorSystem, client: ClusterClient) -> Operation:
+    node.serve(increment)
+
+    async def run(number: int) -> None:
+        handle = await client.job(increment).start(number)
+        check(await handle.result(), number + 1)
+
+    return run
+
+
 OPERATIONS: dict[str, Callable[[ClusteredActorSystem, ClusterClient], Operation]] = {
     "local ask": local_ask,
     "remote ask": remote_ask,
     "call of an entity": entity_call,
     "workflow": partial(workflow, workflows.Steps, WORKFLOW_STEPS),
     "queued job": partial(workflow, Job, 1),
+    "function job": function_job,
 }
 
 

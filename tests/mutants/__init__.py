@@ -318,6 +318,12 @@ MUTANTS = [
         ),
     ),
     _mutant(
+        "F4-fast-path",
+        "a job that leaves its fast path does not find its step in the journal",
+        "workflows/functions/test_fast_path.py::test_job_is_the_same_without_its_fast_path",
+        ("JobExecution._catch_up", "StoredOperations(self.journal.entries, self._retired)", "self._stored"),
+    ),
+    _mutant(
         "F4",
         "a message that was received stays in the inbox",
         "workflows/test_waiting.py::test_messages_are_received_once_and_in_order",

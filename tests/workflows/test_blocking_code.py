@@ -66,7 +66,7 @@ async def test_run_may_send_datagrams(entity_system: TestSystem) -> None:
 WITHOUT_HOOK = """
 import sys, anyio
 sys.addaudithook(lambda event, _: event == "sys.addaudithook" and print("a hook"))
-from casty_trio import Workflow
+from casty_trio import Workflow, job
 from casty_trio.settings import WorkflowSettings
 from casty_trio.testing import TestSystem
 
@@ -74,21 +74,26 @@ class Job(Workflow[None, str]):
     async def run(self, _: None) -> str:
         return "done"
 
-async def main(audit_hook):
-    async with TestSystem(settings=WorkflowSettings(audit_hook=audit_hook)) as system:
-        system.serve(Job)
-        await system.workflow(Job, "1").start()
-        print(await system.workflow(Job, "1").result())
+@job
+def function():
+    return "job done"
 
-anyio.run(main, False)
-anyio.run(main, True)
+async def main(served, audit_hook):
+    async with TestSystem(settings=WorkflowSettings(audit_hook=audit_hook)) as system:
+        system.serve(served)
+        await system.workflow(served, "1").start()
+        print(await system.workflow(served, "1").result())
+
+anyio.run(main, function, True)
+anyio.run(main, Job, False)
+anyio.run(main, Job, True)
 """
 
 
 @pytest.mark.slow
-def test_audit_hook_can_be_switched_off() -> None:
+def test_audit_hook_is_only_for_workflows_and_can_be_switched_off() -> None:
     output = subprocess.check_output([sys.executable, "-c", WITHOUT_HOOK], text=True, timeout=60)
-    assert output.splitlines() == ["done", "a hook", "done"]
+    assert output.splitlines() == ["job done", "done", "a hook", "done"]
 
 
 @pytest.mark.slow
