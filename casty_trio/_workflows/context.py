@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 import math
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar, copy_context
@@ -153,7 +153,7 @@ class WorkflowContext:
         self._execution = execution
         self._node = node
         self._calls = WorkflowCalls(execution, node.gateway, (node.type_name, node.workflow_id))
-        self._draws: Counter[str] = Counter()
+        self._draws: dict[str, int] = defaultdict(int)  # a `Counter` is slow to create
         self._functions: dict[str, object] = {}
         current_context.set(self)  # for the task of `run`, and all that it starts
         step_caller.set(self._call_step)

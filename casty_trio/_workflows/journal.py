@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Iterable
 from hashlib import sha256
 from typing import Final
@@ -37,7 +37,7 @@ class Journal:
         self.open: OrderedDict[int, float] = OrderedDict()  # a plain dict is slow to iterate after many deletions
         self.open_calls: dict[str, int] = {}
         self.calls: int = 0
-        self._equals: Counter[tuple[str, bytes]] = Counter()
+        self._equals: dict[tuple[str, bytes], int] = defaultdict(int)  # a `Counter` is slow to create
         self._counts: dict[int, int] = {}  # of each operation among its equals
         for entry in entries:
             self.add(entry)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import Context
 from typing import TYPE_CHECKING
 
@@ -63,13 +63,10 @@ def copy_trace() -> Context:
     return copy
 
 
-@contextmanager
-def untraced() -> Generator[None]:
+def untraced() -> AbstractContextManager[object]:
     """Let instrumented libraries, such as database drivers, record nothing in the block and in the tasks that it starts."""
     if not _is_imported():
-        yield
-        return
+        return nullcontext()
     from casty_trio._actors.tracing.spans import UNTRACED, current_context
 
-    with current_context(UNTRACED):
-        yield
+    return current_context(UNTRACED)

@@ -15,12 +15,12 @@ from typing import Any, TypeVar
 import trio
 from trio.lowlevel import in_trio_run, in_trio_task
 
-from casty_trio._base.event_loop.asyncio_loop import AsyncioLoop, AsyncioNursery, postpone_cancel_if
+from casty_trio._base.event_loop.asyncio_loop import AsyncioLoop, AsyncioNursery, AsyncioParking, postpone_cancel_if
 from casty_trio._base.event_loop.clean_up import StopScope, allow_clean_up, forbid_clean_up
 from casty_trio._base.event_loop.host_task import HostTask
 from casty_trio._base.event_loop.interface import EventLoop, NativeTask, Nursery, Parking, WrappedCoroutine
 from casty_trio._base.event_loop.isolated_task import IsolatedTask, new_isolated_task
-from casty_trio._base.event_loop.trio_loop import TrioLoop
+from casty_trio._base.event_loop.trio_loop import TrioLoop, TrioParking
 
 __all__ = [
     "EventLoop",
@@ -101,7 +101,7 @@ class ParkingLot:
     @delay_ctrl_c
     async def park(self) -> None:
         """Wait until another task wakes this one."""
-        parking = running_loop().new_parking()
+        parking = TrioParking() if in_trio_task() else AsyncioParking()  # `running_loop` would create another object
         self._parked[parking] = None
         await parking.park(lambda: self._parked.pop(parking))
 

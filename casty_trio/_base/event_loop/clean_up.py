@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from functools import cache
 from types import TracebackType
 from typing import Any, Final, Self
 
@@ -32,6 +33,15 @@ CLEAN_UP_TIME: Final = 3.0
 It is less than the five seconds that the caller of an entity waits beyond the method's time limit. So the error of a
 cancelled method still reaches the caller.
 """
+
+
+@cache
+def _asyncio_scope_class() -> type[anyio.CancelScope]:
+    """Return the class of anyio's scopes on asyncio. Call it only there.
+
+    ``anyio.CancelScope`` looks for the running library, and initializes the scope twice. Each step has several scopes.
+    """
+    return type(anyio.CancelScope())
 
 
 class CleanUp:
@@ -71,7 +81,7 @@ class AsyncioCleanUp(CleanUp):
     def __init__(self, task: NurseryTask) -> None:
         super().__init__()
         self._task = task
-        self._scope = anyio.CancelScope()
+        self._scope = _asyncio_scope_class()()
         self.outer: AsyncioCleanUp | None = _innermost_block(task)
 
     def __enter__(self) -> Self:
@@ -161,7 +171,7 @@ class StopScope:
         if in_trio_task():
             self._scope = trio.CancelScope().__enter__()
         else:
-            self._scope = anyio.CancelScope().__enter__()
+            self._scope = _asyncio_scope_class()().__enter__()
             self._task = asyncio.current_task()
             self._outer_block = _innermost_block(nursery_task_of(self._task))
         if self._is_cancelled:

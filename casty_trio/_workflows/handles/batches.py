@@ -38,7 +38,7 @@ class BackgroundBatches(Generic[A, R]):
 
     async def get(self, argument: A) -> R:
         """Wait for the result of one argument. Raises a `StoreUnavailableError` if the store keeps refusing it."""
-        call = _Call[A, R](argument, anyio.Event())
+        call: _Call[A, R] = _Call(argument, anyio.Event())
         self._waiting[call] = 0
         if not self._has_task:
             self._has_task = True

@@ -637,7 +637,7 @@ class Execution:
 
     def open_patches(self, at: float) -> list[Operation]:
         """Like `open_wanted`, for the new patches only. They cannot wait, because a replay would take the old branch."""
-        opened = list[Operation]()
+        opened: list[Operation] = []
         for name in self._new_patches:
             opened.append(Operation(len(self.journal.operations) + 1, "patch", name))
             self.journal.add_operation(opened[-1], at)

@@ -8,7 +8,7 @@ order. If no encoding is equal, the arguments are compared after decoding, becau
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import lru_cache
 from hashlib import sha256
@@ -224,7 +224,7 @@ class StoredOperations:
         self._by_name: dict[str, OrderedDict[int, Operation]] = {}
         self._by_place: dict[tuple[Identity, int | None], deque[Operation]] = {}
         self._by_identity: dict[Identity, Operation] = {}
-        self._equals: Counter[Identity] = Counter()
+        self._equals: dict[Identity, int] = defaultdict(int)  # a `Counter` is slow to create
         self._after: dict[int, int] = {}
         for operation in operations:
             self._after[operation.number] = (

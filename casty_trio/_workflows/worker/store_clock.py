@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from casty_trio._base.event_loop import current_time
+from casty_trio._actors.base_runtime import BaseRuntime
 
 
 class StoreClock:
@@ -15,16 +15,17 @@ class StoreClock:
         standing_clock: returns the time of a store whose clock moves only in jumps; None except in ``check_workflow``.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, runtime: BaseRuntime) -> None:
         self.standing_clock: Callable[[], float] | None = None
+        self._runtime = runtime
         self._offset = 0.0
 
     def synchronize(self, store_time: float) -> None:
-        self._offset = store_time - current_time()
+        self._offset = store_time - self._runtime.clock()
 
     def now(self) -> float:
         """Return the time of the store: that of the last exchange, plus the time since."""
-        return current_time() + self._offset if self.standing_clock is None else self.standing_clock()
+        return self._runtime.clock() + self._offset if self.standing_clock is None else self.standing_clock()
 
     def delay_until(self, time: float) -> float:
         """Return the seconds until the clock of the store reaches a time by itself."""

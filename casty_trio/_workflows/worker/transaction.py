@@ -178,7 +178,7 @@ class WorkflowTransaction:
         steps become ready to start, and receives wait for messages.
         """
         execution = self.run.execution
-        opened = list[Operation]()
+        opened: list[Operation] = []
         assert execution is not None
         if self.running is not None:
             execution.pause_if_bug_escapes()
