@@ -16,6 +16,7 @@ from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
 from casty_trio._stores.records import StateClaim
 from casty_trio._stores.runs.contract import RunStore
 from casty_trio._stores.runs.records import (
+    MAX_PAGE_BYTES,
     ExchangeResult,
     QueueChange,
     QueueLimits,
@@ -28,11 +29,19 @@ from casty_trio._stores.runs.records import (
     Take,
     WorkerRow,
 )
-from casty_trio._stores.runs.tables import FIFO, HAS_KEY, HAS_TIMER, IN_FIFO, IN_LINE, IS_QUEUED, IS_TROUBLED, LIMITS
+from casty_trio._stores.runs.tables import (
+    FIFO,
+    HAS_KEY,
+    HAS_TIMER,
+    IN_FIFO,
+    IN_LINE,
+    IS_QUEUED,
+    IS_TROUBLED,
+    LIMITS,
+    LINE_ORDER,
+    RUN_BYTES,
+)
 from casty_trio._stores.sql_store import SqlStore, channel_of, literal
-
-MAX_PAGE_BYTES: Final = 4 * 1024 * 1024
-"""The size at which a page of runs, entries or commands ends."""
 
 MAX_SENT_ENTRIES: Final = 100
 """The length of the longest journal that an exchange returns with its run."""
@@ -52,17 +61,40 @@ FIELDS: Final = tuple(name for name in RunRow.__struct_fields__ if name != "even
 
 def _columns(**expressions: str) -> str:
     """List the `FIELDS` of the run ``r``, with expressions in place of some columns."""
-    return ", ".join({"has_place": "r.place > 0", **expressions}.get(name, f"r.{name}") for name in FIELDS)
+    expressions |= {"has_place": "r.place > 0", "is_sleeping": "r.stage = 'sleeping'"}
+    return ", ".join(expressions.get(name, f"r.{name}") for name in FIELDS)
 
 
-EVENT_COLUMNS: Final = "m.position, m.at, m.action, m.body, m.call_id, m.verdict"
+LARGE_VALUES: Final = ("start", "state", "outcome")
 
-ONLY_ONCE: Final = "CASE WHEN m.position IS NULL OR m.position = r.events_seen + 1 THEN r.{} END"
+NO_LIMIT: Final = 2**62
 
-RUN_WITH_EVENTS: Final = (
-    f"{_columns(**{name: ONLY_ONCE.format(name) for name in ('start', 'state', 'outcome')})}, {EVENT_COLUMNS}"
+SHARE: Final = "(SELECT CAST(? AS bigint) AS for_values, CAST(? AS bigint) AS for_events) AS share"
+"""The bytes that each run of a read may have."""
+
+EVENT_COLUMNS: Final = "m.position, m.at, m.action, {body}, m.call_id, m.verdict"
+
+# A cancellation is small, and decides whether its run is loaded at all.
+FITTING_BODY: Final = """CASE WHEN m.action = 'cancel' {also}
+    OR CAST(length(m.body) AS bigint) * (r.event_count - r.events_seen) <= for_events THEN m.body END"""
+
+FITTING_EVENT: Final = EVENT_COLUMNS.format(body=FITTING_BODY.format(also=""))
+
+# `MAX_UNREAD_BYTES` limits the messages of a run that is read alone.
+SHOWN_EVENT: Final = EVENT_COLUMNS.format(
+    body=FITTING_BODY.format(also=f"OR (m.action = 'send' AND for_values = {NO_LIMIT})")
 )
-"""The columns of a run and of one of its events. Only the row with the first event has the large values."""
+
+FITTING_VALUE: Final = f"""CASE WHEN (m.position IS NULL OR m.position = r.events_seen + 1)
+    AND {RUN_BYTES} + coalesce(length(outcome), 0) <= for_values THEN r.{{}} END"""
+
+FITTING_RUN: Final = _columns(**{name: FITTING_VALUE.format(name) for name in LARGE_VALUES})
+"""The columns of a run beside one of its events. Only the row with the first event has the large values."""
+
+BARE_EVENT: Final = EVENT_COLUMNS.format(body="NULL")
+
+BARE_RUN: Final = _columns(**dict.fromkeys(LARGE_VALUES, "NULL"), reason="''", tried_by="''")
+"""The columns of a run whose values the database cannot read. Its worker finds no start, and pauses it."""
 
 KINDS: Final = """
 WITH RECURSIVE kinds(name) AS (
@@ -94,7 +126,8 @@ OVERDUE: Final = f"FROM casty_run WHERE {HAS_TIMER} AND due <= {{now}} AND queue
 
 QUEUES: Final = f"""
 SELECT name, {LIMITS}, coalesce(total_override, per_key_override) IS NOT NULL, is_paused,
-    (SELECT count(*) {OF_QUEUE} AND {IS_QUEUED}) + (SELECT count(*) {OVERDUE}),
+    (SELECT count(*) FROM (SELECT 1 {OF_QUEUE} AND {IS_QUEUED} ORDER BY arrival LIMIT {{max_queued}}) AS found)
+        + (SELECT count(*) FROM (SELECT 1 {OVERDUE} ORDER BY due LIMIT {{max_queued}}) AS found),
     (SELECT count(*) {OF_QUEUE} AND place >= q.first_place),
     (SELECT count(*) {OF_QUEUE} AND {IS_AWAY} AND status = 'paused'),
     (SELECT count(*) {OF_QUEUE} AND {IS_AWAY} AND status <> 'paused'),
@@ -118,12 +151,19 @@ ADD_QUEUE: Final = (
     "INSERT INTO casty_queue (name, total, per_key) VALUES (%(name)s, %(total)s, %(per_key)s) ON CONFLICT (name)"
 )
 
+LEADING_KINDS: Final = f"""
+SELECT k.name FROM ({KINDS}) AS k CROSS JOIN casty_queue q WHERE q.name = ? AND coalesce(per_key_override, per_key) <> 1
+    AND (SELECT 1 FROM casty_run WHERE {IN_LINE} AND (stage, queue, kind) = ('first', q.name, k.name)
+        ORDER BY {LINE_ORDER} LIMIT 1) = 1
+"""
+"""The types at the heads of a queue's keys, if other types may overtake them."""
+
 PROMOTE_ALL_KEYS: Final = f"""
 UPDATE casty_run SET stage = CASE stage WHEN 'behind' THEN 'first' WHEN 'blocked' THEN 'returning' ELSE stage END
 WHERE number IN (
     SELECT number FROM (
         SELECT number, stage, row_number() OVER (PARTITION BY key, {FIFO} ORDER BY arrival, number) AS position
-        FROM casty_run WHERE {IN_FIFO} AND queue = %(name)s
+        FROM casty_run WHERE {IN_FIFO} AND queue = (SELECT name FROM casty_queue WHERE name = %(name)s AND {{condition}})
     ) AS fifos WHERE position = 1 AND stage IN ('behind', 'blocked')
 )
 """
@@ -181,17 +221,36 @@ class SqlRuns(RunStore):
         self._served[uid] = stored.served[-MAX_SERVED:]
         result = stored.result
         if stored.taken:
-            query = f"SELECT {RUN_WITH_EVENTS} FROM casty_run r {self._JOIN_EVENTS} WHERE r.number {self._IN_NUMBERS}"
-            runs = _runs_with_events(await self._execute(f"{query} ORDER BY m.position", to_json(stored.taken)))
+            rows = await self._read_held(f"{FITTING_RUN}, {FITTING_EVENT}", f"{BARE_RUN}, {BARE_EVENT}", stored.taken)
+            runs = _runs_with_events(rows)
             result.taken = [runs[number] for number in stored.taken if number in runs and runs[number].owner == uid]
         if short := [row.number for row in result.taken if 0 < row.entries <= MAX_SENT_ENTRIES]:
-            for number, _, entries in await self._journal_rows(f"run {self._IN_NUMBERS}", to_json(short)):
-                result.journals.setdefault(number, []).extend(entries)
+            result.journals = await self._journals(0, f"run {self._IN_NUMBERS}", to_json(short))
         if others := sorted({*stored.with_events} - {*stored.taken}):
-            query = f"SELECT run, {EVENT_COLUMNS} FROM casty_run_event m WHERE run {self._IN_NUMBERS} ORDER BY run, position"
-            for number, *event in await self._execute(query, to_json(others)):
-                result.events.setdefault(number, []).append(RunEvent(*event))
+            for number, *event in await self._read_held(f"r.number, {FITTING_EVENT}", f"r.number, {BARE_EVENT}", others):
+                if event[0] is not None:
+                    result.events.setdefault(number, []).append(_event(event))
         return result
+
+    async def _read_held(self, columns: str, bare_columns: str, numbers: list[int]) -> list[tuple[Any, ...]]:
+        """Read runs of a worker with their events. Of a run that the database refuses, read the ``bare_columns``."""
+        source = f"FROM {SHARE} CROSS JOIN casty_run r {self._JOIN_EVENTS} WHERE r.number {self._IN_NUMBERS}"
+        source += " ORDER BY m.position"
+        arguments = NO_LIMIT, MAX_PAGE_BYTES // len(numbers), to_json(numbers)  # the take has limited the values
+        if rows := await self._unless_damaged(f"SELECT {columns} {source}", *arguments):
+            return rows
+        if len(numbers) == 1:
+            return await self._execute(f"SELECT {bare_columns} {source}", *arguments)
+        return [row for number in numbers for row in await self._read_held(columns, bare_columns, [number])]
+
+    async def _unless_damaged(self, query: str, *arguments: object) -> list[tuple[Any, ...]]:
+        """Return the rows of a query; none if the database refuses to read one of them."""
+        try:
+            return await self._execute(query, *arguments)
+        except Exception as error:
+            if not self._store.is_refusal(error):
+                raise
+            return []
 
     async def register(self, worker: WorkerRow, queues: Mapping[str, QueueLimits]) -> None:
         declare = f"{ADD_QUEUE} DO UPDATE SET total = excluded.total, per_key = excluded.per_key, is_hidden = false"
@@ -203,7 +262,15 @@ class SqlRuns(RunStore):
             worker.is_stopping,
         )
         for name, limits in queues.items():
-            await self._execute_script(f"{self._LOCK_QUEUE}; {declare}; {PROMOTE_ALL_KEYS}", **_queue_values(name, limits))
+            # This promotion reads all runs with a key, so it needs a reason.
+            condition = "true" if await self._has_unserved_head(name) else "per_key <> %(per_key)s"
+            promote = PROMOTE_ALL_KEYS.format(condition=condition)
+            await self._execute_script(f"{self._LOCK_QUEUE}; {promote}; {declare}", **_queue_values(name, limits))
+
+    async def _has_unserved_head(self, queue: str) -> bool:
+        """Whether runs may have stepped behind one of their key whose last worker has gone since."""
+        kinds = {kind for (kind,) in await self._execute(LEADING_KINDS, queue)}
+        return bool(kinds and kinds.difference(*(each.kinds for each in await self.workers() if not each.is_stopping)))
 
     async def workers(self) -> list[WorkerRow]:
         rows = await self._execute(
@@ -213,28 +280,47 @@ class SqlRuns(RunStore):
 
     async def read(self, keys: Sequence[tuple[str, str]]) -> list[RunLookup]:
         command = "SELECT 1 FROM casty_outbox o WHERE o.kind = w.kind AND o.id = w.id AND channel + 0 = 0 LIMIT 1"
-        query = f"SELECT w.n, ({command}), {self._NOW}, {RUN_WITH_EVENTS} FROM {self._RUNS_BY_KEY} {self._JOIN_EVENTS}"
+        columns = f"w.n, ({command}), {self._NOW}, {FITTING_RUN}, {SHOWN_EVENT}"
+        query = f"SELECT {columns} FROM {SHARE} CROSS JOIN {self._RUNS_BY_KEY} {self._JOIN_EVENTS} ORDER BY m.position"
         distinct = list(dict.fromkeys(keys))
-        rows = await self._execute(f"{query} ORDER BY m.position", to_json(distinct))
+        share = MAX_PAGE_BYTES // max(1, len(distinct))
+        rows = await self._execute(query, share if len(distinct) > 1 else NO_LIMIT, share, to_json(distinct))
         runs = _runs_with_events([row[3:] for row in rows if row[3] is not None])
-        found = {distinct[int(n)]: RunLookup(runs.get(number), bool(waits), now) for n, waits, now, number, *_ in rows}
+        cut = {number for number, run in runs.items() if _is_cut(run)} if len(distinct) > 1 else ()
+        found = {
+            distinct[int(n)]: RunLookup(runs.get(number), bool(waits), now, number in cut)
+            for n, waits, now, number, *_ in rows
+        }
         return [found[key] for key in keys]
 
-    async def journal(self, number: int, after: int, limit: int) -> list[bytes]:
-        rows = await self._journal_rows("run = ? AND position > ? ORDER BY position LIMIT ?", number, after, limit)
-        return [entry for _, last, entries in rows for entry in entries[after - last :]][:limit]
+    async def events(self, number: int, after: int, limit: int) -> list[RunEvent]:
+        source = "FROM casty_run_event m WHERE run = ? AND position > ?"
+        page = _page("position", f"SELECT position, length(body) AS size {source} ORDER BY position LIMIT ?", "position")
+        last = f"SELECT max(position) FROM ({page}) AS positions"
+        query = f"SELECT {EVENT_COLUMNS.format(body='m.body')} {source} AND position <= ({last}) ORDER BY position"
+        return [_event(row) for row in await self._unless_damaged(query, number, after, number, after, limit)]
 
-    async def _journal_rows(self, condition: str, *arguments: object) -> list[tuple[int, int, list[bytes]]]:
+    async def journal(self, number: int, after: int, limit: int) -> list[bytes]:
+        journals = await self._journals(after, "run = ? AND position > ? ORDER BY position LIMIT ?", number, after, limit)
+        return journals.get(number, [])[:limit]
+
+    async def _journals(self, after: int, condition: str, *arguments: object) -> dict[int, list[bytes]]:
+        """Read one page of journals, each without its first ``after`` entries, and up to a damaged or missing row."""
         sizes = f"SELECT run, position, length(entries) AS size FROM casty_journal WHERE {condition}"
         entries = "SELECT entries FROM casty_journal j WHERE j.run = page.run AND j.position = page.position"
-        rows = await self._execute(_page(f"run, position, ({entries})", sizes, "run, position"), *arguments)
-        return [(number, last, msgspec.msgpack.decode(encoded)) for number, last, encoded in rows]
+        query = _page(f"run, position, ({entries})", sizes, "run, position")
+        journals: dict[int, list[bytes]] = {}
+        for number, last, encoded in await self._unless_damaged(query, *arguments):
+            journal = journals.setdefault(number, [])
+            decoded = _entries(encoded)
+            if 0 < (missing := last - after - len(journal)) <= len(decoded):
+                journal += decoded[-missing:]
+        return journals
 
     async def find(self, query: RunQuery) -> list[RunRow]:
         search, arguments = self._search(query)
         order = "number DESC" if query.after is None else "id"
-        size = "length(start) + coalesce(length(state), 0)"
-        sizes = f"SELECT number, id, {size} AS size FROM casty_run WHERE number {self._IN_NUMBERS}"
+        sizes = f"SELECT number, id, {RUN_BYTES} AS size FROM casty_run WHERE number {self._IN_NUMBERS}"
         while numbers := [number for (number,) in await self._execute(search, *arguments)]:
             page = [number for (number,) in await self._execute(_page("number", sizes, order), to_json(numbers))]
             select = f"SELECT {_columns(outcome='NULL')} FROM casty_run r WHERE number {self._IN_NUMBERS} ORDER BY {order}"
@@ -311,8 +397,8 @@ class SqlRuns(RunStore):
                     counts.setdefault(kind, {})[status] = found
         return counts
 
-    async def queues(self, name: str | None = None) -> list[QueueRow]:
-        query = QUEUES.format(now=self._NOW)
+    async def queues(self, name: str | None = None, *, max_queued: int | None = None) -> list[QueueRow]:
+        query = QUEUES.format(now=self._NOW, max_queued=max_queued or NO_LIMIT)
         rows = await (
             self._execute(f"{query} WHERE {IS_LISTED} ORDER BY name")
             if name is None
@@ -360,7 +446,7 @@ class SqlRuns(RunStore):
             script.append(f"{ADD_QUEUE} DO NOTHING")
         script += [f"UPDATE casty_queue SET {column} = %({column})s WHERE name = %(name)s" for column in values]
         if "per_key_override" in values:
-            script.append(PROMOTE_ALL_KEYS)
+            script.append(PROMOTE_ALL_KEYS.format(condition="true"))
         script.append("SELECT 1 FROM casty_queue WHERE name = %(name)s")
         values |= _queue_values(change.name, change.default or QueueLimits())
         return bool(await self._execute_script(";".join(script), **values))
@@ -411,21 +497,41 @@ def _queue_values(name: str, limits: QueueLimits) -> dict[str, object]:
     return {"name": name, "total": total or 0, "per_key": per_key or 0}
 
 
+def _entries(encoded: bytes) -> list[bytes]:
+    """Decode a row of a journal. A damaged one has no entries."""
+    try:
+        return msgspec.msgpack.decode(encoded, type=list[bytes])
+    except (msgspec.DecodeError, TypeError):  # a column of SQLite can hold any type
+        return []
+
+
+def _event(columns: Sequence[Any]) -> RunEvent:
+    number, at, action, body, call_id, verdict = columns
+    return RunEvent(number, at, action, body or b"", call_id, verdict, is_cut=body is None)
+
+
+def _is_cut(run: RunRow) -> bool:
+    return not run.start or any(each.is_cut and each.action == "send" for each in run.events)
+
+
 def _run_row(columns: Sequence[Any]) -> RunRow:
     values = dict(zip(FIELDS, columns, strict=False))
     values["has_place"] = bool(values["has_place"])
+    values["is_sleeping"] = bool(values["is_sleeping"])
     values["is_hung"] = bool(values["is_hung"])
-    values["tried_by"] = tuple(map(int, values["tried_by"].split()))
+    values["tried_by"] = tuple(map(int, filter(str.isdecimal, str(values["tried_by"]).split())))
+    if type(values["start"]) is not bytes or type(values["state"] or b"") is not bytes:  # left out, or damaged
+        values.update(start=b"", state=None)
     return RunRow(**values)
 
 
 def _runs_with_events(rows: Sequence[tuple[Any, ...]]) -> dict[int, RunRow]:
-    """Convert rows of `RUN_WITH_EVENTS`, in the order of the events, to runs by their numbers."""
+    """Convert rows of a run and an event, in the order of the events, to runs by their numbers."""
     runs: dict[int, RunRow] = {}
     for row in rows:
         number = row[0]
         if number not in runs:
             runs[number] = _run_row(row)
         if row[len(FIELDS)] is not None:
-            runs[number].events.append(RunEvent(*row[len(FIELDS) :]))
+            runs[number].events.append(_event(row[len(FIELDS) :]))
     return runs

@@ -336,7 +336,7 @@ def decode_record(cls: type[Record], encoded: bytes) -> Record:
     """Decode a record of this module, or raise a `DecodeError`."""
     try:
         return msgspec.msgpack.decode(encoded, type=cls)
-    except MALFORMED as error:
+    except (*MALFORMED, TypeError) as error:  # a column of SQLite can hold any type
         raise DecodeError(f"its {cls.__name__} cannot be read: {error}") from error
 
 

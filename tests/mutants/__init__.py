@@ -1733,6 +1733,36 @@ MUTANTS += [
         ),
     ),
     _mutant(
+        "J4-take-bytes",
+        "a take reads arguments of any size",
+        "stores/runs/test_bounds.py::test_take_ends_at_its_size",
+        ("RunTaker._size_of", "int(size)", "0"),
+    ),
+    _mutant(
+        "J4-read-bytes",
+        "an exchange reads events of any size",
+        "stores/runs/test_bounds.py::test_large_events_come_in_pages",
+        ("SqlRuns._read_held", "MAX_PAGE_BYTES // len(numbers)", "NO_LIMIT"),
+    ),
+    _mutant(
+        "J4-fan-out-writes",
+        "each reply writes the row of its recipient",
+        "stores/runs/test_cost.py::test_fan_out_writes_its_parent_once",
+        ("CHANGE_FUNCTIONS", "EVENTS", "EVENTS.replace('RETURN ARRAY[_number]', 'RETURN casty_settle(ARRAY[_number])')"),
+    ),
+    _mutant(
+        "J4-join-backlog",
+        "a join reads all runs with a key",
+        "stores/runs/test_cost.py::test_job_reads_no_backlog",
+        ("SqlRuns.register", "await self._has_unserved_head(name)", "True"),
+    ),
+    _mutant(
+        "F7-damage",
+        "a damaged row fails each exchange",
+        "workflows/worker/test_odd_rows.py::test_damaged_row_pauses_only_its_own_workflow",
+        ("SqlRuns._unless_damaged", "self._store.is_refusal(error)", "False"),
+    ),
+    _mutant(
         "J7-never-simulated",
         "a planned time is skipped if its timer is a second late",
         SIMULATED_JOBS,

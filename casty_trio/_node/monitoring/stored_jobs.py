@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from datetime import datetime
 from typing import Final
@@ -9,6 +10,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from casty_trio._base.event_loop import current_time
 from casty_trio._base.failures import shortened
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._node.monitoring.inspector_results import QueueList, ScheduleList, ScheduleRow
@@ -23,6 +25,12 @@ from casty_trio._workflows.schedules.records import SCHEDULE_TYPE, ScheduleState
 
 MAX_QUEUES: Final = 200
 """The number of queues that are shown, and of types without a worker. Their names are labels of metrics."""
+
+LONG_QUEUE: Final = 10_000
+"""The length from which a queue is not counted anew for each report."""
+
+COUNTED_PER_SECOND: Final = 2_000
+"""The number of runs of a long queue that the reports of a node count per second, on average."""
 
 
 class JobCounts(msgspec.Struct, frozen=True):
@@ -42,6 +50,7 @@ class StoredJobs:
     def __init__(self, store: StateStore, gateway: EntityGateway) -> None:
         self._store = store
         self._gateway = gateway
+        self._long_queues: dict[str, tuple[int, float]] = {}  # their lengths, and the times of their next counts
 
     async def counts(self, *, is_worker: bool) -> JobCounts:
         """Count the workflows that need attention. A node that is no worker only looks at the queues if there is work."""
@@ -50,7 +59,8 @@ class StoredJobs:
         unfinished = {kind: total for kind in counts if (total := sum(counts[kind].get(each, 0) for each in UNFINISHED))}
         if not (is_worker or unfinished):
             return JobCounts()
-        queues = (await self.queues()).queues
+        rows = await runs.queues(max_queued=LONG_QUEUE)
+        queues = await self._reports([await self._with_length(row) for row in rows[:MAX_QUEUES]])
         old_snapshot = shortened(await self._store.old_snapshot())
         if not unfinished:
             return JobCounts(queues, old_snapshot)
@@ -66,6 +76,17 @@ class StoredJobs:
             unserved={kind: min(unfinished[kind], MAX_ROWS) for kind in sorted(unfinished.keys() - served)[:MAX_QUEUES]},
         )
 
+    async def _with_length(self, row: QueueRow) -> QueueRow:
+        """Complete a count that has stopped at `LONG_QUEUE`. The longer the queue, the longer its last count is reused."""
+        length, count_at = self._long_queues.pop(row.name, (0, -math.inf))
+        if row.queued < LONG_QUEUE:
+            return row
+        if current_time() >= count_at:
+            length = sum(each.queued for each in await self._store.runs.queues(row.name))
+            count_at = current_time() + length / COUNTED_PER_SECOND
+        self._long_queues[row.name] = length, count_at
+        return replace(row, queued=length)
+
     async def _count_by_type(self, query: RunQuery, kinds: Iterable[str]) -> dict[str, int]:
         find = self._store.runs.find
         if not await find(replace(query, limit=1)):  # the usual case takes one call, however many types there are
@@ -74,9 +95,11 @@ class StoredJobs:
 
     async def queues(self) -> QueueList:
         """Read the limits and lengths of all queues."""
-        rows = await self._store.runs.queues()
+        return QueueList(await self._reports(await self._store.runs.queues()))
+
+    async def _reports(self, rows: list[QueueRow]) -> tuple[QueueReport, ...]:
         now = await self._store.runs.current_time() if rows else 0.0
-        return QueueList(tuple(_queue_report(row, now) for row in rows[:MAX_QUEUES]))
+        return tuple(_queue_report(row, now) for row in rows[:MAX_QUEUES])
 
     async def schedules(self, request: GetSchedules) -> ScheduleList:
         """One page of the schedules, in the order of their names."""

@@ -62,7 +62,7 @@ BEGIN
     IF _leaving IS NOT NULL OR cardinality(_commands) > 0 THEN
         PERFORM pg_advisory_xact_lock({QUEUE_LOCKS}, hash) FROM (
             SELECT DISTINCT hashtext(queue) AS hash FROM casty_run WHERE number = ANY(_runs) AND length(queue) > 0 AND CASE
-                WHEN number = ANY(_leaving) THEN true
+                WHEN number IN (SELECT unnest(_leaving)) THEN true -- hashed, unlike ANY
                 ELSE key <> '' AND stage IN ('first', 'behind', 'returning', 'blocked') END
             ORDER BY 1
         ) AS queues;
@@ -75,16 +75,19 @@ APPLY: Final = f"""
 -- Consecutive new runs are added together, which takes a quarter of the time.
 CREATE OR REPLACE FUNCTION casty_apply_locked(_commands casty_command[], _are_new boolean[], OUT _results text[])
 LANGUAGE plpgsql {SHORT_WAITS} AS $$
-DECLARE _command casty_command; _new casty_command[]; _index integer := 0;
+DECLARE _command casty_command; _new casty_command[]; _index integer := 0; _result record; _touched bigint[];
 BEGIN
     _results := array_fill('done 0'::text, ARRAY[cardinality(_are_new)]);
     FOREACH _command IN ARRAY coalesce(_commands, '{{}}') LOOP
         _index := _index + 1;
         IF _are_new[_index] THEN _new := array_append(_new, _command); CONTINUE; END IF;
         IF _new IS NOT NULL THEN PERFORM casty_deliver_new(_new); _new := NULL; END IF;
-        _results[_index] := casty_deliver(_command);
+        _result := casty_deliver(_command);
+        _results[_index] := _result._fields;
+        _touched := _touched || _result._touched;
     END LOOP;
     IF _new IS NOT NULL THEN PERFORM casty_deliver_new(_new); END IF;
+    PERFORM casty_settle(_touched);
 END $$;
 
 CREATE OR REPLACE FUNCTION casty_apply(_json json) RETURNS text[] LANGUAGE plpgsql {PLANS} AS $$
@@ -124,15 +127,16 @@ CREATE OR REPLACE FUNCTION casty_exchange_locked(
     _lost_workers bigint[]
 ) RETURNS json LANGUAGE plpgsql {SHORT_WAITS} AS $$
 DECLARE
-    _lost bigint[]; _taken bigint[]; _verdicts text[]; _stored bigint[]; _notified bigint[]; _with_events bigint[];
-    _next_due float8; _result record;
+    _lost bigint[]; _taken bigint[]; _verdicts text[]; _stored bigint[]; _touched bigint[]; _with_events bigint[];
+    _owners bigint[]; _next_due float8; _result record;
 BEGIN
     IF _held IS NOT NULL THEN SELECT * INTO _lost, _taken FROM casty_check_claims(_uid, _commits, _held); END IF;
     IF cardinality(_commits) > 0 THEN
-        SELECT * INTO _verdicts, _stored, _notified FROM casty_commit_runs(_uid, _commits);
+        SELECT * INTO _verdicts, _stored, _touched FROM casty_commit_runs(_uid, _commits);
         IF cardinality(_commands) > 0 THEN
-            _notified := _notified || casty_send(ARRAY(SELECT w FROM unnest(_commands) AS w WHERE sender = ANY(_stored)));
+            _touched := _touched || casty_send(ARRAY(SELECT w FROM unnest(_commands) AS w WHERE sender = ANY(_stored)));
         END IF;
+        _owners := casty_settle(_touched);
         _with_events := ARRAY(SELECT DISTINCT run FROM casty_run_event WHERE run = ANY(ARRAY(
             SELECT number FROM unnest(_commits) WITH ORDINALITY
             WHERE outcome IS NOT NULL AND _verdicts[ordinality] = 'accepted'
@@ -146,7 +150,7 @@ BEGIN
             PERFORM casty_end_timers();
             _next_due := casty_first_timer();
         END IF;
-        _result := casty_take(_uid, _take, _next_due <= {NOW}, _served);
+        _result := casty_take(_uid, _take, coalesce(casty_bytes(_taken), 0), _next_due <= {NOW}, _served);
         _taken := _taken || _result._taken;
         _served := _result._served;
         IF _result._has_rest OR _next_due <= {NOW} THEN _next_due := {NOW} + {SOON}; END IF;
@@ -154,8 +158,8 @@ BEGIN
     RETURN json_strip_nulls(json_build_object(
         'taken', _taken, 'with_events', _with_events, 'served', _served, 'result', json_build_object(
             'now', {NOW}, 'verdicts', _verdicts, 'lost', _lost, 'next_due', nullif(_next_due, 'Infinity'),
-            'owners', ARRAY(SELECT DISTINCT uid FROM unnest(_notified) AS uid WHERE uid NOT IN (0, _uid)),
-            'has_woken', 0 = ANY(_notified)
+            'owners', ARRAY(SELECT uid FROM unnest(_owners) AS uid WHERE uid NOT IN (0, _uid)),
+            'has_woken', 0 = ANY(_owners)
         )
     ));
 END $$;

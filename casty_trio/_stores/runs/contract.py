@@ -29,6 +29,7 @@ from casty_trio._stores.runs.records import (
     QueueRow,
     RunCommand,
     RunCommit,
+    RunEvent,
     RunLookup,
     RunQuery,
     RunRow,
@@ -74,11 +75,15 @@ class RunStore(ABC):
 
     @abstractmethod
     async def read(self, keys: Sequence[tuple[str, str]]) -> list[RunLookup]:
-        """Look up runs by type and id."""
+        """Look up runs by type and id. They share a budget of bytes; see `RunLookup.is_cut`."""
+
+    @abstractmethod
+    async def events(self, number: int, after: int, limit: int) -> list[RunEvent]:
+        """Return up to ``limit`` whole events of a run that follow the event ``after``; fewer if large, none if damaged."""
 
     @abstractmethod
     async def journal(self, number: int, after: int, limit: int) -> list[bytes]:
-        """Return up to ``limit`` entries of a run that follow its first ``after``; fewer if they are large."""
+        """Return up to ``limit`` entries of a run that follow its first ``after``; fewer if they are large or damaged."""
 
     @abstractmethod
     async def find(self, query: RunQuery) -> list[RunRow]:
@@ -93,8 +98,11 @@ class RunStore(ABC):
         """Count the runs that match by type and status. The sum of each status stops at the limit of the query."""
 
     @abstractmethod
-    async def queues(self, name: str | None = None) -> list[QueueRow]:
-        """Return the queue with a name, if there is one, or all queues in the order of their names."""
+    async def queues(self, name: str | None = None, *, max_queued: int | None = None) -> list[QueueRow]:
+        """Return the queue with a name, if there is one, or all queues in the order of their names.
+
+        Counting the queued runs of a queue may stop when it has reached ``max_queued``.
+        """
 
     @abstractmethod
     async def change_queue(self, change: QueueChange) -> bool:

@@ -113,7 +113,7 @@ class _Exchange:
                 )
         if self.take is not None:
             taker = RunTaker(database, result.now, self.uid, self.take, self.served)
-            taker.take()
+            taker.take(stored.taken)
             stored.taken += taker.taken
             stored.served = taker.served
             result.next_due = taker.next_due()

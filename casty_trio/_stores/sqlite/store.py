@@ -258,7 +258,8 @@ class SqliteTables(SqlStore):
     def is_refusal(self, error: Exception) -> bool:
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # the higher bits contain details
         is_too_large = code == sqlite3.SQLITE_TOOBIG or isinstance(error, OverflowError)
-        return is_too_large or code in (sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_CORRUPT)
+        is_bad_text = isinstance(error, sqlite3.OperationalError) and str(error).startswith("Could not decode")  # no code
+        return is_too_large or is_bad_text or code in (sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_CORRUPT)
 
     async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
         return await self._transaction(lambda database: [_claim(database, claim) for claim in claims])

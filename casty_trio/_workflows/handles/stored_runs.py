@@ -166,10 +166,10 @@ class StoredRuns:
 
     async def _look_up(self, key: RunKey) -> RunLookup:
         """Read a run, after its commands in the outbox have been applied (J10)."""
-        found = await self._reads.get(key)
+        found = await self._read(key)
         while found.has_commands:
             has_delivered = await self._deliveries.get(None)
-            found = await self._reads.get(key)
+            found = await self._read(key)
             if not has_delivered or _is_under_way(found.row):  # a stream of messages must not hold up the caller
                 break
         return found
@@ -181,7 +181,7 @@ class StoredRuns:
         with anyio.move_on_after(patience):
             if _expects_reaction(found, asked) and key[0] in await self._served_kinds():
                 delay = FIRST_DELAY
-                while _expects_reaction(found := await self._reads.get(key), asked):
+                while _expects_reaction(found := await self._read(key), asked):
                     await anyio.sleep(delay)
                     delay *= 2
         return RunReply("unknown") if found.row is None else RunReply(info=info_of(found.row, found.now))
@@ -264,6 +264,12 @@ class StoredRuns:
     async def _call_each(self, calls: list[StoreCall[Any]]) -> list[Any]:
         return [await self._connection.attempt(call) for call in calls]
 
+    async def _read(self, key: RunKey) -> RunLookup:
+        found = await self._reads.get(key)
+        if found.is_cut:
+            [found] = await self._call(lambda store: store.runs.read([key]))
+        return found
+
     async def _read_batch(self, keys: list[RunKey]) -> list[RunLookup]:
         return await self._connection.attempt(lambda store: store.runs.read(keys))
 
@@ -284,7 +290,8 @@ def _is_under_way(row: RunRow | None) -> bool:
     """Whether a run continues by itself. A paused one does if its worker has yet to see a resume or a cancellation."""
     if row is None or row.status in ENDED_STATUSES:
         return False
-    return row.status != "paused" or any(event.action in ("resume", "cancel") for event in row.events)
+    unseen = () if row.is_sleeping else row.events  # a damaged run keeps the events that its worker has seen
+    return row.status != "paused" or any(event.action in ("resume", "cancel") for event in unseen)
 
 
 def _expects_reaction(found: RunLookup, asked: float) -> bool:

@@ -289,7 +289,7 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
             return "over"
         if row.status == "paused" or row.is_hung:
             return "paused"
-        if row.state is None and all(row.kind not in each.kinds for each in await calls.retry(calls.store.runs.workers)):
+        if not row.entries and all(row.kind not in each.kinds for each in await calls.retry(calls.store.runs.workers)):
             return "sent"
         return "active"
 

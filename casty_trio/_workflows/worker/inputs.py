@@ -6,6 +6,7 @@ A timer that was due before an event was stored goes before that event. So an ou
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -33,7 +34,7 @@ from casty_trio._workflows.worker.outgoing_messages import blocked_queue
 from casty_trio._workflows.worker.phase_transitions import CRASHED, set_aside_reason
 from casty_trio._workflows.worker.set_aside_calls import SetAsideCalls
 from casty_trio._workflows.worker.transaction import WorkflowTransaction
-from casty_trio.errors import InvalidCallError, WorkflowExistsError
+from casty_trio.errors import DecodeError, InvalidCallError, WorkflowExistsError
 
 MAX_LONE_CRASHES: Final = 2
 """The number of crashes without another suspect at which a workflow is paused."""
@@ -207,7 +208,11 @@ def _order_of(event: RunEvent) -> Order:
 
 
 def is_cancelled_by_force(events: list[RunEvent]) -> bool:
-    return any(each.action == "cancel" and _order_of(each).force for each in events)
+    for each in events:
+        with suppress(DecodeError):  # a damaged cancellation must not hide a later, forced one
+            if each.action == "cancel" and _order_of(each).force:
+                return True
+    return False
 
 
 def forced_end(type_name: str) -> End:

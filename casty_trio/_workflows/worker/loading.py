@@ -82,13 +82,23 @@ class RunLoader:
             self._run.close()
         self._run = None
 
+    async def read_cut_events(self) -> None:
+        """Read the events whose bodies did not fit into an exchange. Raises a `DecodeError` if one cannot be read."""
+        row = self._row
+        while cut := [each.number for each in row.events if each.is_cut]:
+            page = await self._calls.retry(partial(self._calls.store.runs.events, row.number, cut[0] - 1, BATCH))
+            whole = {each.number: each for each in page}
+            if cut[0] not in whole:
+                raise DecodeError(f"its event {cut[0]} cannot be read")
+            row.events = [whole.get(each.number, each) for each in row.events]
+
     async def _read_journal(self) -> list[JournalEntry]:
         row = self._row
         encoded, self._first_entries = self._first_entries, []
         while len(encoded) < row.entries:
             page = await self._calls.retry(partial(self._calls.store.runs.journal, row.number, len(encoded), BATCH))
             if not page:
-                raise DecodeError(f"its journal has {len(encoded)} entries instead of {row.entries}")
+                raise DecodeError(f"its journal has {len(encoded)} readable entries instead of {row.entries}")
             encoded += page
         return [decode_record(JournalEntry, each) for each in encoded[: row.entries]]
 

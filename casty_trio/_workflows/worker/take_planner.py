@@ -7,7 +7,7 @@ from collections import Counter
 from typing import Final
 
 from casty_trio._base.event_loop import current_time
-from casty_trio._stores.runs.records import ExchangeResult, RunCommit, Take
+from casty_trio._stores.runs.records import MAX_PAGE_BYTES, ExchangeResult, RunCommit, Take
 from casty_trio._workflows.steps.limits import NodeLimits
 from casty_trio._workflows.worker.commit_queue import leaves_node
 from casty_trio._workflows.worker.exchange_timer import ExchangeTimer
@@ -65,6 +65,9 @@ class TakePlanner:
             self._timer.wake()  # the starting runs may turn out to need no slot
         self.next_due = math.inf if result.next_due is None else result.next_due
         self._timer.set_due(self._clock.delay_until(self.next_due))
+        if result.taken and sum(len(row.start) + len(row.state or b"") for row in result.taken) >= MAX_PAGE_BYTES:
+            self._timer.wake()  # the take has ended at its size
+            return
         # The search for paused runs is complete only if room was left, and no type was added meanwhile.
         if take.paused and len(result.taken) < take.limit and len(take.kinds) == len(self.types):
             self._paused_at = current_time() + PAUSED_INTERVAL

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import LiteralString
 
 import pytest
 import trio
@@ -12,7 +13,7 @@ from casty_trio import MemoryStore, PostgresStore
 from casty_trio._stores.runs.records import QueueLimits, RunCommand, RunQuery, WorkerRow
 from casty_trio._stores.sql_store import SqlStore
 from tests.stores.postgres import new_database, query
-from tests.stores.runs.rows import TAKE, commit, empty_store, end, start
+from tests.stores.runs.rows import TAKE, commit, empty_store, end, shared_database, start
 
 pytestmark = pytest.mark.extended
 
@@ -43,10 +44,12 @@ async def run_jobs(store: SqlStore, name: str) -> None:
     await runs.apply([RunCommand(action, "job", f"{name}3") for action in ("retry", "cancel")])
     await runs.apply([start(f"{name}{n}", unique_value=name, delay=1e6) for n in (4, 5)])
     await runs.count(1)
+    await runs.queues("full", max_queued=10)
+    await runs.register(WorkerRow(1, ("job",)), {"jobs": QueueLimits(9, 1), "full": QueueLimits(1)})
     await runs.remove_expired(9)
 
 
-async def cost(store: SqlStore, work: Callable[[], Awaitable[None]]) -> int:
+async def cost(store: SqlStore, work: Callable[[], Awaitable[None]], counter: LiteralString = READ_ENTRIES) -> int:
     """Count the rows and index entries that PostgreSQL reads, or each tenth instruction of SQLite."""
     if isinstance(store, MemoryStore):
         steps: list[None] = []
@@ -55,15 +58,16 @@ async def cost(store: SqlStore, work: Callable[[], Awaitable[None]]) -> int:
         return len(steps)
     assert isinstance(store, PostgresStore)
     await store._connection.run(lambda own: own.driver.execute("BEGIN"))  # the counters belong to a transaction
-    [(before,)] = await store._execute(READ_ENTRIES)
+    [(before,)] = await store._execute(counter)
     await work()
-    [(after,)] = await store._execute(READ_ENTRIES)
+    [(after,)] = await store._execute(counter)
     await store._connection.run(lambda own: own.driver.execute("COMMIT"))
     return int(after - before)
 
 
 @pytest.mark.parametrize("statistics", ["sqlite", "none", "empty", "small", "full"])
 def test_job_reads_no_backlog(statistics: str) -> None:
+    """J4"""
     database = "" if statistics == "sqlite" else new_database()
 
     async def main() -> None:
@@ -86,5 +90,33 @@ def test_job_reads_no_backlog(statistics: str) -> None:
             if statistics == "full":
                 query(database, "ANALYZE")
             assert await cost(store, partial(run_jobs, store, "y")) < small + BACKLOG / 3
+
+    trio.run(main)
+
+
+@pytest.mark.parametrize("key", ["", "shared"])
+@pytest.mark.parametrize("action", ["start", "cancel"])
+def test_fan_out_writes_its_parent_once(action: str, key: str) -> None:
+    """J4: each write leaves a row version, which all later commands of the transaction would have to pass."""
+    updates = "SELECT pg_stat_get_xact_tuples_updated('casty_run'::regclass)"
+
+    async def main() -> None:
+        async with empty_store(shared_database()) as store:
+            await store.runs.apply([start("parent", queue="")])
+            [parent] = (await store.runs.exchange(1, [], TAKE)).taken
+            change = commit(
+                parent, commands=[start(str(n), key=key, call_id=str(n), waits=action == "cancel") for n in range(50)]
+            )
+            if action == "cancel":
+                await store.runs.exchange(1, [change], None)
+                change = commit(
+                    parent, last_commit=change.token, commands=[RunCommand("cancel", "job", str(n)) for n in range(50)]
+                )
+
+            async def fan_out() -> None:
+                result = await store.runs.exchange(1, [change], None)
+                assert [each.number for each in result.events[parent.number]] == list(range(1, 51))
+
+            assert await cost(store, fan_out, updates) == (52 if action == "cancel" else 2)
 
     trio.run(main)

@@ -72,6 +72,7 @@ CREATE TYPE casty_trio.casty_waiting AS (
 	number bigint,
 	key text,
 	arrival double precision,
+	size integer,
 	source text
 );
 CREATE FUNCTION casty_trio.casty_absorb(_start casty_trio.casty_command) RETURNS text
@@ -93,15 +94,17 @@ CREATE FUNCTION casty_trio.casty_add_event(_number bigint, _action text, _body b
     AS $$
 DECLARE _run record;
 BEGIN
-    UPDATE "casty_trio".casty_run SET event_count = event_count + 1 WHERE number = _number AND stage <> 'ended'
-    RETURNING event_count, stage, queue, key, owner INTO _run;
+    SELECT stage, queue, key, event_count INTO _run FROM "casty_trio".casty_run WHERE number = _number AND stage <> 'ended' FOR UPDATE;
     IF NOT FOUND THEN RETURN NULL; END IF;
-    INSERT INTO "casty_trio".casty_run_event VALUES (_number, _run.event_count, date_part('epoch', now()), _action, _call_id, _verdict, coalesce(_body, ''));
+    INSERT INTO "casty_trio".casty_run_event (run, position, at, action, call_id, verdict, body)
+    VALUES (
+        _number, "casty_trio".casty_last_event(_number, _run.event_count) + 1, date_part('epoch', now()), _action, _call_id, _verdict, coalesce(_body, '')
+    );
     IF _run.stage IN ('sleeping', 'ready', 'returning', 'blocked') THEN
         UPDATE "casty_trio".casty_run SET stage = 'woken', rank = 0, turn = date_part('epoch', now()) WHERE number = _number;
     END IF;
     IF _run.stage IN ('returning', 'blocked') THEN PERFORM "casty_trio".casty_promote_keys(_run.queue, ARRAY[_run.key]); END IF;
-    RETURN ARRAY[_run.owner];
+    RETURN ARRAY[_number];
 END $$;
 CREATE FUNCTION casty_trio.casty_add_queues(_names text[]) RETURNS void
     LANGUAGE plpgsql
@@ -171,16 +174,19 @@ CREATE FUNCTION casty_trio.casty_apply_locked(_commands casty_trio.casty_command
     LANGUAGE plpgsql
     SET lock_timeout TO '50ms'
     AS $$
-DECLARE _command "casty_trio".casty_command; _new "casty_trio".casty_command[]; _index integer := 0;
+DECLARE _command "casty_trio".casty_command; _new "casty_trio".casty_command[]; _index integer := 0; _result record; _touched bigint[];
 BEGIN
     _results := array_fill('done 0'::text, ARRAY[cardinality(_are_new)]);
     FOREACH _command IN ARRAY coalesce(_commands, '{}') LOOP
         _index := _index + 1;
         IF _are_new[_index] THEN _new := array_append(_new, _command); CONTINUE; END IF;
         IF _new IS NOT NULL THEN PERFORM "casty_trio".casty_deliver_new(_new); _new := NULL; END IF;
-        _results[_index] := "casty_trio".casty_deliver(_command);
+        _result := "casty_trio".casty_deliver(_command);
+        _results[_index] := _result._fields;
+        _touched := _touched || _result._touched;
     END LOOP;
     IF _new IS NOT NULL THEN PERFORM "casty_trio".casty_deliver_new(_new); END IF;
+    PERFORM "casty_trio".casty_settle(_touched);
 END $$;
 CREATE FUNCTION casty_trio.casty_are_new(_commands casty_trio.casty_command[]) RETURNS boolean[]
     LANGUAGE plpgsql
@@ -195,7 +201,13 @@ BEGIN
         FROM unnest(_commands) AS w
     );
 END $$;
-CREATE FUNCTION casty_trio.casty_cancel(_command casty_trio.casty_command, _number bigint, OUT _has_ended boolean, OUT _notified bigint[]) RETURNS record
+CREATE FUNCTION casty_trio.casty_bytes(_numbers bigint[]) RETURNS bigint
+    LANGUAGE plpgsql STRICT
+    AS $$
+BEGIN
+    RETURN sum(length(start) + coalesce(length(state), 0)) FROM "casty_trio".casty_run WHERE number = ANY(_numbers);
+END $$;
+CREATE FUNCTION casty_trio.casty_cancel(_command casty_trio.casty_command, _number bigint, OUT _has_ended boolean, OUT _touched bigint[]) RETURNS record
     LANGUAGE plpgsql
     AS $$
 DECLARE _run record;
@@ -209,17 +221,17 @@ BEGIN
         _has_ended := NOT FOUND;
     END IF;
     IF NOT _has_ended THEN
-        _notified := "casty_trio".casty_add_event(_number, 'cancel', decode(_command.body, 'base64'), '', NULL);
+        _touched := "casty_trio".casty_add_event(_number, 'cancel', decode(_command.body, 'base64'), '', NULL);
         RETURN;
     END IF;
     UPDATE "casty_trio".casty_run SET stage = 'ended', owner = 0, place = NULL, due = NULL, failing_since = NULL, is_hung = false, tried_by = '',
     unique_value = NULL, status = 'cancelled', reason = '', changed = date_part('epoch', now()), expires = date_part('epoch', now()) + retention,
         outcome = CASE WHEN _run.has_state THEN decode('80', 'hex') END
     WHERE number = _number;
-    PERFORM "casty_trio".casty_promote_keys(_run.queue, ARRAY[_run.key]);
-    _notified := "casty_trio".casty_notify_waiters(ARRAY[_number], 'ended');
+    _touched := "casty_trio".casty_notify_waiters(ARRAY[_number], 'ended');
+    IF _run.key <> '' THEN _touched := _touched || _number; END IF;
 END $$;
-CREATE FUNCTION casty_trio.casty_change(_command casty_trio.casty_command, OUT _verdict text, OUT _owner bigint, OUT _absorbed_by text, OUT _notified bigint[]) RETURNS record
+CREATE FUNCTION casty_trio.casty_change(_command casty_trio.casty_command, OUT _verdict text, OUT _owner bigint, OUT _absorbed_by text, OUT _touched bigint[]) RETURNS record
     LANGUAGE plpgsql
     AS $$
 DECLARE
@@ -239,7 +251,7 @@ BEGIN
         IF _run.number IS NULL OR (_run.run_id <> _command.run_id AND _command.reuse_id AND _run.stage = 'ended') THEN
             IF _command.unique_value <> '' THEN _absorbed_by := "casty_trio".casty_absorb(_command); END IF;
             IF _absorbed_by IS NOT NULL THEN _verdict := 'absorbed'; RETURN; END IF;
-            IF _run.number IS NOT NULL THEN PERFORM "casty_trio".casty_remove_runs(ARRAY[_run.number]); END IF;
+            IF _run.number IS NOT NULL THEN PERFORM "casty_trio".casty_free_ids(ARRAY[_run.number]); END IF;
             PERFORM "casty_trio".casty_add_runs(ARRAY[_command]);
         ELSIF _run.run_id <> _command.run_id THEN
             _verdict := 'exists';
@@ -249,7 +261,7 @@ BEGIN
     ELSIF _action = 'delete' THEN
         PERFORM "casty_trio".casty_remove_runs(ARRAY[_run.number]);
         PERFORM "casty_trio".casty_promote_keys(_run.queue, ARRAY[_run.key]);
-        _notified := "casty_trio".casty_notify_waiters(ARRAY[_run.number], 'unknown');
+        _touched := "casty_trio".casty_notify_waiters(ARRAY[_run.number], 'unknown');
     ELSIF _action = 'retry' THEN
         _verdict := "casty_trio".casty_retry(_command, _run.number);
     ELSIF _run.stage = 'ended' THEN
@@ -257,14 +269,14 @@ BEGIN
     ELSIF _action = 'send' AND "casty_trio".casty_is_full(_run.number, _run.unread, _run.unread_bytes + length(_body)) THEN
         _verdict := 'full';
     ELSIF _action = 'cancel' THEN
-        SELECT * INTO _has_ended, _notified FROM "casty_trio".casty_cancel(_command, _run.number);
+        SELECT * INTO _has_ended, _touched FROM "casty_trio".casty_cancel(_command, _run.number);
         IF _has_ended AND _run.has_state THEN
             FOREACH _descendant IN ARRAY "casty_trio".casty_descendants(_run.number, false) LOOP
-                _notified := _notified || ("casty_trio".casty_cancel(_command, _descendant))._notified;
+                _touched := _touched || ("casty_trio".casty_cancel(_command, _descendant))._touched;
             END LOOP;
         END IF;
     ELSIF _action = 'send' OR (_action <> 'watch' AND _run.place IS NOT NULL) THEN
-        _notified := "casty_trio".casty_add_event(
+        _touched := "casty_trio".casty_add_event(
             _run.number, _action, _body, CASE _action WHEN 'reply' THEN _command.call_id ELSE '' END, NULL
         );
     END IF;
@@ -307,7 +319,7 @@ BEGIN
     END LOOP;
     RETURN _best;
 END $$;
-CREATE FUNCTION casty_trio.casty_commit_runs(_uid bigint, _commits casty_trio.casty_commit[], OUT _verdicts text[], OUT _stored bigint[], OUT _notified bigint[]) RETURNS record
+CREATE FUNCTION casty_trio.casty_commit_runs(_uid bigint, _commits casty_trio.casty_commit[], OUT _verdicts text[], OUT _stored bigint[], OUT _touched bigint[]) RETURNS record
     LANGUAGE plpgsql
     AS $$
 DECLARE _commit "casty_trio".casty_commit; _run record; _accepted "casty_trio".casty_commit[]; _ended bigint[]; _queues text[]; _keys text[];
@@ -341,21 +353,21 @@ BEGIN
             FROM json_array_elements(_commit.messages) AS m;
         END IF;
     END LOOP;
-    IF _stored IS NOT NULL THEN _notified := "casty_trio".casty_store_commits(_accepted, _stored); END IF;
-    IF _ended IS NOT NULL THEN _notified := _notified || "casty_trio".casty_notify_waiters(_ended, 'ended'); END IF;
+    IF _stored IS NOT NULL THEN _touched := "casty_trio".casty_store_commits(_accepted, _stored); END IF;
+    IF _ended IS NOT NULL THEN _touched := _touched || "casty_trio".casty_notify_waiters(_ended, 'ended'); END IF;
     IF _keys IS NOT NULL THEN
         PERFORM "casty_trio".casty_promote_keys(queue, array_agg(key ORDER BY n))
         FROM unnest(_queues, _keys) WITH ORDINALITY AS w(queue, key, n) GROUP BY queue;
     END IF;
 END $$;
-CREATE FUNCTION casty_trio.casty_deliver(_command casty_trio.casty_command) RETURNS text
+CREATE FUNCTION casty_trio.casty_deliver(_command casty_trio.casty_command, OUT _fields text, OUT _touched bigint[]) RETURNS record
     LANGUAGE plpgsql
     AS $_$
 DECLARE _message bytea; _result record; _error text;
 BEGIN
     IF _command.position <> 0 THEN
         DELETE FROM "casty_trio".casty_outbox WHERE position = _command.position RETURNING message INTO _message;
-        IF NOT FOUND THEN RETURN 'skipped 0'; END IF;
+        IF NOT FOUND THEN _fields := 'skipped 0'; RETURN; END IF;
     END IF;
     _result := "casty_trio".casty_change(_command);
     _error := $errors${"unknown":"UnknownWorkflowError: there is no such workflow","child":"InvalidCallError: a child cannot be retried","full":"WorkflowInboxFullError: the workflow has not received its messages"}$errors$::jsonb->>_result._verdict;
@@ -363,7 +375,8 @@ BEGIN
         INSERT INTO "casty_trio".casty_message (kind, id, message, error, channel, name, due, set_aside)
         VALUES (_command.kind, _command.id, _message, _error, 0, '', now(), 1);
     END IF;
-    RETURN concat_ws(' ', _result._verdict, _result._owner, _result._absorbed_by);
+    _touched := _result._touched;
+    _fields := concat_ws(' ', _result._verdict, _result._owner, _result._absorbed_by);
 END $_$;
 CREATE FUNCTION casty_trio.casty_deliver_new(_starts casty_trio.casty_command[]) RETURNS void
     LANGUAGE plpgsql
@@ -441,15 +454,16 @@ CREATE FUNCTION casty_trio.casty_exchange_locked(_uid bigint, _commits casty_tri
     SET lock_timeout TO '50ms'
     AS $$
 DECLARE
-    _lost bigint[]; _taken bigint[]; _verdicts text[]; _stored bigint[]; _notified bigint[]; _with_events bigint[];
-    _next_due float8; _result record;
+    _lost bigint[]; _taken bigint[]; _verdicts text[]; _stored bigint[]; _touched bigint[]; _with_events bigint[];
+    _owners bigint[]; _next_due float8; _result record;
 BEGIN
     IF _held IS NOT NULL THEN SELECT * INTO _lost, _taken FROM "casty_trio".casty_check_claims(_uid, _commits, _held); END IF;
     IF cardinality(_commits) > 0 THEN
-        SELECT * INTO _verdicts, _stored, _notified FROM "casty_trio".casty_commit_runs(_uid, _commits);
+        SELECT * INTO _verdicts, _stored, _touched FROM "casty_trio".casty_commit_runs(_uid, _commits);
         IF cardinality(_commands) > 0 THEN
-            _notified := _notified || "casty_trio".casty_send(ARRAY(SELECT w FROM unnest(_commands) AS w WHERE sender = ANY(_stored)));
+            _touched := _touched || "casty_trio".casty_send(ARRAY(SELECT w FROM unnest(_commands) AS w WHERE sender = ANY(_stored)));
         END IF;
+        _owners := "casty_trio".casty_settle(_touched);
         _with_events := ARRAY(SELECT DISTINCT run FROM "casty_trio".casty_run_event WHERE run = ANY(ARRAY(
             SELECT number FROM unnest(_commits) WITH ORDINALITY
             WHERE outcome IS NOT NULL AND _verdicts[ordinality] = 'accepted'
@@ -463,7 +477,7 @@ BEGIN
             PERFORM "casty_trio".casty_end_timers();
             _next_due := "casty_trio".casty_first_timer();
         END IF;
-        _result := "casty_trio".casty_take(_uid, _take, _next_due <= date_part('epoch', now()), _served);
+        _result := "casty_trio".casty_take(_uid, _take, coalesce("casty_trio".casty_bytes(_taken), 0), _next_due <= date_part('epoch', now()), _served);
         _taken := _taken || _result._taken;
         _served := _result._served;
         IF _result._has_rest OR _next_due <= date_part('epoch', now()) THEN _next_due := date_part('epoch', now()) + 0.01; END IF;
@@ -471,8 +485,8 @@ BEGIN
     RETURN json_strip_nulls(json_build_object(
         'taken', _taken, 'with_events', _with_events, 'served', _served, 'result', json_build_object(
             'now', date_part('epoch', now()), 'verdicts', _verdicts, 'lost', _lost, 'next_due', nullif(_next_due, 'Infinity'),
-            'owners', ARRAY(SELECT DISTINCT uid FROM unnest(_notified) AS uid WHERE uid NOT IN (0, _uid)),
-            'has_woken', 0 = ANY(_notified)
+            'owners', ARRAY(SELECT uid FROM unnest(_owners) AS uid WHERE uid NOT IN (0, _uid)),
+            'has_woken', 0 = ANY(_owners)
         )
     ));
 END $$;
@@ -482,7 +496,7 @@ CREATE FUNCTION casty_trio.casty_fifo_heads(_queue text, _key text, _fifo text D
 DECLARE _head record; _heads "casty_trio".casty_waiting[] := '{}';
 BEGIN
     LOOP
-        SELECT (CASE stage WHEN 'delayed' THEN 'd' WHEN 'blocked' THEN 'b' ELSE 'n' END || kind) AS fifo, (stage, queue, kind, needs, rank, turn, number, key, arrival,
+        SELECT (CASE stage WHEN 'delayed' THEN 'd' WHEN 'blocked' THEN 'b' ELSE 'n' END || kind) AS fifo, (stage, queue, kind, needs, rank, turn, number, key, arrival, length(start) + coalesce(length(state), 0),
     CASE stage WHEN 'ready' THEN 's' || needs || ' ' ELSE '' END
         || CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END)::"casty_trio".casty_waiting AS run INTO _head FROM "casty_trio".casty_run
         WHERE key <> '' AND stage IN ('delayed', 'first', 'behind', 'blocked') AND queue = _queue AND key = _key
@@ -507,13 +521,20 @@ CREATE FUNCTION casty_trio.casty_follower(_run casty_trio.casty_waiting) RETURNS
     LANGUAGE plpgsql
     AS $$
 BEGIN
-    SELECT stage, queue, kind, needs, rank, turn, number, key, arrival,
+    SELECT stage, queue, kind, needs, rank, turn, number, key, arrival, length(start) + coalesce(length(state), 0),
     CASE stage WHEN 'ready' THEN 's' || needs || ' ' ELSE '' END
         || CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END INTO _run FROM "casty_trio".casty_run
     WHERE stage IN ('woken', 'ready', 'returning', 'new', 'first') AND (stage, queue, kind, needs) = (_run.stage, _run.queue, _run.kind, _run.needs)
         AND (rank, turn, number) > (_run.rank, _run.turn, _run.number)
     ORDER BY rank, turn, number LIMIT 1;
     RETURN CASE WHEN FOUND THEN ARRAY[_run] END;
+END $$;
+CREATE FUNCTION casty_trio.casty_free_ids(_numbers bigint[]) RETURNS void
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    PERFORM "casty_trio".casty_settle(array_agg(number)) FROM "casty_trio".casty_run WHERE number = ANY(_numbers) AND changed = date_part('epoch', now());
+    PERFORM "casty_trio".casty_remove_runs(_numbers);
 END $$;
 CREATE FUNCTION casty_trio.casty_free_runs(_uid bigint) RETURNS void
     LANGUAGE plpgsql
@@ -575,17 +596,25 @@ BEGIN
     END IF;
     RETURN NOT FOUND;
 END $$;
+CREATE FUNCTION casty_trio.casty_last_event(_number bigint, _event_count integer) RETURNS integer
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    RETURN coalesce((
+        SELECT position FROM "casty_trio".casty_run_event WHERE run = _number AND position > _event_count ORDER BY position DESC LIMIT 1
+    ), _event_count);
+END $$;
 CREATE FUNCTION casty_trio.casty_line_heads(_kinds text[]) RETURNS casty_trio.casty_waiting[]
     LANGUAGE plpgsql
     AS $$
 DECLARE _run "casty_trio".casty_waiting; _heads "casty_trio".casty_waiting[] := '{}';
 BEGIN
-    SELECT stage, queue, kind, needs, rank, turn, number, key, arrival,
+    SELECT stage, queue, kind, needs, rank, turn, number, key, arrival, length(start) + coalesce(length(state), 0),
     CASE stage WHEN 'ready' THEN 's' || needs || ' ' ELSE '' END
         || CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END INTO _run FROM "casty_trio".casty_run WHERE stage IN ('woken', 'ready', 'returning', 'new', 'first') ORDER BY stage, queue, kind, needs, rank, turn, number LIMIT 1;
     WHILE FOUND LOOP
         IF _run.kind = ANY(_kinds) THEN _heads := _heads || _run; END IF;
-        SELECT stage, queue, kind, needs, rank, turn, number, key, arrival,
+        SELECT stage, queue, kind, needs, rank, turn, number, key, arrival, length(start) + coalesce(length(state), 0),
     CASE stage WHEN 'ready' THEN 's' || needs || ' ' ELSE '' END
         || CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END INTO _run FROM "casty_trio".casty_run
         WHERE stage IN ('woken', 'ready', 'returning', 'new', 'first') AND (stage, queue, kind, needs) > (_run.stage, _run.queue, _run.kind, _run.needs) ORDER BY stage, queue, kind, needs, rank, turn, number LIMIT 1;
@@ -609,7 +638,7 @@ BEGIN
     IF _leaving IS NOT NULL OR cardinality(_commands) > 0 THEN
         PERFORM pg_advisory_xact_lock('"casty_trio".casty_queue'::regclass::int, hash) FROM (
             SELECT DISTINCT hashtext(queue) AS hash FROM "casty_trio".casty_run WHERE number = ANY(_runs) AND length(queue) > 0 AND CASE
-                WHEN number = ANY(_leaving) THEN true
+                WHEN number IN (SELECT unnest(_leaving)) THEN true -- hashed, unlike ANY
                 ELSE key <> '' AND stage IN ('first', 'behind', 'returning', 'blocked') END
             ORDER BY 1
         ) AS queues;
@@ -662,7 +691,7 @@ BEGIN
     _stage := CASE WHEN _has_events THEN 'woken' WHEN (_commit.due <= date_part('epoch', now())) IS NOT true THEN 'sleeping'
         WHEN _place > 0 THEN 'ready' ELSE 'returning' END;
 END $$;
-CREATE FUNCTION casty_trio.casty_notify_waiters(_numbers bigint[], _verdict text, OUT _notified bigint[]) RETURNS bigint[]
+CREATE FUNCTION casty_trio.casty_notify_waiters(_numbers bigint[], _verdict text, OUT _touched bigint[]) RETURNS bigint[]
     LANGUAGE plpgsql
     AS $$
 DECLARE _each record;
@@ -671,7 +700,7 @@ BEGIN
         SELECT waiter, call_id, (SELECT outcome FROM "casty_trio".casty_run WHERE number = run)
         FROM gone ORDER BY array_position(_numbers, run), waiter, call_id
     LOOP
-        _notified := _notified || "casty_trio".casty_add_event(_each.waiter, 'reply', _each.outcome, _each.call_id, _verdict);
+        _touched := _touched || "casty_trio".casty_add_event(_each.waiter, 'reply', _each.outcome, _each.call_id, _verdict);
     END LOOP;
 END $$;
 CREATE FUNCTION casty_trio.casty_pin_fifo(_queue text, _key text, _kind text, _arrival double precision, _number bigint) RETURNS boolean
@@ -749,7 +778,7 @@ BEGIN
     _start.body := encode(_run.start, 'base64');
     _start.queue := _run.queue; _start.key := _run.key; _start.priority := _run.priority;
     _start.retention := _run.retention; _start.unique_value := '';
-    PERFORM "casty_trio".casty_remove_runs(_number || "casty_trio".casty_descendants(_number, true));
+    PERFORM "casty_trio".casty_free_ids(_number || "casty_trio".casty_descendants(_number, true));
     PERFORM "casty_trio".casty_add_runs(ARRAY[_start]);
     RETURN 'done';
 END $$;
@@ -764,24 +793,37 @@ BEGIN
         WHERE name = _quota.name AND admitted < _quota.admitted;
     END LOOP;
 END $$;
-CREATE FUNCTION casty_trio.casty_send(_commands casty_trio.casty_command[], OUT _notified bigint[]) RETURNS bigint[]
+CREATE FUNCTION casty_trio.casty_send(_commands casty_trio.casty_command[], OUT _touched bigint[]) RETURNS bigint[]
     LANGUAGE plpgsql
     AS $$
-DECLARE _command "casty_trio".casty_command; _result record;
+DECLARE _command "casty_trio".casty_command; _result record; _replied bigint[]; _number bigint;
 BEGIN
     FOREACH _command IN ARRAY _commands LOOP
         _result := "casty_trio".casty_change(_command);
-        _notified := _notified || _result._notified;
+        _replied := '{}';
         IF (_command.waits OR _command.action = 'watch') AND _result._verdict IN ('done', 'ended') THEN
-            _notified := _notified || "casty_trio".casty_watch(_command);
+            _replied := _replied || "casty_trio".casty_watch(_command);
         ELSIF _command.call_id <> '' AND _command.action <> 'reply' THEN
-            _notified := _notified || "casty_trio".casty_add_event(
+            _replied := _replied || "casty_trio".casty_add_event(
                 _command.sender, 'reply', convert_to(_result._absorbed_by, 'UTF8'), _command.call_id, _result._verdict
             );
         END IF;
+        FOREACH _number IN ARRAY _result._touched || _replied LOOP
+            _touched := array_append(_touched, _number); -- in place, whereas joining two arrays copies both
+        END LOOP;
     END LOOP;
 END $$;
-CREATE FUNCTION casty_trio.casty_store_commits(_commits casty_trio.casty_commit[], _numbers bigint[], OUT _notified bigint[]) RETURNS bigint[]
+CREATE FUNCTION casty_trio.casty_settle(_touched bigint[], OUT _owners bigint[]) RETURNS bigint[]
+    LANGUAGE plpgsql STRICT
+    AS $$
+BEGIN
+    UPDATE "casty_trio".casty_run SET event_count = "casty_trio".casty_last_event(number, event_count)
+    WHERE number = ANY(_touched) AND event_count < "casty_trio".casty_last_event(number, event_count);
+    PERFORM "casty_trio".casty_promote_keys(queue, array_agg(DISTINCT key)) FROM "casty_trio".casty_run
+    WHERE number = ANY(_touched) AND stage = 'ended' GROUP BY queue;
+    _owners := ARRAY(SELECT DISTINCT owner FROM "casty_trio".casty_run WHERE number = ANY(_touched) AND stage <> 'ended');
+END $$;
+CREATE FUNCTION casty_trio.casty_store_commits(_commits casty_trio.casty_commit[], _numbers bigint[], OUT _touched bigint[]) RETURNS bigint[]
     LANGUAGE plpgsql
     AS $$
 BEGIN
@@ -809,9 +851,9 @@ BEGIN
     ), journals AS (
         INSERT INTO "casty_trio".casty_journal SELECT number, entries, decode(added, 'base64') FROM changed WHERE added IS NOT NULL
     )
-    SELECT array_agg(0) INTO _notified FROM changed WHERE stage = 'woken';
+    SELECT array_agg(number) INTO _touched FROM changed WHERE stage = 'woken';
 END $$;
-CREATE FUNCTION casty_trio.casty_take(_uid bigint, _take jsonb, _has_due_timers boolean, INOUT _served text[], OUT _taken bigint[], OUT _has_rest boolean) RETURNS record
+CREATE FUNCTION casty_trio.casty_take(_uid bigint, _take jsonb, _bytes bigint, _has_due_timers boolean, INOUT _served text[], OUT _taken bigint[], OUT _has_rest boolean) RETURNS record
     LANGUAGE plpgsql
     AS $$
 DECLARE
@@ -823,10 +865,11 @@ DECLARE
     _quotas "casty_trio".casty_quota[] := '{}';
     _places bigint[] := '{}';
     _passed_over integer := 0;
+    _number bigint;
     _run "casty_trio".casty_waiting; _quota "casty_trio".casty_quota; _use text; _limit bigint; _needs_place boolean; _lock text;
 BEGIN
     _taken := '{}';
-    WHILE cardinality(_heads) > 0 AND _passed_over < 1000 LOOP
+    WHILE cardinality(_heads) > 0 AND _passed_over < 1000 AND _bytes < 4194304 LOOP
         _run := "casty_trio".casty_choose(_heads, _served, _queues, _quotas);
         EXIT WHEN _room <= 0 AND _run.stage <> 'woken';
         _needs_place := _run.queue <> '' AND _run.stage NOT IN ('woken', 'ready');
@@ -870,6 +913,7 @@ SELECT count(*) = 1000 OR count(*) FILTER (WHERE stage = 'delayed' AND queue = _
             _passed_over := _passed_over + 1;
         ELSE
             _taken := _taken || _run.number;
+            _bytes := _bytes + _run.size;
             _places := _places || CASE WHEN _needs_place THEN _quota.admitted + 1 WHEN _run.queue = '' THEN 1 END;
             _used := _used || _use;
             _room := _room - (_run.stage <> 'woken')::int;
@@ -887,8 +931,14 @@ SELECT count(*) = 1000 OR count(*) FILTER (WHERE stage = 'delayed' AND queue = _
         END IF;
         IF _needs_place THEN _quotas[array_position(_queues, _run.queue)] := _quota; END IF;
     END LOOP;
-    _has_rest := _has_rest OR _passed_over = 1000;
-    IF (_take->'paused')::boolean AND _room > 0 THEN _taken := _taken || "casty_trio".casty_untried(_uid, _kinds, _room); END IF;
+    IF (_take->'paused')::boolean AND _room > 0 THEN
+        FOREACH _number IN ARRAY "casty_trio".casty_untried(_uid, _kinds, _room) LOOP
+            EXIT WHEN _bytes >= 4194304;
+            _taken := _taken || _number;
+            _bytes := _bytes + "casty_trio".casty_bytes(ARRAY[_number]);
+        END LOOP;
+    END IF;
+    _has_rest := _has_rest OR _passed_over = 1000 OR _bytes >= 4194304;
     PERFORM "casty_trio".casty_hold(_uid, _taken, _places), "casty_trio".casty_save_quotas(_quotas);
 END $$;
 CREATE FUNCTION casty_trio.casty_untried(_uid bigint, _kinds text[], _room bigint) RETURNS bigint[]
@@ -1160,92 +1210,92 @@ ALTER TABLE ONLY casty_trio.casty_deletion ALTER COLUMN "position" SET DEFAULT n
 ALTER TABLE ONLY casty_trio.casty_message ALTER COLUMN "position" SET DEFAULT nextval('casty_trio.casty_message_position_seq'::regclass);
 ALTER TABLE ONLY casty_trio.casty_run ALTER COLUMN number SET DEFAULT nextval('casty_trio.casty_run_number_seq'::regclass);
 INSERT INTO casty_trio.casty_age VALUES (1, 14);
-INSERT INTO casty_trio.casty_cluster VALUES ('shop', 2, 147971985493995, 'swGH1UNotrDOvHEdn8e9zE0eMwOCauIc56QO6eQtjEs', true);
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ann', 147971985493995, 10000000001, 4, 0, 2, 8411586904688360415, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7478a6737461747573a46f70656ea56e6f74657390', 2, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '000', 0, 0, 0, 2206011031097586945, 0, 0, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '001', 0, 0, 0, 2206011031097586945, 0, 0, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '002', 0, 0, 0, 2206011031097586945, 0, 0, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '005', 0, 0, 0, 2206011031097586945, 1, 0, '\x93aa536861726564446174610196040005919292cf0000c9628698bcd90196a473616c65a0a4666c6167c40000c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'bob', 147971985493995, 10000000001, 3, 0, 0, 5894994505382941943, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('', 'total', 0, 0, 0, 0, 1, 5248641173865368671, '\x93a3696e740128', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('', 'ledger', 0, 0, 0, 0, 1, 93388195210992595, NULL, 0, false, 0, NULL, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '259', 0, 0, 0, 2206011031097586945, 1, 0, '\x93aa5368617265644461746101960400cd0103919292cf0000c9628698bcd90396a56d6f74746fa0a87265676973746572c41293a373747201ab74656120666f7220616c6ccf000001726d2d8dacc2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '350', 0, 0, 0, 2206011031097586945, 1, 0, '\x93aa5368617265644461746101960400cd015e919292cf0000c9628698bcd90596a673636f726573a3616e6ea7636f756e746572c4010400c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '438', 0, 0, 0, 2206011031097586945, 1, 0, '\x93aa5368617265644461746101960400cd01b6919292cf0000c9628698bcd90496a662616e6e6564a0a3736574c40a93a373747201a365766500c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '490', 0, 0, 0, 2206011031097586945, 1, 0, '\x93aa5368617265644461746101960400cd01ea919292cf0000c9628698bcd90296a6766973697473a0a7636f756e746572c4010300c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '512', 0, 0, 0, 2206011031097586945, 1, 0, '\x93aa5368617265644461746101960400cd02009081cf0000c9628698bcd90590', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('casty_trio.Schedule', 'yearly', 147971985493995, 10000000001, 109, 0, 1, 7448971229661668873, '\x93b863617374795f7472696f2e5363686564756c6553746174650188aa646566696e6974696f6e85a8776f726b666c6f77a75061636b696e67a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea8617267756d656e74c405a467696674a36b6579c0a87072696f7269747900ab69735f6465636c61726564c2a969735f706175736564c2a86e6578745f72756ecb41d7fbb5a0000000a472756e7390a77374617274656400a7736b697070656400ac6465636c61726174696f6e73c0', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'paused', 147971985493995, 10000000001, 4, 0, 1, 283851850427334877, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ended', 147971985493995, 10000000001, 4, 0, 1, 1659642205104606943, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'waiting', 147971985493995, 10000000001, 3, 0, 1, 2210856970861311, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'sleeping', 147971985493995, 10000000001, 3, 0, 1, 3707904387228614743, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'parent', 147971985493995, 10000000001, 4, 0, 1, 1910460844185062141, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'child', 147971985493995, 10000000001, 4, 0, 1, 718179240132053577, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_event VALUES (1590969601420948, 'Account', 'ann', 1, 1590969601.4115403, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7464');
-INSERT INTO casty_trio.casty_event VALUES (1590969601426572, 'Account', 'ann', 2, 1590969601.4242396, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7414');
-INSERT INTO casty_trio.casty_event VALUES (1590969601444484, '', 'ledger', 1, 1590969601.442847, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7432');
-INSERT INTO casty_trio.casty_event VALUES (1590969601560220, 'Account', 'paused', 1, 1590969601.553602, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969601566956, 'Account', 'ended', 1, 1590969601.5613446, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969601579363, 'Account', 'waiting', 1, 1590969601.5777113, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969601583456, 'Account', 'sleeping', 1, 1590969601.5796452, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969601590883, 'Account', 'parent', 1, 1590969601.5886352, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969601615954, 'Account', 'child', 1, 1590969601.6150749, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_cluster VALUES ('shop', 2, 153823291990341, 'D2AyJ-EF98jQ8QrYLsYib9GUDnVqp8CPcaTsj78WG6Q', true);
+INSERT INTO casty_trio.casty_entity VALUES ('', 'ledger', 0, 0, 0, 0, 1, 1603666213032541547, NULL, 0, false, 0, NULL, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '000', 0, 0, 0, 412268036985710991, 0, 0, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '001', 0, 0, 0, 412268036985710991, 0, 0, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '002', 0, 0, 0, 412268036985710991, 0, 0, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '005', 0, 0, 0, 412268036985710991, 1, 0, '\x93aa536861726564446174610196040005919292cf00000c7c399df4c90196a473616c65a0a4666c6167c40000c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('', 'total', 0, 0, 0, 0, 1, 5991801753400564055, '\x93a3696e740128', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'bob', 153823291990341, 10000000001, 3, 0, 0, 4581277156893830827, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ann', 153823291990341, 10000000001, 4, 0, 2, 4530792350436078907, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7478a6737461747573a46f70656ea56e6f74657390', 2, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '259', 0, 0, 0, 412268036985710991, 1, 0, '\x93aa5368617265644461746101960400cd0103919292cf00000c7c399df4c90396a56d6f74746fa0a87265676973746572c41293a373747201ab74656120666f7220616c6ccf000001726d2d9dbac2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '350', 0, 0, 0, 412268036985710991, 1, 0, '\x93aa5368617265644461746101960400cd015e919292cf00000c7c399df4c90596a673636f726573a3616e6ea7636f756e746572c4010400c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '438', 0, 0, 0, 412268036985710991, 1, 0, '\x93aa5368617265644461746101960400cd01b6919292cf00000c7c399df4c90496a662616e6e6564a0a3736574c40a93a373747201a365766500c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '490', 0, 0, 0, 412268036985710991, 1, 0, '\x93aa5368617265644461746101960400cd01ea919292cf00000c7c399df4c90296a6766973697473a0a7636f756e746572c4010300c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '512', 0, 0, 0, 412268036985710991, 1, 0, '\x93aa5368617265644461746101960400cd02009081cf00000c7c399df4c90590', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('casty_trio.Schedule', 'yearly', 153823291990341, 10000000001, 109, 0, 1, 4523849267728049245, '\x93b863617374795f7472696f2e5363686564756c6553746174650188aa646566696e6974696f6e85a8776f726b666c6f77a75061636b696e67a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea8617267756d656e74c405a467696674a36b6579c0a87072696f7269747900ab69735f6465636c61726564c2a969735f706175736564c2a86e6578745f72756ecb41d7fbb5a0000000a472756e7390a77374617274656400a7736b697070656400ac6465636c61726174696f6e73c0', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'child', 153823291990341, 10000000001, 4, 0, 1, 640405136134353815, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'parent', 153823291990341, 10000000001, 4, 0, 1, 4436009101846851661, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'waiting', 153823291990341, 10000000001, 3, 0, 1, 6606123421666934817, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'sleeping', 153823291990341, 10000000001, 3, 0, 1, 6606123421666934817, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ended', 153823291990341, 10000000001, 4, 0, 1, 4849949772454734091, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'paused', 153823291990341, 10000000001, 4, 0, 1, 9133036497068613527, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_event VALUES (1590969605510176, 'Account', 'ann', 1, 1590969605.489776, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7464');
+INSERT INTO casty_trio.casty_event VALUES (1590969605518447, 'Account', 'ann', 2, 1590969605.5147867, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7414');
+INSERT INTO casty_trio.casty_event VALUES (1590969605558304, '', 'ledger', 1, 1590969605.5563056, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7432');
+INSERT INTO casty_trio.casty_event VALUES (1590969605826993, 'Account', 'ended', 1, 1590969605.8166938, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969605836941, 'Account', 'paused', 1, 1590969605.827447, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969605870359, 'Account', 'sleeping', 1, 1590969605.8619368, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969605870360, 'Account', 'waiting', 1, 1590969605.8619368, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969605905043, 'Account', 'parent', 1, 1590969605.889947, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969605944663, 'Account', 'child', 1, 1590969605.943448, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
 INSERT INTO casty_trio.casty_head VALUES (true);
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'ann', 'status:1', '\x0f24c48453be62a750af64375d19d346616e6e');
-INSERT INTO casty_trio.casty_index VALUES ('Account', 'paused', 'status:1', '\x0f24c48453be62a750af64375d19d346706175736564');
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'ended', 'status:1', '\x0f24c48453be62a750af64375d19d346656e646564');
-INSERT INTO casty_trio.casty_index VALUES ('Account', 'waiting', 'status:1', '\x0f24c48453be62a750af64375d19d34677616974696e67');
+INSERT INTO casty_trio.casty_index VALUES ('Account', 'paused', 'status:1', '\x0f24c48453be62a750af64375d19d346706175736564');
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'sleeping', 'status:1', '\x0f24c48453be62a750af64375d19d346736c656570696e67');
+INSERT INTO casty_trio.casty_index VALUES ('Account', 'waiting', 'status:1', '\x0f24c48453be62a750af64375d19d34677616974696e67');
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'parent', 'status:1', '\x0f24c48453be62a750af64375d19d346706172656e74');
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'child', 'status:1', '\x0f24c48453be62a750af64375d19d3466368696c64');
-INSERT INTO casty_trio.casty_journal VALUES (1, 1, '\x91c468de0004a46b696e64a57374617274a26174cb41d7b51140603448a576616c7565c406a5656e646564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (2, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b51140604877a576616c7565c407a6706175736564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (1, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b511406102d6a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f656e6465642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (2, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b5114060fc72a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f7061757365642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (3, 1, '\x91c46bde0004a46b696e64a57374617274a26174cb41d7b5114060e4a3a576616c7565c409a8736c656570696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (4, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b5114060dcfaa576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (3, 2, '\x91c49fde0006a46b696e64a26f6ba26174cb41d7b511406244daa66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b84163636f756e742f736c656570696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (4, 2, '\x91c49ede0006a46b696e64a26f6ba26174cb41d7b51140623f6fa66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b74163636f756e742f77616974696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (5, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b5114062299ba576616c7565c407a6706172656e74a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (6, 1, '\x91c45ede0004a46b696e64a57374617274a26174cb41d7b51140621bc2a576616c7565c408a772756e6e696e67a66f70656e65649183a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616c');
-INSERT INTO casty_trio.casty_journal VALUES (5, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b51140643d0da66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f706172656e742e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (10, 1, '\x91c451de0004a46b696e64a57374617274a26174cb41d7b5114064265ba576616c7565c40b81a86f726465725f69640da66f70656e65649183a66e756d62657201a46b696e64a473746570a46e616d65a36a6f62');
-INSERT INTO casty_trio.casty_journal VALUES (2, 3, '\x91c44cde0006a46b696e64a26f6ba26174cb41d7b5114064d31da66e756d62657202a46e616d65b64163636f756e742f7061757365642e6465706f736974a576616c7565c40105a674696d657273ff');
-INSERT INTO casty_trio.casty_journal VALUES (11, 1, '\x91c451de0004a46b696e64a57374617274a26174cb41d7b5114064e0c9a576616c7565c40b81a86f726465725f696413a66f70656e65649183a66e756d62657201a46b696e64a473746570a46e616d65a36a6f62');
-INSERT INTO casty_trio.casty_journal VALUES (1, 3, '\x91c489de0006a46b696e64a26f6ba26174cb41d7b51140656126a66e756d62657202a46e616d65b54163636f756e742f656e6465642e6465706f736974a576616c7565c40105a66f70656e65649185a66e756d62657203a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40e81a47461736ba773686970706564a5616674657202');
-INSERT INTO casty_trio.casty_journal VALUES (4, 3, '\x91c4a3de0008a46b696e64a26f6ba26174cb41d7b5114065b0a5a66e756d62657202a46e616d65b74163636f756e742f77616974696e672e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b5114065b0a5cb42102ab36c065b0ac3');
-INSERT INTO casty_trio.casty_journal VALUES (1, 4, '\x91c449de0005a46b696e64a26f6ba26174cb41d7b5114065c087a66e756d62657203a46e616d65a4776f726ba576616c7565c418b77368697070656420627920746865207265636f72646572');
-INSERT INTO casty_trio.casty_journal VALUES (3, 3, '\x91c469de0007a46b696e64a26f6ba26174cb41d7b51140665b45a66e756d62657202a46e616d65b84163636f756e742f736c656570696e672e6465706f736974a576616c7565c40105a674696d65727301a577616974739193cb41d7b51140665b45cb41d7b565a0665b45c2');
-INSERT INTO casty_trio.casty_journal VALUES (10, 2, '\x91c501a4de0005a46b696e64a56572726f72a26174cb41d7b51140660e04a66e756d62657201a46e616d65a36a6f62a56572726f7284a7636c617373657392d92163617374795f7472696f2e6572726f72733a537465704661696c65644572726f72d92263617374795f7472696f2e6572726f72733a4170706c69636174696f6e4572726f72a474657874d94e617474656d70742031206f662073656e645f696e766f69636520686173206661696c65643a20436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea461726773c44f92a57475706c659392a3737472ac73656e645f696e766f69636592a3696e740192a3737472d928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea66669656c647384a473746570c40dac73656e645f696e766f696365a8617474656d707473c40101a56361757365c42ad928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776eaa63617573655f74797065c410af436f6e6e656374696f6e4572726f72');
-INSERT INTO casty_trio.casty_journal VALUES (11, 2, '\x91c453de0005a46b696e64a26f6ba26174cb41d7b51140669327a66e756d62657201a46e616d65a36a6f62a576616c7565c423d921696e766f69636520313920696e20656e2077697468205b5d20666f722061636d65');
-INSERT INTO casty_trio.casty_journal VALUES (5, 3, '\x91c5012ede0008a46b696e64a26f6ba26174cb41d7b51140669b93a66e756d62657202a46e616d65b64163636f756e742f706172656e742e6465706f736974a576616c7565c40105a66f70656e65649383a66e756d62657203a46b696e64a57061746368a46e616d65a86368696c6472656e85a66e756d62657204a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40d81a47461736ba67061636b6564a561667465720286a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a9617267756d656e7473c40e81a46b696e64a777616974696e67a5616674657202a674617267657492a8436865636b6f7574a56368696c64a674696d65727301a577616974739193cb41d7b51140669b93cb42102ab36c0669b9c3');
-INSERT INTO casty_trio.casty_journal VALUES (5, 4, '\x91c450de0006a46b696e64a26f6ba26174cb41d7b5114066f7b8a66e756d62657204a46e616d65a4776f726ba576616c7565c417b67061636b656420627920746865207265636f72646572a674696d65727301');
-INSERT INTO casty_trio.casty_journal VALUES (12, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b5114066ef0aa576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (12, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b511406728dba66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f6368696c642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (12, 3, '\x91c4a1de0008a46b696e64a26f6ba26174cb41d7b5114067855da66e756d62657202a46e616d65b54163636f756e742f6368696c642e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b5114067855dcb42102ab36c067856c3');
-INSERT INTO casty_trio.casty_message VALUES (1, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c40107a26964d9203636373465373163613261643732316239613363386337326233373639633261', 'soon', '2020-06-02 00:00:01.430662+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (2, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c403cd03e8a26964d9203166393665393862376365643234323939373238376537373533663535613031', 'far', '2520-02-01 00:00:01.430662+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (3, 'Bonus', 'cy', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a56772616e74a9617267756d656e747381a6616d6f756e74c40103a26964d9203130343264396439613137383765656137343865643534333332306137346439', '', '2020-06-01 00:00:01.433738+00', 0, 0, NULL, 3613377649526052470, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (6, 'casty_trio.Schedule', 'yearly', '\x93af63617374795f7472696f2e5469636b0186a46e616d65a466697265a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea3647565cb41d7fbb5a0000000a463616c6c82a66d6574686f64a466697265a9617267756d656e747380a870726576696f7573cb0000000000000000ab69735f7363686564756c65c3', 'fire (recurring)', '2021-01-01 08:00:00.000002+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_queue VALUES ('Packing', 1, 1, NULL, NULL, false, false, 1, 1590969601.529713, 1, 0);
+INSERT INTO casty_trio.casty_journal VALUES (1, 1, '\x91c468de0004a46b696e64a57374617274a26174cb41d7b511416683a4a576616c7565c406a5656e646564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (2, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b51141669889a576616c7565c407a6706175736564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (1, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b5114168a13aa66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f656e6465642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (2, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b5114168962ea66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f7061757365642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (3, 1, '\x91c46bde0004a46b696e64a57374617274a26174cb41d7b5114167ee64a576616c7565c409a8736c656570696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (4, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b5114167f9fda576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (3, 2, '\x91c49fde0006a46b696e64a26f6ba26174cb41d7b5114172d906a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b84163636f756e742f736c656570696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (4, 2, '\x91c49ede0006a46b696e64a26f6ba26174cb41d7b5114172d161a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b74163636f756e742f77616974696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (5, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b511417285eaa576616c7565c407a6706172656e74a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (6, 1, '\x91c45ede0004a46b696e64a57374617274a26174cb41d7b511417274aaa576616c7565c408a772756e6e696e67a66f70656e65649183a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616c');
+INSERT INTO casty_trio.casty_journal VALUES (5, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b5114175cb0ba66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f706172656e742e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (10, 1, '\x91c451de0004a46b696e64a57374617274a26174cb41d7b5114175ad92a576616c7565c40b81a86f726465725f69640da66f70656e65649183a66e756d62657201a46b696e64a473746570a46e616d65a36a6f62');
+INSERT INTO casty_trio.casty_journal VALUES (11, 1, '\x91c451de0004a46b696e64a57374617274a26174cb41d7b5114175a4cfa576616c7565c40b81a86f726465725f696413a66f70656e65649183a66e756d62657201a46b696e64a473746570a46e616d65a36a6f62');
+INSERT INTO casty_trio.casty_journal VALUES (1, 3, '\x91c489de0006a46b696e64a26f6ba26174cb41d7b5114176be3ba66e756d62657202a46e616d65b54163636f756e742f656e6465642e6465706f736974a576616c7565c40105a66f70656e65649185a66e756d62657203a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40e81a47461736ba773686970706564a5616674657202');
+INSERT INTO casty_trio.casty_journal VALUES (2, 3, '\x91c44cde0006a46b696e64a26f6ba26174cb41d7b5114176c6eaa66e756d62657202a46e616d65b64163636f756e742f7061757365642e6465706f736974a576616c7565c40105a674696d657273ff');
+INSERT INTO casty_trio.casty_journal VALUES (1, 4, '\x91c449de0005a46b696e64a26f6ba26174cb41d7b51141780070a66e756d62657203a46e616d65a4776f726ba576616c7565c418b77368697070656420627920746865207265636f72646572');
+INSERT INTO casty_trio.casty_journal VALUES (3, 3, '\x91c469de0007a46b696e64a26f6ba26174cb41d7b51141796c2da66e756d62657202a46e616d65b84163636f756e742f736c656570696e672e6465706f736974a576616c7565c40105a674696d65727301a577616974739193cb41d7b51141796c2dcb41d7b565a1796c2dc2');
+INSERT INTO casty_trio.casty_journal VALUES (4, 3, '\x91c4a3de0008a46b696e64a26f6ba26174cb41d7b511417973aba66e756d62657202a46e616d65b74163636f756e742f77616974696e672e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b511417973abcb42102ab36c17973bc3');
+INSERT INTO casty_trio.casty_journal VALUES (10, 2, '\x91c501a4de0005a46b696e64a56572726f72a26174cb41d7b5114178b298a66e756d62657201a46e616d65a36a6f62a56572726f7284a7636c617373657392d92163617374795f7472696f2e6572726f72733a537465704661696c65644572726f72d92263617374795f7472696f2e6572726f72733a4170706c69636174696f6e4572726f72a474657874d94e617474656d70742031206f662073656e645f696e766f69636520686173206661696c65643a20436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea461726773c44f92a57475706c659392a3737472ac73656e645f696e766f69636592a3696e740192a3737472d928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea66669656c647384a473746570c40dac73656e645f696e766f696365a8617474656d707473c40101a56361757365c42ad928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776eaa63617573655f74797065c410af436f6e6e656374696f6e4572726f72');
+INSERT INTO casty_trio.casty_journal VALUES (11, 2, '\x91c453de0005a46b696e64a26f6ba26174cb41d7b51141798242a66e756d62657201a46e616d65a36a6f62a576616c7565c423d921696e766f69636520313920696e20656e2077697468205b5d20666f722061636d65');
+INSERT INTO casty_trio.casty_journal VALUES (5, 3, '\x91c5012ede0008a46b696e64a26f6ba26174cb41d7b511417a66a5a66e756d62657202a46e616d65b64163636f756e742f706172656e742e6465706f736974a576616c7565c40105a66f70656e65649383a66e756d62657203a46b696e64a57061746368a46e616d65a86368696c6472656e85a66e756d62657204a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40d81a47461736ba67061636b6564a561667465720286a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a9617267756d656e7473c40e81a46b696e64a777616974696e67a5616674657202a674617267657492a8436865636b6f7574a56368696c64a674696d65727301a577616974739193cb41d7b511417a66a5cb42102ab36c17a66ac3');
+INSERT INTO casty_trio.casty_journal VALUES (12, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b511417b282ba576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (5, 4, '\x91c450de0006a46b696e64a26f6ba26174cb41d7b511417b63d0a66e756d62657204a46e616d65a4776f726ba576616c7565c417b67061636b656420627920746865207265636f72646572a674696d65727301');
+INSERT INTO casty_trio.casty_journal VALUES (12, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b511417bc43ba66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f6368696c642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (12, 3, '\x91c4a1de0008a46b696e64a26f6ba26174cb41d7b511417cd841a66e756d62657202a46e616d65b54163636f756e742f6368696c642e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b511417cd841cb42102ab36c17cd84c3');
+INSERT INTO casty_trio.casty_message VALUES (1, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c40107a26964d9203231323264353238376264383131646537363431633465643630666331316435', 'soon', '2020-06-02 00:00:05.525359+00', 0, 0, NULL, NULL, '', 0);
+INSERT INTO casty_trio.casty_message VALUES (2, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c403cd03e8a26964d9203863393934333339663833383864623434643836353566633938313365333736', 'far', '2520-02-01 00:00:05.525359+00', 0, 0, NULL, NULL, '', 0);
+INSERT INTO casty_trio.casty_message VALUES (3, 'Bonus', 'cy', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a56772616e74a9617267756d656e747381a6616d6f756e74c40103a26964d9203665376531643630326264666565616434383936623262663432623062623438', '', '2020-06-01 00:00:05.529296+00', 0, 0, NULL, 3613377649526052470, '', 0);
+INSERT INTO casty_trio.casty_message VALUES (4, 'casty_trio.Schedule', 'yearly', '\x93af63617374795f7472696f2e5469636b0186a46e616d65a466697265a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea3647565cb41d7fbb5a0000000a463616c6c82a66d6574686f64a466697265a9617267756d656e747380a870726576696f7573cb0000000000000000ab69735f7363686564756c65c3', 'fire (recurring)', '2021-01-01 08:00:00.000002+00', 0, 0, NULL, NULL, '', 0);
+INSERT INTO casty_trio.casty_queue VALUES ('Packing', 1, 1, NULL, NULL, false, false, 1, 1590969605.787378, 1, 0);
 INSERT INTO casty_trio.casty_reply VALUES ('b8ea486c51942843.27fc56557a593653.28780b10666eb074', '\x93c41031d82f2bf85bb42cb0e2ccff008dc43bc42c93b363617374795f7472696f2e52657475726e65640182a576616c7565c40178aa6861735f656666656374c3c0', 86400, 0);
-INSERT INTO casty_trio.casty_run VALUES (7, 0, 0, 0, 0, 7, 1590969601.525082, 1590969601.525082, 1590969601.525082, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'first', 'Packing', 'queued', '4ef27c0309fcf2151babc26a106e8402', 'queued', 'Packing', 'ann', '', NULL, NULL, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6717565756564', NULL, NULL);
-INSERT INTO casty_trio.casty_run VALUES (6, 0, 4089828105026144325, 0, 0, 1590969606.540198, 1590969606.540198, 1590969601.516339, 1590969606.540198, 15768000000, 1, 0, 0, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Packing', 'running', 'aac7c6fd9e70f92202b29d718daaf412', 'running', 'Packing', 'ann', '', 1, NULL, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a772756e6e696e67', '\xde0006a57068617365a777616974696e67a76368616e676564cb41d7b51140621bc2a46f70656e9184a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b51140621bc2aa6f70656e5f636f756e7401a574696d6572cb0000000000000000a46e6f6465a36f6e65', NULL);
-INSERT INTO casty_trio.casty_run VALUES (2, 0, 6576964202245611201, 0, 0, 1590969601.583782, 1590969601.583782, 1590969601.50211, 1590969601.583782, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'paused', '2d9b0388a4ca34ce049f7eb204afaf89', 'paused', '', '', '', 1, NULL, NULL, NULL, NULL, NULL, NULL, ' 221425002134745 ', 'run has raised RuntimeError: a bug', '\x81a8617267756d656e74c407a6706175736564', '\xde0008a57068617365a6706175736564a57061757365d92272756e20686173207261697365642052756e74696d654572726f723a206120627567a76368616e676564cb41d7b5114064d31da574696d6572cb0000000000000000a874726965645f627991cf0000c9628698bcd9a8617474656d70747301a46e6f6465a36f6e65a974726163656261636bd99b54726163656261636b20286d6f737420726563656e742063616c6c206c617374293a0a202046696c6520222e2e2e2e2e2e2e2e2e2e2e2e2e2f74657374732f636f6d7061746962696c6974792f73686f702e7079222c206c696e65203131392c20696e2072756e0a2020202072616973652052756e74696d654572726f722822612062756722290a52756e74696d654572726f723a206120627567', NULL);
-INSERT INTO casty_trio.casty_run VALUES (1, 0, 6583614332148331907, 0, 0, 1590969601.500667, 1590969601.500667, 1590969601.500667, 1590969601.60231, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'ended', 'Checkout', 'ended', '6a42af6c2956ddd661ea7621750b5cdf', 'completed', '', '', '', NULL, NULL, 17358969601.60231, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c406a5656e646564', '\xde0004a57068617365a5656e646564a76368616e676564cb41d7b5114065c087a8617474656d70747302a46e6f6465a36f6e65', '\x81a6726573756c7481a576616c7565c447d945726573657276656420627920746865207265636f726465722c2062616c616e636520352c20696e20323032302c207368697070656420627920746865207265636f72646572');
-INSERT INTO casty_trio.casty_run VALUES (3, 0, 2003006357727259927, 0, 0, 1591056001.5993207, 1591056001.5993207, 1590969601.505481, 1590969601.60231, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'sleeping', '9b396b90faba3d271a53d77b04347e7d', 'running', '', '', '', 1, 1591056001.5993207, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c409a8736c656570696e67', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b51140665b45a574696d6572cb41d7b565a0665b45a8617474656d70747301a46e6f6465a36f6e65', NULL);
-INSERT INTO casty_trio.casty_run VALUES (4, 0, 5443290256649730181, 0, 0, 17358969601.588905, 17358969601.588905, 1590969601.507179, 1590969606.592535, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'waiting', '5c4f9e01e8e2f4e8cd9be442f006ddea', 'running', '', '', '', 1, 17358969601.588905, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a777616974696e67', '\xde0007a57068617365a777616974696e67a76368616e676564cb41d7b5114065b0a5a46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b5114065b0a5aa6f70656e5f636f756e7401a574696d6572cb42102ab36c065b0aa8617474656d70747301a46e6f6465a36f6e65', NULL);
-INSERT INTO casty_trio.casty_run VALUES (5, 0, 1648803499813776937, 0, 0, 17358969601.603245, 17358969601.603245, 1590969601.513941, 1590969606.610428, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'parent', 'f96ad0e5a69363788364b4b3079db391', 'running', '', '', '', 1, 17358969601.603245, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6706172656e74', '\xde0007a57068617365a777616974696e67a76368616e676564cb41d7b5114066f7b8a46f70656e9184a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a773746172746564cb41d7b51140669b93aa6f70656e5f636f756e7401a574696d6572cb42102ab36c0669b9a8617474656d70747302a46e6f6465a36f6e65', NULL);
-INSERT INTO casty_trio.casty_run VALUES (8, 0, 0, 0, 0, 1590969601.549848, 1591056001.549848, 1590969601.549848, 1590969601.549848, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'delayed', 'send_invoice', 'delayed', 'cfd1f9c9527e4a14d97f6f267dcac428', 'queued', '', '', '', NULL, 1591056001.549848, NULL, NULL, NULL, NULL, NULL, '', '', '\x82a8617267756d656e74c42583a86f726465725f696411a56e6f74657391a67468616e6b73a86c616e6775616765a26465a76361727269656481a674656e616e74a461636d65', NULL, NULL);
-INSERT INTO casty_trio.casty_run VALUES (9, 0, 0, 0, 0, 1590969601.553884, 17358969601.553883, 1590969601.553884, 1590969601.553884, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'delayed', 'send_invoice', 'unique', '9d89b002a692b2c9b290dd0d938def4d', 'queued', '', '', '', NULL, 17358969601.553883, NULL, NULL, NULL, 'ann', NULL, '', '', '\x82a8617267756d656e74c40b81a86f726465725f696412a76361727269656481a674656e616e74a461636d65', NULL, NULL);
-INSERT INTO casty_trio.casty_run VALUES (12, 0, 3277706880197299909, 0, 0, 17358969601.617516, 17358969601.617516, 1590969601.608127, 1590969606.619092, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'child', '0aedb33a95c12287297773031fd38238', 'running', '', '', '', 1, 17358969601.617516, NULL, NULL, NULL, NULL, 5, '', '', '\x82a8617267756d656e74c408a777616974696e67a6706172656e7482a9747970655f6e616d65a8436865636b6f7574ab776f726b666c6f775f6964a6706172656e74', '\xde0007a57068617365a777616974696e67a76368616e676564cb41d7b5114067855da46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b5114067855daa6f70656e5f636f756e7401a574696d6572cb42102ab36c067856a8617474656d70747301a46e6f6465a36f6e65', NULL);
-INSERT INTO casty_trio.casty_run VALUES (10, 0, 7069313299906431763, 0, 0, 1590969601.561478, 1590969601.561478, 1590969601.561478, 1590969601.60231, 15768000000, 2, 0, 0, 0, 0, 0, 0, 0, false, false, 'ended', 'send_invoice', 'failed', '0ac2674629626845872fabd41e3c2506', 'failed', '', '', '', NULL, NULL, 17358969601.60231, NULL, NULL, NULL, NULL, '', 'casty_trio.errors.StepFailedError: attempt 1 of send_invoice has failed: ConnectionError: the mail server is down', '\x82a8617267756d656e74c40b81a86f726465725f69640da76361727269656481a674656e616e74a461636d65', '\xde0005a57068617365a5656e646564a76368616e676564cb41d7b51140660e04a8617474656d70747301a46e6f6465a36f6e65a974726163656261636bd9ce54726163656261636b20286d6f737420726563656e742063616c6c206c617374293a0a202046696c6520222e2e2e2e2e2e2e2e2e2e2e2e2e2f74657374732f636f6d7061746962696c6974792f73686f702e7079222c206c696e65203134332c20696e2073656e645f696e766f6963650a20202020726169736520436f6e6e656374696f6e4572726f722822746865206d61696c2073657276657220697320646f776e22290a436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776e', '\x81a56572726f7284a7636c617373657392d92163617374795f7472696f2e6572726f72733a537465704661696c65644572726f72d92263617374795f7472696f2e6572726f72733a4170706c69636174696f6e4572726f72a474657874d94e617474656d70742031206f662073656e645f696e766f69636520686173206661696c65643a20436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea461726773c44f92a57475706c659392a3737472ac73656e645f696e766f69636592a3696e740192a3737472d928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea66669656c647384a473746570c40dac73656e645f696e766f696365a8617474656d707473c40101a56361757365c42ad928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776eaa63617573655f74797065c410af436f6e6e656374696f6e4572726f72');
-INSERT INTO casty_trio.casty_run VALUES (11, 0, 4563145722911393693, 0, 0, 1590969601.567301, 1590969601.567301, 1590969601.567301, 1590969601.606648, 15768000000, 2, 0, 0, 0, 0, 0, 0, 0, false, false, 'ended', 'send_invoice', 'ended', 'a3bfca1e6769e1fdb8fc1a351c58cbbc', 'completed', '', '', '', NULL, NULL, 17358969601.606647, NULL, NULL, NULL, NULL, '', '', '\x82a8617267756d656e74c40b81a86f726465725f696413a76361727269656481a674656e616e74a461636d65', '\xde0004a57068617365a5656e646564a76368616e676564cb41d7b51140669327a8617474656d70747301a46e6f6465a36f6e65', '\x81a6726573756c7481a576616c7565c423d921696e766f69636520313920696e20656e2077697468205b5d20666f722061636d65');
-INSERT INTO casty_trio.casty_store VALUES (true, 'df4d172aec166b694c1294dbc2172ace', 1);
-INSERT INTO casty_trio.casty_waiter VALUES (12, 5, '0aedb33a95c12287297773031fd38238');
-INSERT INTO casty_trio.casty_worker VALUES (221425002134745, '["Checkout","Packing","send_invoice"]', true);
+INSERT INTO casty_trio.casty_run VALUES (7, 0, 0, 0, 0, 7, 1590969605.665242, 1590969605.665242, 1590969605.665242, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'behind', 'Packing', 'queued', '06d4792c6439e66729b92589f89aae3e', 'queued', 'Packing', 'ann', '', NULL, NULL, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6717565756564', NULL, NULL);
+INSERT INTO casty_trio.casty_run VALUES (1, 0, 2347021516180755059, 0, 0, 1590969605.582695, 1590969605.582695, 1590969605.582695, 1590969605.897062, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'ended', 'Checkout', 'ended', '47bf8d90b75b3f7e204023ab71a4238d', 'completed', '', '', '', NULL, NULL, 17358969605.89706, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c406a5656e646564', '\xde0004a57068617365a5656e646564a76368616e676564cb41d7b51141780070a8617474656d70747302a46e6f6465a36f6e65', '\x81a6726573756c7481a576616c7565c447d945726573657276656420627920746865207265636f726465722c2062616c616e636520352c20696e20323032302c207368697070656420627920746865207265636f72646572');
+INSERT INTO casty_trio.casty_run VALUES (3, 0, 3365139037937580709, 0, 0, 1591056005.8972275, 1591056005.8972275, 1590969605.608634, 1590969605.911176, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'sleeping', 'd323cb74032e7db05431d8a2f0417035', 'running', '', '', '', 1, 1591056005.8972275, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c409a8736c656570696e67', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b51141796c2da574696d6572cb41d7b565a1796c2da8617474656d70747301a46e6f6465a36f6e65', NULL);
+INSERT INTO casty_trio.casty_run VALUES (6, 0, 4250636456631906615, 0, 0, 1590969610.80141, 1590969610.80141, 1590969605.65474, 1590969610.80141, 15768000000, 1, 0, 0, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Packing', 'running', 'dfaba066a9375ab1afd0d20118e91881', 'running', 'Packing', 'ann', '', 1, NULL, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a772756e6e696e67', '\xde0006a57068617365a777616974696e67a76368616e676564cb41d7b511417274aaa46f70656e9184a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b511417274aaaa6f70656e5f636f756e7401a574696d6572cb0000000000000000a46e6f6465a36f6e65', NULL);
+INSERT INTO casty_trio.casty_run VALUES (2, 0, 2948810055773856471, 0, 0, 1590969605.872626, 1590969605.872626, 1590969605.59268, 1590969605.872626, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'paused', 'b044243100e69c0bf83cb41f7e5c3f17', 'paused', '', '', '', 1, NULL, NULL, NULL, NULL, NULL, NULL, ' 13727682131145 ', 'run has raised RuntimeError: a bug', '\x81a8617267756d656e74c407a6706175736564', '\xde0008a57068617365a6706175736564a57061757365d92272756e20686173207261697365642052756e74696d654572726f723a206120627567a76368616e676564cb41d7b5114176c6eaa574696d6572cb0000000000000000a874726965645f627991cf00000c7c399df4c9a8617474656d70747301a46e6f6465a36f6e65a974726163656261636bd99d54726163656261636b20286d6f737420726563656e742063616c6c206c617374293a0a202046696c6520222e2e2e2e2e2e2e2e2e2e2e2e2e2e2e2f74657374732f636f6d7061746962696c6974792f73686f702e7079222c206c696e65203131392c20696e2072756e0a2020202072616973652052756e74696d654572726f722822612062756722290a52756e74696d654572726f723a206120627567', NULL);
+INSERT INTO casty_trio.casty_run VALUES (4, 0, 7981507220612073527, 0, 0, 17358969605.897686, 17358969605.897686, 1590969605.620636, 1590969610.908661, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'waiting', '6ac3c2bd5229d099ccf4befe6879dc6b', 'running', '', '', '', 1, 17358969605.897686, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a777616974696e67', '\xde0007a57068617365a777616974696e67a76368616e676564cb41d7b511417973aba46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b511417973abaa6f70656e5f636f756e7401a574696d6572cb42102ab36c17973ba8617474656d70747301a46e6f6465a36f6e65', NULL);
+INSERT INTO casty_trio.casty_run VALUES (5, 0, 9038394528296339375, 0, 0, 17358969605.912514, 17358969605.912514, 1590969605.636629, 1590969610.930284, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'parent', '868dcec6e27c97798af4363d2905037d', 'running', '', '', '', 1, 17358969605.912514, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6706172656e74', '\xde0007a57068617365a777616974696e67a76368616e676564cb41d7b511417b63d0a46f70656e9184a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a773746172746564cb41d7b511417a66a5aa6f70656e5f636f756e7401a574696d6572cb42102ab36c17a66aa8617474656d70747302a46e6f6465a36f6e65', NULL);
+INSERT INTO casty_trio.casty_run VALUES (8, 0, 0, 0, 0, 1590969605.799983, 1591056005.799983, 1590969605.799983, 1590969605.799983, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'delayed', 'send_invoice', 'delayed', '85d50cdf0f76a00074ecb8599d8cb911', 'queued', '', '', '', NULL, 1591056005.799983, NULL, NULL, NULL, NULL, NULL, '', '', '\x82a8617267756d656e74c42583a86f726465725f696411a56e6f74657391a67468616e6b73a86c616e6775616765a26465a76361727269656481a674656e616e74a461636d65', NULL, NULL);
+INSERT INTO casty_trio.casty_run VALUES (9, 0, 0, 0, 0, 1590969605.804636, 17358969605.804634, 1590969605.804636, 1590969605.804636, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'delayed', 'send_invoice', 'unique', 'ca9f70765fd509f395eb116899a8a155', 'queued', '', '', '', NULL, 17358969605.804634, NULL, NULL, NULL, 'ann', NULL, '', '', '\x82a8617267756d656e74c40b81a86f726465725f696412a76361727269656481a674656e616e74a461636d65', NULL, NULL);
+INSERT INTO casty_trio.casty_run VALUES (12, 0, 6345035601777736257, 0, 0, 17358969605.9507, 17358969605.9507, 1590969605.924077, 1590969610.955533, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'child', '4cb019424b4337360a5bc293588e2a20', 'running', '', '', '', 1, 17358969605.9507, NULL, NULL, NULL, NULL, 5, '', '', '\x82a8617267756d656e74c408a777616974696e67a6706172656e7482a9747970655f6e616d65a8436865636b6f7574ab776f726b666c6f775f6964a6706172656e74', '\xde0007a57068617365a777616974696e67a76368616e676564cb41d7b511417cd841a46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b511417cd841aa6f70656e5f636f756e7401a574696d6572cb42102ab36c17cd84a8617474656d70747301a46e6f6465a36f6e65', NULL);
+INSERT INTO casty_trio.casty_run VALUES (10, 0, 8480563846000125547, 0, 0, 1590969605.814387, 1590969605.814387, 1590969605.814387, 1590969605.911176, 15768000000, 2, 0, 0, 0, 0, 0, 0, 0, false, false, 'ended', 'send_invoice', 'failed', '8f6a6356484f5fc237c8925c8e91e6d3', 'failed', '', '', '', NULL, NULL, 17358969605.911175, NULL, NULL, NULL, NULL, '', 'casty_trio.errors.StepFailedError: attempt 1 of send_invoice has failed: ConnectionError: the mail server is down', '\x82a8617267756d656e74c40b81a86f726465725f69640da76361727269656481a674656e616e74a461636d65', '\xde0005a57068617365a5656e646564a76368616e676564cb41d7b5114178b298a8617474656d70747301a46e6f6465a36f6e65a974726163656261636bd9d054726163656261636b20286d6f737420726563656e742063616c6c206c617374293a0a202046696c6520222e2e2e2e2e2e2e2e2e2e2e2e2e2e2e2f74657374732f636f6d7061746962696c6974792f73686f702e7079222c206c696e65203134332c20696e2073656e645f696e766f6963650a20202020726169736520436f6e6e656374696f6e4572726f722822746865206d61696c2073657276657220697320646f776e22290a436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776e', '\x81a56572726f7284a7636c617373657392d92163617374795f7472696f2e6572726f72733a537465704661696c65644572726f72d92263617374795f7472696f2e6572726f72733a4170706c69636174696f6e4572726f72a474657874d94e617474656d70742031206f662073656e645f696e766f69636520686173206661696c65643a20436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea461726773c44f92a57475706c659392a3737472ac73656e645f696e766f69636592a3696e740192a3737472d928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea66669656c647384a473746570c40dac73656e645f696e766f696365a8617474656d707473c40101a56361757365c42ad928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776eaa63617573655f74797065c410af436f6e6e656374696f6e4572726f72');
+INSERT INTO casty_trio.casty_run VALUES (11, 0, 1861045766627568587, 0, 0, 1590969605.816256, 1590969605.816256, 1590969605.816256, 1590969605.911176, 15768000000, 2, 0, 0, 0, 0, 0, 0, 0, false, false, 'ended', 'send_invoice', 'ended', '8715dcb338cc342194cb55a630ccce55', 'completed', '', '', '', NULL, NULL, 17358969605.911175, NULL, NULL, NULL, NULL, '', '', '\x82a8617267756d656e74c40b81a86f726465725f696413a76361727269656481a674656e616e74a461636d65', '\xde0004a57068617365a5656e646564a76368616e676564cb41d7b51141798242a8617474656d70747301a46e6f6465a36f6e65', '\x81a6726573756c7481a576616c7565c423d921696e766f69636520313920696e20656e2077697468205b5d20666f722061636d65');
+INSERT INTO casty_trio.casty_store VALUES (true, 'c69c2e7f5419937c8867ee8973a4ff29', 1);
+INSERT INTO casty_trio.casty_waiter VALUES (12, 5, '4cb019424b4337360a5bc293588e2a20');
+INSERT INTO casty_trio.casty_worker VALUES (13727682131145, '["Checkout","Packing","send_invoice"]', true);
 SELECT pg_catalog.setval('casty_trio.casty_deletion_position_seq', 1, false);
-SELECT pg_catalog.setval('casty_trio.casty_event_position', 1590969601615954, true);
+SELECT pg_catalog.setval('casty_trio.casty_event_position', 1590969605944663, true);
 SELECT pg_catalog.setval('casty_trio.casty_message_position_seq', 10, true);
 SELECT pg_catalog.setval('casty_trio.casty_outbox_position_seq', 6, true);
 SELECT pg_catalog.setval('casty_trio.casty_run_number_seq', 12, true);
