@@ -278,6 +278,9 @@ class SqlRuns(RunStore):
         )
         return [WorkerRow(uid, tuple(msgspec.json.decode(kinds)), bool(is_stopping)) for uid, kinds, is_stopping in rows]
 
+    async def owns_runs(self, uid: int) -> bool:
+        return bool(await self._execute("SELECT 1 FROM casty_run WHERE stage = 'held' AND owner = ? LIMIT 1", uid))
+
     async def read(self, keys: Sequence[tuple[str, str]]) -> list[RunLookup]:
         command = "SELECT 1 FROM casty_outbox o WHERE o.kind = w.kind AND o.id = w.id AND channel + 0 = 0 LIMIT 1"
         columns = f"w.n, ({command}), {self._NOW}, {FITTING_RUN}, {SHOWN_EVENT}"

@@ -150,7 +150,12 @@ class GossipView(msgspec.Struct, frozen=True, array_like=True, tag=18):
 
 
 class CounterStandsStill(msgspec.Struct, frozen=True, array_like=True, tag=19):
-    """Reports that the sender reaches the store, and that the receiver's heartbeat counter there has stopped growing."""
+    """Reports that the sender reaches the store, and that the receiver's heartbeat counter there has stopped growing.
+
+    With ``owns_runs``, the sender has found workflows there that the receiver has taken.
+    """
+
+    owns_runs: bool = False
 
 
 class Replaced(msgspec.Struct, frozen=True, array_like=True, tag=20):

@@ -112,6 +112,8 @@ class ClusterService:
         on_changed: functions that are called when `state`, `join_problem` or `StoreContact.has_lost_store` has changed.
         on_merged: functions that are called when nodes outside this cluster may have changed the store: a node has joined
             whose last cluster has yielded, or the row of a member has outlasted its membership.
+        on_isolated: functions that are called at each heartbeat while this node is suspended, and reaches neither a store
+            nor a majority.
         on_ended: functions that are called when this node is no longer a member.
         hosts: the services for shards and singletons.
         store: the state of this node's table of members.
@@ -145,6 +147,7 @@ class ClusterService:
         self._join_by = math.inf  # when `join_problem` is set; infinity after that, and for a member
         self.on_changed: list[Callable[[], None]] = []
         self.on_merged: list[Callable[[], None]] = []
+        self.on_isolated: list[Callable[[], None]] = []
         self.on_ended: list[Callable[[MembershipEnded], None]] = []
         self.hosts: list[Host] = []
         self.store: StoreContact = StoreContact(node, self.connections.send, has_store=has_store)
@@ -229,6 +232,14 @@ class ClusterService:
     def hosts_nothing(self) -> bool:
         """Whether no shard and no singleton runs on this node."""
         return all(host.hosts_nothing for host in self.hosts)
+
+    @property
+    def lacks_majority(self) -> bool:
+        """Whether half of the members or more are unreachable, so that they may remove this node."""
+        if not self.state.unreachable:
+            return False
+        voters = {member.uid for member in self.members if MemberStatus.UP <= member.status < MemberStatus.EXITING}
+        return 0 < len(voters) <= 2 * sum(member.uid in voters for member in self.state.unreachable)
 
     def statistics(self) -> MembershipStatistics:
         versions = self._versions + self.gossip.version
@@ -362,6 +373,9 @@ class ClusterService:
         if now >= self._join_by:
             self._report_join_problem()
         self.resolver.expire_check(now)
+        if self.resolver.check is not None and not self.store.has_recent_table(now) and self.lacks_majority:
+            for callback in self.on_isolated:
+                callback()
 
     def _report_join_problem(self) -> None:
         self._join_by = math.inf
@@ -430,7 +444,7 @@ class ClusterService:
             self.resolver.finish_check_if_confirmed()
             self.store.heartbeat_received()
         elif isinstance(message, CounterStandsStill):
-            if self.store.note_still_counter(peer.uid):
+            if self.store.note_still_counter(peer.uid, message):
                 self._report_change()
         elif isinstance(message, Replaced):
             if self.store.may_be_replaced:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from casty_trio._base.interfaces.events import ClusterState
@@ -29,6 +30,28 @@ class PendingDecision(NamedTuple):
     down: tuple[int, ...]
 
 
+@dataclass
+class ReportedLoss:
+    """The reports of other members that this node has lost the store, since its last read of the table of members.
+
+    Attributes:
+        seconds: for how long reports have arrived.
+        last_at: the time of the last one.
+        owns_runs: whether a member has found workflows of this node in the store.
+    """
+
+    seconds: float = 0.0
+    last_at: float | None = None
+    owns_runs: bool = False
+
+    def add(self, report: CounterStandsStill, now: float) -> None:
+        if self.last_at is not None:
+            # A long gap does not count: the other members may have lost the store, too.
+            self.seconds += min(now - self.last_at, LATE_AFTER)
+        self.last_at = now
+        self.owns_runs |= report.owns_runs
+
+
 class StoreContact:
     """Tracks whether this node reaches the table of members, and what the table has to record next.
 
@@ -47,6 +70,9 @@ class StoreContact:
         pending: the last decision against unreachable members, while it is valid.
         downed: the members that were declared down, until their rows are deleted.
         surveys: the nodes that have recently asked this node for its cluster, or reported theirs.
+        still_counters: the other members whose heartbeat counters had stopped growing in the last table.
+        loss: the reports that this node has lost the store.
+        on_loss_reported: functions that are called after each such report. A member sends one per second.
     """
 
     def __init__(self, node: Node, send: Callable[[Address, int, object], None], *, has_store: bool) -> None:
@@ -57,11 +83,13 @@ class StoreContact:
         self.pending: PendingDecision | None = None
         self.downed: set[int] = set()
         self.surveys: dict[Address, LastSurvey] = {}
+        self.still_counters: frozenset[int] = frozenset()
+        self.loss: ReportedLoss = ReportedLoss()
+        self.on_loss_reported: list[Callable[[], None]] = []
         self._node = node
         self._send = send
         self._now = node.runtime.env.now
         self._members: dict[int, Member] = {}
-        self._still_counters: frozenset[int] = frozenset()  # of other members, in the last table
         self._members_with_store: set[int] = set()  # they have reported that they reach it, while this node does not
 
     def start(self) -> None:
@@ -69,6 +97,7 @@ class StoreContact:
         self.read_at = -math.inf
         self.pending = None
         self.downed = set()
+        self.loss = ReportedLoss()
         self._members_with_store = set()
 
     def members_changed(self, old: ClusterState, new: ClusterState) -> None:
@@ -105,31 +134,41 @@ class StoreContact:
 
     def is_reached_by(self, uid: int) -> bool:
         """Whether a member seems to reach the store. The loss of the store is noticed after about 7 seconds."""
-        return uid in self._members_with_store if self.has_lost_store("") else uid not in self._still_counters
+        return uid in self._members_with_store if self.has_lost_store("") else uid not in self.still_counters
 
     def report_still_counters(self, uids: Sequence[int]) -> None:
         """Notify the members whose heartbeat counters in the store have stopped growing: they may have lost the store."""
-        self._still_counters = frozenset(uids)
+        self.still_counters = frozenset(uids)
         for uid in uids:
             self._send(self._members[uid].address, uid, CounterStandsStill())
 
-    def note_still_counter(self, reporter: int) -> bool:
+    def report_owned_runs(self, uid: int) -> None:
+        """Notify a member that has lost the store that it owns workflows there."""
+        if uid in self._members:
+            self._send(self._members[uid].address, uid, CounterStandsStill(owns_runs=True))
+
+    def note_still_counter(self, reporter: int, report: CounterStandsStill) -> bool:
         """Record a member's report that this node's heartbeat counter in the store has stopped growing.
 
         Returns whether `has_lost_store` may have changed.
         """
-        if reporter not in self._members or reporter in self._members_with_store or self.has_recent_table(self._now()):
+        if reporter not in self._members or self.has_recent_table(self._now()):
             return False
         if not self._members_with_store:
             self._node.cluster_log.warning("other members reach the store, and this node does not")
+        is_new = reporter not in self._members_with_store
         self._members_with_store.add(reporter)
-        return True
+        self.loss.add(report, self._now())
+        for callback in self.on_loss_reported:
+            callback()
+        return is_new
 
     def forget_still_counter(self) -> bool:
         """Forget the reports that this node has lost the store, after a successful read. Returns whether there were any."""
         if not self._members_with_store:
             return False
         self._members_with_store = set()
+        self.loss = ReportedLoss()
         self._node.cluster_log.info("this node reaches the store again")
         return True
 

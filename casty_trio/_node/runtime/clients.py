@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
+from typing import Final
 
 from casty_trio._base.errors import LinkClosedError, ProtocolError
 from casty_trio._base.interfaces.member import Member
@@ -15,6 +17,9 @@ from casty_trio._node.runtime.polling import wait_until
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio.errors import HandshakeError
 
+REDIRECT_INTERVAL: Final = 20.0
+"""Seconds for which a node without the store keeps a client that has come back. The client may reach no other node."""
+
 
 class ClientSubscriptions:
     """The clients that use this node as their contact.
@@ -24,10 +29,11 @@ class ClientSubscriptions:
         receptionist: sends the services to clients.
         topics: publishes the events about clients.
         topology: sends the state of the cluster to clients.
+        waiting_for_store: returns the clients with open requests that this node cannot forward to another one.
     """
 
     def __init__(
-        self, cluster: ClusterService, receptionist: ReceptionistService, topics: TopicService, topology: ClientTopology
+        self, cluster: ClusterService, receptionist: ReceptionistService, topics: TopicService, topology: ClientTopology, waiting_for_store: Callable[[], list[PeerConnection]]
     ) -> None:
         self._runtime = cluster.runtime
         self._node = cluster.node
@@ -37,6 +43,9 @@ class ClientSubscriptions:
         self._topology = topology
         self._draining: set[PeerConnection] = set()  # the clients that may still send messages for entities
         self._refuses_clients = False
+        self._waiting_for_store = waiting_for_store
+        self._redirected_at: dict[int, float] = {}  # by the uid of the client
+        cluster.store.on_loss_reported.append(self._redirect_waiting_clients)
         cluster.node.handlers[FrameKind.SUBSCRIBE] = self._on_subscribe
         cluster.node.handlers[FrameKind.LEAVING] = self._on_client_drained
 
@@ -68,6 +77,18 @@ class ClientSubscriptions:
         self._draining.discard(connection)
         self._receptionist.clients.ended(connection)
         self._topology.clients.ended(connection)
+
+    def _redirect_waiting_clients(self) -> None:
+        """Ask the clients that wait for the store to change their contact, if another contact reaches the store."""
+        if not self._cluster.store.has_lost_store(self._runtime.all_settings.receptionist.role):
+            return
+        now = self._runtime.env.now()
+        self._redirected_at = {uid: at for uid, at in self._redirected_at.items() if now < at + REDIRECT_INTERVAL}
+        for connection in self._waiting_for_store():
+            if connection.link.peer.uid not in self._redirected_at:
+                self._redirected_at[connection.link.peer.uid] = now
+                with suppress(LinkClosedError):
+                    connection.link.write_always(FrameKind.LEAVING, b"")
 
     async def drain(self) -> None:
         """Ask clients to send messages for entities to other nodes, and wait until they have confirmed it.

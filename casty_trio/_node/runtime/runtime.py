@@ -119,7 +119,7 @@ class ClusterRuntime:
         )
         self.schedules: ScheduleService = ScheduleService(cluster, self.entities, calls)
         self.clients: ClientSubscriptions = ClientSubscriptions(
-            cluster, self.receptionist, self.topics, self.sharding.topology
+            cluster, self.receptionist, self.topics, self.sharding.topology, self.runs.waiting_clients
         )
         self._withdrawal = WithdrawalService(cluster, self.receptionist.registry, self.topics.registry)
         drain = MailboxDrain(node, self.receptionist.registry, self.topics.registry, self.sharding.leaving)

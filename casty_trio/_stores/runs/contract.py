@@ -70,6 +70,10 @@ class RunStore(ABC):
         """Return the workers that are in the table of members."""
 
     @abstractmethod
+    async def owns_runs(self, uid: int) -> bool:
+        """Return whether a member has taken runs, and has not released them."""
+
+    @abstractmethod
     async def remove_expired(self, limit: int) -> int:
         """Delete up to ``limit`` runs whose retention is over, and return their number. Workers call it each second."""
 

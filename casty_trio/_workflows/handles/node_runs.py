@@ -52,9 +52,14 @@ class NodeRuns(StoredRuns):
         super().__init__(gateway, _NodeConnection(calls), hints.spread)
         self._node = node
         self._replying = WeakKeyDictionary[PeerConnection, anyio.Lock]()
+        self._open_requests: dict[RemoteReplyRef, None] = {}
         hints.on_changed = self.wake
         hints.on_missed = self.wake_type
         node.handlers[FrameKind.RUN_REQUEST] = self._on_frame
+
+    def waiting_clients(self) -> list[PeerConnection]:
+        """Return the connection of each request that has no reply yet."""
+        return [slot.connection for slot in self._open_requests]
 
     def _on_frame(self, connection: PeerConnection, body: memoryview) -> None:
         frame = messages.unpack(messages.RunFrame, body)
@@ -67,6 +72,7 @@ class NodeRuns(StoredRuns):
 
     async def _serve(self, slot: RemoteReplyRef, task: RequestTask, request: RunRequest, timeout: float) -> None:
         with task.scope:
+            self._open_requests[slot] = None
             try:
                 _check_request(request, self._node.codec.memory_limit)
                 reply = await self.request(request, timeout)
@@ -78,6 +84,8 @@ class NodeRuns(StoredRuns):
             except Exception as error:  # noqa: BLE001 - no request may end this node
                 slot.connection.fail_ask(slot.number, error)
                 slot.end()
+            finally:
+                del self._open_requests[slot]
 
 
 class _NodeConnection:

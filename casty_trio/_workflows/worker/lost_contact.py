@@ -1,0 +1,58 @@
+"""Protects the runs of a node that still works, but has lost the store, the other members, or both.
+
+| The node reaches | Danger | Reaction |
+| --- | --- | --- |
+| members, but not the store that they reach | its runs keep their places for ever | it downs itself after `STORE_PATIENCE` |
+| neither the store nor a majority | its steps run beside those of the next owner | it interrupts them |
+| the store, but no majority | its runs are blamed for a crash | `Worker` records that its loss is no crash |
+
+If all nodes lose the store, nothing happens. A failover of the database must not fail the jobs with ``attempts=1``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Final
+
+from casty_trio._cluster.membership.service import ClusterService
+from casty_trio._durable.engine.store_calls import StoreCalls
+from casty_trio._workflows.worker.hosted_run import HostedRun
+
+STORE_PATIENCE: Final = 20.0
+"""Seconds for which other members report that this node has lost the store, before it gives up its runs.
+
+Nodes notice the end of a failover at different times, because each has its own timeouts and back-offs."""
+
+
+class LostContactGuard:
+    """Gives up or interrupts ``runs``, the runs that this node has taken, when it cannot continue them safely."""
+
+    def __init__(self, cluster: ClusterService, calls: StoreCalls, runs: Mapping[int, HostedRun]) -> None:
+        self._cluster = cluster
+        self._calls = calls
+        self._runs = runs
+        cluster.store.on_loss_reported.append(self._down_if_overdue)
+        cluster.on_isolated.append(self._interrupt_steps)
+
+    async def notify_owners(self) -> None:
+        """Notify the members that own runs, and have lost the store. The reply to their last take may be lost, too.
+
+        Raises:
+            StoreUnavailableError: this node does not reach the store either.
+        """
+        for uid in sorted(self._cluster.store.still_counters):
+            if await self._calls.attempt("owns_runs", partial(self._calls.store.runs.owns_runs, uid)):
+                self._cluster.store.report_owned_runs(uid)
+
+    def _down_if_overdue(self) -> None:
+        # Only the removal of a member frees its runs. A node without runs stays, because it still forwards messages.
+        store = self._cluster.store
+        if store.loss.seconds >= STORE_PATIENCE and (self._runs or store.loss.owns_runs) and store.has_lost_store(""):
+            self._cluster.down([self._cluster.runtime.uid], "it has workflows, and only other members reach the store")
+
+    def _interrupt_steps(self) -> None:
+        # The runs stay in memory: if this node is still a member later, it commits the results that it has.
+        if count := sum(run.attempts.interrupt_running() for run in self._runs.values()):
+            text = "this node reaches neither the store nor a majority, so it interrupts its steps: %d"
+            self._cluster.runtime.log.warning(text, count)
