@@ -1654,12 +1654,24 @@ MUTANTS += [
         ("ShardHandOver.keep_types_available", "region.host_as_last_resort()", "None"),
     ),
     _mutant(
+        "F9-isolated",
+        "a node that has lost its whole network keeps running its steps",
+        "workflows/worker/test_lost_contact.py::test_healthy_node_continues_the_queue_of_a_half_lost_node",
+        ("LostContactGuard._interrupt_steps", "run.attempts.interrupt_running()", "0"),
+    ),
+    _mutant(
+        "D5-failover",
+        "a node gives up its workflows when it notices the end of a failover late",
+        "workflows/worker/test_lost_contact.py::test_restart_of_the_database_interrupts_no_job",
+        ("LostContactGuard._down_if_overdue", "store.loss.seconds >= STORE_PATIENCE", "True"),
+    ),
+    _mutant(
         "F13-kill",
         "a kill during a stop counts as a crash",
         "workflows/worker/test_stopping.py::test_stops_count_neither_as_crashes_nor_as_attempts",
         (
             "Worker._register",
-            "WorkerRow(self._cluster.runtime.uid, tuple(self.takes.types), self.stop.has_started)",
+            "WorkerRow(self._cluster.runtime.uid, tuple(self.takes.types), expects_removal)",
             "WorkerRow(self._cluster.runtime.uid, tuple(self.takes.types))",
         ),
     ),

@@ -17,13 +17,18 @@ from casty_trio.errors import StaleOwnerError
 from casty_trio.events import ActorFailed, Event
 from casty_trio.testing._simulation import WALL_TIME_AT_START
 from tests.fault_plans.observer import Invariant, Life
+from tests.fault_plans.plan import Plan
 from tests.sim.job_history import SCHEDULED, Change, Run, Tables
 from tests.sim.post_office import INTERVAL, LONG_SLEEP, NEED_NEW_RELEASE, NEED_REPAIR, QUEUES, Job
+from tests.sim.store_server import StoreFault
 from tests.sim.tills import PlannedBugError
 from tests.sim.workflow_invariants import ROUNDING
 
 PATIENCE: Final = 3.0
 """Seconds for which a run may stand still without a reason. They cover a short sleep or a back-off, and a poll."""
+
+TAKEOVER: Final = 35.0
+"""Seconds after which the other nodes do the work of a node that has lost the store."""
 
 
 class Limits(Invariant):
@@ -188,15 +193,53 @@ class Pauses(Invariant):
         return Counter(f"paused by {cause}" for _, cause in self._paused)
 
 
+class Takeover(Invariant):
+    """While one node is without the store for long, it loses its runs, and no step runs beside one of the next owner.
+
+    Attributes:
+        loss: that fault, if the plan has one.
+    """
+
+    name = "D5, F9 healthy nodes take over"
+
+    def __init__(self, tables: Tables, plan: Plan) -> None:
+        self.loss = next((each for each in plan.steps if isinstance(each, StoreFault) and each.seconds > TAKEOVER), None)
+        self._tables = tables
+        self._checks = 0
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the loss goes on, and the other nodes have had their time."""
+        return self.loss is not None and TAKEOVER < trio.current_time() - self.loss.at < self.loss.seconds
+
+    def step_started(self, run: Run) -> None:
+        if self.loss is not None and len(set(run.steps)) > 1:
+            self.fail(f"steps of {run} run on two nodes")
+
+    def poll(self) -> None:
+        if self.loss is None or not self.is_due:
+            return
+        healthy = {life.runtime.uid for life in self.observer.living() if life.node not in self.loss.callers}
+        for run in self._tables.unfinished():
+            self._checks += 1
+            if run.row.owner and run.row.owner not in healthy:
+                self.fail(f"{run} still belongs to the node without the store")
+
+    def report(self) -> Mapping[str, float]:
+        return {"checks during a loss": self._checks}
+
+
 class Progress(Invariant):
     """Once the faults have ended and the cluster is whole, a job stands still only while it has a reason.
 
+    The same holds during a long loss of one node, as soon as the `Takeover` is due.
     The nodes always have room, because the queues admit far fewer workflows than they can run.
     """
 
     name = "F2, J3 no job waits while there is room"
 
-    def __init__(self, tables: Tables, nodes: int) -> None:
+    def __init__(self, tables: Tables, nodes: int, takeover: Takeover) -> None:
+        self._takeover = takeover
         self._tables = tables
         self._nodes = nodes
         self._excused: dict[Run, float] = {}  # the last time at which each run had a reason to stand still
@@ -209,7 +252,8 @@ class Progress(Invariant):
         is_whole = now > self.observer.healed_at + PATIENCE and uids == self._tables.members and len(uids) == self._nodes
         for run in self._tables.unfinished():
             self._checks += is_whole
-            if not is_whole or run.job is None or run.steps or self.is_held_up(run):
+            is_busy = bool(run.row.owner) if run.kind == "Postcard" else run.job is None or bool(run.steps)
+            if not (is_whole or self._takeover.is_due) or is_busy or self.is_held_up(run):
                 self._excused[run] = now
             elif now > max(self._excused.get(run, 0.0), _expected_at(run, run.job)) + PATIENCE:
                 self.fail(f"{run} stands still since {run.changed}: {run.row}")
@@ -228,8 +272,10 @@ class Progress(Invariant):
         return {"checks of progress": self._checks}
 
 
-def _expected_at(run: Run, job: Job) -> float:
+def _expected_at(run: Run, job: Job | None) -> float:
     """The end of the longest wait that the run may have started with its last change."""
+    if job is None:
+        return run.changed
     if not run.first_place:
         return run.entered + (job.delay or 0.0)
     if run.status == "paused":

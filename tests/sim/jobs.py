@@ -5,6 +5,8 @@
 The faults are those of `tests.sim.workflows`, and wrong clocks. Some jobs are bad, and some nodes have an old release.
 Operators also cancel, delete and resume workflows, pause queues and schedules, and change limits. After the faults,
 they touch no workflow until all that can end without them have ended.
+
+In every fifth plan, the only fault is a long one: a node loses the store, or its whole network. The others do its work.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
 from math import inf
@@ -20,7 +23,7 @@ from typing import Any, Final
 import msgspec
 import trio
 
-from casty_trio import AskError, ClusteredActorSystem, Every, Workflow
+from casty_trio import AskError, ClusteredActorSystem, Every
 from casty_trio._stores.runs.records import RunCommand
 from casty_trio._workflows.handles.handle import RunHandle
 from casty_trio._workflows.records import RunStart, encode_record
@@ -29,9 +32,20 @@ from casty_trio.errors import UnknownScheduleError, UnknownWorkflowError, Workfl
 from casty_trio.testing._simulation import NodeProgram
 from tests.fault_plans import faults
 from tests.fault_plans.observer import Invariant
+from tests.fault_plans.plan import Plan
 from tests.fault_plans.runner import Bench
 from tests.sim.job_history import DECLARED, SCHEDULED, Run, Tables
-from tests.sim.job_invariants import Claims, Limits, Order, Pauses, PlannedTimes, Progress, needs_operator
+from tests.sim.job_invariants import (
+    TAKEOVER,
+    Claims,
+    Limits,
+    Order,
+    Pauses,
+    PlannedTimes,
+    Progress,
+    Takeover,
+    needs_operator,
+)
 from tests.sim.methods import KINDS, Access, nodes_and_client
 from tests.sim.post_office import (
     CLASSES,
@@ -44,13 +58,33 @@ from tests.sim.post_office import (
     Round,
     Script,
     Signature,
+    postcard,
 )
-from tests.sim.store_server import LATENCY, Caller, StoreServer
+from tests.sim.store_server import LATENCY, Caller, StoreFault, StoreServer
 from tests.sim.workflows import PLANNED_EVERY, WorkflowSwarm
 
 __all__ = ["SWARM", "jobs"]
 
-SWARM: Final = WorkflowSwarm(
+LOSS_AT: Final = 10.0
+"""The time at which a long loss starts. The nodes have work by then."""
+
+
+@dataclass(frozen=True)
+class JobSwarm(WorkflowSwarm):
+    def plan(self, seed: int) -> Plan:
+        plan = super().plan(seed)
+        if seed % PLANNED_EVERY != 2:
+            return plan
+        turn = seed // PLANNED_EVERY
+        node = plan.names[1 + turn // 4 % 2]  # not the first one, because it may be the only one with the new release
+        seconds = TAKEOVER + 8.0
+        steps: list[faults.Step] = [StoreFault(LOSS_AT, (node,), "hang" if turn // 2 % 2 else "fail", seconds)]
+        if turn % 2:
+            steps.append(faults.Isolate(LOSS_AT, node, seconds))
+        return replace(plan, length=LOSS_AT + seconds, steps=tuple(steps))
+
+
+SWARM: Final = JobSwarm(
     (*KINDS, faults.Skew), nodes=(4, 4), length=(21.0, 24.0), calm=1.0, pace=(1.0, 3.5), max_duration=8.0
 )
 
@@ -85,7 +119,8 @@ class Oracles:
         self.claims = add(Claims(self.tables))
         self.order = add(Order(self.tables))
         self.pauses = add(Pauses())
-        self.progress = add(Progress(self.tables, len(bench.names) - 1))
+        self.takeover = add(Takeover(self.tables, bench.plan))
+        self.progress = add(Progress(self.tables, len(bench.names) - 1, self.takeover))
         self.times = add(PlannedTimes(self.tables))
         self._bench = bench
         self._server = server
@@ -113,7 +148,8 @@ class Oracles:
         return self._bench.observer.healed_at == inf
 
     def kill(self, host: str) -> None:
-        self._bench.inject(faults.Kill(trio.current_time(), host, 0.5))
+        if self.takeover.loss is None:  # otherwise, the other nodes have to stay healthy
+            self._bench.inject(faults.Kill(trio.current_time(), host, 0.5))
 
     @contextmanager
     def working(self, host: str, job: Job, name: str) -> Generator[None]:
@@ -125,6 +161,7 @@ class Oracles:
                 self._bench.observer.note(host, f"the step {name} of {run} starts")
                 self.claims.step_started(run, name, uid)
                 self.limits.check_steps(run)
+                self.takeover.step_started(run)
             yield
         finally:
             run.steps.remove(uid)
@@ -167,6 +204,7 @@ class Traffic(Invariant):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._repeat, access, nursery, self._rate, [self._start, self._start, self._order])
             nursery.start_soon(self._repeat, access, nursery, self._rate, self._disturbances)
+            nursery.start_soon(self._repeat, access, nursery, self._rate / 3, [self._start_postcard])
             nursery.start_soon(self._do_duties, access, nursery)
             yield
             nursery.cancel_scope.cancel()
@@ -226,6 +264,11 @@ class Traffic(Invariant):
             self._in_doubt.remove(job)
         self._figures["direct starts" if is_new else "duplicate starts"] += 1
         self._accepted.add((job.kind, job.id))
+
+    async def _start_postcard(self, access: Access) -> None:
+        handle = await access.job(postcard).start(self._rng.choice((0.0, 1.0, 6.0)))
+        self._figures["jobs without a limit"] += 1
+        self._accepted.add(("Postcard", handle.id))
 
     async def _start_hopeless(self, access: Access) -> None:
         """Start a type that no node serves, or store an argument that none can decode."""
@@ -328,7 +371,7 @@ class Traffic(Invariant):
         """Resume a paused workflow, mostly after a repair. End one that can never run."""
         if run.is_over or not needs_operator(run):
             return
-        classes: dict[str, type[Workflow[Any, None]]] = {**CLASSES, "Collection": Collection, "Round": Round}
+        classes: dict[str, Any] = {**CLASSES, "Postcard": postcard, "Collection": Collection, "Round": Round}
         handle = access.workflow(classes[run.kind], run.id)
         if run.script == "wrong argument":
             await handle.cancel(force=run.kind != "Telegram")
@@ -428,6 +471,7 @@ def jobs(bench: Bench, *, rate: float = 0.3) -> NodeProgram:
             system.serve(CLASSES[kind], oracles, host, is_new_release=is_new_release)
         system.serve(Collection, oracles)
         system.serve(Round, oracles)
+        system.serve(postcard)
         system.serve(Clerk, oracles)
 
     return nodes_and_client(bench, server, serve, traffic.on)

@@ -2,6 +2,7 @@
 
 Letters and parcels share the queue ``mail``, which has both limits. Chores have a queue without a limit per key, so some of
 them have no key. They are also the children of letters and parcels. No node serves telegrams.
+Postcards are plain jobs without a queue or a limit.
 """
 
 from __future__ import annotations
@@ -13,7 +14,18 @@ from typing import Final, Literal, NamedTuple, Protocol, TypeAlias
 
 import trio
 
-from casty_trio import ApplicationError, Backoff, Entity, Every, Passivation, Queue, Workflow, WorkflowCancelled, step
+from casty_trio import (
+    ApplicationError,
+    Backoff,
+    Entity,
+    Every,
+    Passivation,
+    Queue,
+    Workflow,
+    WorkflowCancelled,
+    job as background_job,
+    step,
+)
 from tests.sim.tills import PlannedBugError
 
 MAIL: Final = Queue(limit=3, limit_per_key=1, name="mail")
@@ -217,6 +229,11 @@ class Chore(Scripted, queue=CHORES):
 
 class Telegram(Scripted, queue=CHORES):
     pass
+
+
+@background_job(name="Postcard")
+async def postcard(seconds: float) -> None:
+    await trio.sleep(seconds)
 
 
 CLASSES: Final[dict[str, type[Scripted]]] = {"Letter": Letter, "Parcel": Parcel, "Chore": Chore, "Telegram": Telegram}

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.extended
 FIGURES = (
     *("admissions up to the limit", "admissions up to the limit_per_key", "ordered pairs", "told starts", "children"),
     *("paused by a bug", "paused by old code", "paused by crashes", "runs of lost nodes", "messages", "checks of progress"),
-    *("returns", "cancelled", "deleted", "changes of limits", "planned times"),
+    *("returns", "cancelled", "deleted", "changes of limits", "planned times", "jobs without a limit"),
 )
 
 
@@ -28,6 +28,14 @@ def test_queues_and_schedules_keep_their_guarantees_under_faults() -> None:
         if not all(figures[name] for name in FIGURES):
             figures.update(run_plan(jobs, SWARM.plan(seed)).figures)
     assert [name for name in FIGURES if not figures[name]] == []
+
+
+@pytest.mark.parametrize("seed", [2, 7], ids=["the store", "everything"])
+def test_healthy_nodes_do_the_work_during_a_long_loss(seed: int) -> None:
+    """D5, F9."""
+    figures = run_plan(jobs, SWARM.plan(seed)).figures
+    assert figures["runs of lost nodes"] > 0
+    assert figures["checks during a loss"] > 0
 
 
 def test_lone_node_that_is_replaced_during_a_pause_starts_no_step() -> None:

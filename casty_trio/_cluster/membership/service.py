@@ -373,9 +373,14 @@ class ClusterService:
         if now >= self._join_by:
             self._report_join_problem()
         self.resolver.expire_check(now)
-        if self.resolver.check is not None and not self.store.has_recent_table(now) and self.lacks_majority:
+        if self.resolver.check is not None and self._is_isolated(now):
             for callback in self.on_isolated:
                 callback()
+
+    def _is_isolated(self, now: float) -> bool:
+        # The view alone is not enough: when a partition heals, it briefly has the suspicions of the other side.
+        is_out_of_touch = self._detector.out_of_touch(now, self._detector_settings.pause + self._detector_settings.heartbeat)
+        return is_out_of_touch and self.lacks_majority and not self.store.has_recent_table(now)
 
     def _report_join_problem(self) -> None:
         self._join_by = math.inf

@@ -144,7 +144,7 @@ class StoreContact:
 
     def report_owned_runs(self, uid: int) -> None:
         """Notify a member that has lost the store that it owns workflows there."""
-        if uid in self._members:
+        if uid in self._members and self.has_recent_table(self._now()):  # otherwise, `still_counters` is outdated
             self._send(self._members[uid].address, uid, CounterStandsStill(owns_runs=True))
 
     def note_still_counter(self, reporter: int, report: CounterStandsStill) -> bool:

@@ -33,7 +33,12 @@ class ClientSubscriptions:
     """
 
     def __init__(
-        self, cluster: ClusterService, receptionist: ReceptionistService, topics: TopicService, topology: ClientTopology, waiting_for_store: Callable[[], list[PeerConnection]]
+        self,
+        cluster: ClusterService,
+        receptionist: ReceptionistService,
+        topics: TopicService,
+        topology: ClientTopology,
+        waiting_for_store: Callable[[], list[PeerConnection]],
     ) -> None:
         self._runtime = cluster.runtime
         self._node = cluster.node

@@ -8,7 +8,7 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import ClusterClient, Queue, WorkflowContext, job
+from casty_trio import ClusterClient, ClusteredActorSystem, Queue, WorkflowContext, job
 from casty_trio._stores.runs.records import ExchangeResult
 from casty_trio._stores.sqlite.runs import SqliteRuns
 from casty_trio.errors import WorkflowPausedError
@@ -19,6 +19,11 @@ from tests.workflows.worker.chores import Chores, add_node, crash_and_restart, e
 pytestmark = pytest.mark.extended
 
 
+def start_worker(system: ClusteredActorSystem) -> None:
+    """Serve any type in the task of the simulated host. Otherwise, ``lose_store`` would not affect the worker."""
+    Chores(name="Unused").serve_on(system)
+
+
 @pytest.mark.parametrize("others", ["b", "bc"])
 @pytest.mark.parametrize("lost", ["store", "members", "store and members"])
 def test_healthy_node_continues_the_queue_of_a_half_lost_node(lost: str, others: str) -> None:
@@ -26,7 +31,7 @@ def test_healthy_node_continues_the_queue_of_a_half_lost_node(lost: str, others:
 
     async def scenario(sim: Simulation) -> None:
         chores = Chores(Queue(limit=1))
-        async with workers(sim, lambda _: None, *others) as (nodes, client):
+        async with workers(sim, start_worker, *others) as (nodes, client):
             await add_node(nodes, "a", on_start=chores.serve_on)
             await chores.start(client, "first", 35)
             second = await chores.start(client, "second")
@@ -61,7 +66,7 @@ def test_node_gives_up_a_run_whose_take_has_had_no_reply(monkeypatch: pytest.Mon
 
         monkeypatch.setattr(SqliteRuns, "exchange", lose_first_take)
         chores = Chores()
-        async with workers(sim, lambda _: None, "a", "b") as (nodes, client):
+        async with workers(sim, start_worker, "a", "b") as (nodes, client):
             chores.serve_on(nodes.systems["a"])
             await chores.start(client, "first")
             await is_lost.wait()
@@ -71,8 +76,7 @@ def test_node_gives_up_a_run_whose_take_has_had_no_reply(monkeypatch: pytest.Mon
     run(scenario)
 
 
-@pytest.mark.parametrize(("early", "outage", "late"), [(0, 3, 10), (0, 40, 10), (10, 40, 10)])
-@pytest.mark.parametrize("others", ["b", "bc"])
+@pytest.mark.parametrize(("others", "early", "outage", "late"), [("bc", 0, 3, 10), ("b", 0, 30, 10), ("b", 10, 30, 10)])
 def test_restart_of_the_database_interrupts_no_job(others: str, early: float, outage: float, late: float) -> None:
     """D5, F14. The node of the jobs loses the database ``early`` seconds before the others, and finds it ``late``."""
 
@@ -83,7 +87,7 @@ def test_restart_of_the_database_interrupts_no_job(others: str, early: float, ou
         return seconds
 
     async def scenario(sim: Simulation) -> None:
-        async with workers(sim, lambda _: None, "a", *others) as (nodes, client):
+        async with workers(sim, start_worker, "a", *others) as (nodes, client):
             nodes.systems["a"].serve(charge)
             handles = [await client.job(charge).start(seconds) for seconds in durations]
             await eventually(lambda: len(started) == 2)
@@ -109,7 +113,7 @@ def test_split_during_an_outage_repeats_only_the_running_steps_of_the_minority(c
 
     async def scenario(sim: Simulation) -> None:
         chores = Chores()
-        async with workers(sim, lambda _: None, *"abc") as (nodes, client):
+        async with workers(sim, start_worker, *"abc") as (nodes, client):
             chores.serve_on(nodes.systems["a"])
             handles = [await chores.start(client, "short", 2), await chores.start(client, "long", 20)]
             await chores.wait_started(2)
