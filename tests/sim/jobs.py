@@ -205,6 +205,8 @@ class Traffic(Invariant):
             nursery.start_soon(self._repeat, access, nursery, self._rate, [self._start, self._start, self._order])
             nursery.start_soon(self._repeat, access, nursery, self._rate, self._disturbances)
             nursery.start_soon(self._repeat, access, nursery, self._rate / 3, [self._start_postcard])
+            if (loss := self._oracles.takeover.loss) is not None and host in loss.callers:
+                nursery.start_soon(self._try, access, self._start_before_loss)
             nursery.start_soon(self._do_duties, access, nursery)
             yield
             nursery.cancel_scope.cancel()
@@ -269,6 +271,13 @@ class Traffic(Invariant):
         handle = await access.job(postcard).start(self._rng.choice((0.0, 1.0, 6.0)))
         self._figures["jobs without a limit"] += 1
         self._accepted.add(("Postcard", handle.id))
+
+    async def _start_before_loss(self, access: Access) -> None:
+        """Start enough jobs that each node is likely to have one when the loss starts."""
+        await trio.sleep_until(LOSS_AT - 1.0)
+        for _ in range(6):
+            await access.job(postcard).start(6.0)
+            await trio.sleep(0.1)
 
     async def _start_hopeless(self, access: Access) -> None:
         """Start a type that no node serves, or store an argument that none can decode."""

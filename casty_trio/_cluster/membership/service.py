@@ -239,7 +239,10 @@ class ClusterService:
         if not self.state.unreachable:
             return False
         voters = {member.uid for member in self.members if MemberStatus.UP <= member.status < MemberStatus.EXITING}
-        return 0 < len(voters) <= 2 * sum(member.uid in voters for member in self.state.unreachable)
+        # The view alone is not enough: when a partition heals, it briefly has the suspicions of the other side.
+        since = self._now() - self._detector_settings.pause - self._detector_settings.heartbeat
+        silent = {member.uid for member in self.state.unreachable if self._detector.acked_ping_sent_at(member.uid) < since}
+        return 0 < len(voters) <= 2 * len((voters & silent) - {self.runtime.uid})
 
     def statistics(self) -> MembershipStatistics:
         versions = self._versions + self.gossip.version
@@ -373,14 +376,9 @@ class ClusterService:
         if now >= self._join_by:
             self._report_join_problem()
         self.resolver.expire_check(now)
-        if self.resolver.check is not None and self._is_isolated(now):
+        if self.resolver.check is not None and not self.store.has_recent_table(now) and self.lacks_majority:
             for callback in self.on_isolated:
                 callback()
-
-    def _is_isolated(self, now: float) -> bool:
-        # The view alone is not enough: when a partition heals, it briefly has the suspicions of the other side.
-        is_out_of_touch = self._detector.out_of_touch(now, self._detector_settings.pause + self._detector_settings.heartbeat)
-        return is_out_of_touch and self.lacks_majority and not self.store.has_recent_table(now)
 
     def _report_join_problem(self) -> None:
         self._join_by = math.inf
